@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import numpy as np
+
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position, worker_of
@@ -35,7 +37,7 @@ class Run(Stage):
     """The phases with a state: readying, running, finished.
 
     Args:
-        state: the initial model, or a recovered state; kept, not copied.
+        state: the initial model, or a recovered state; kept, not copied, unless it is read-only.
         provisional: tells whether the run may still give way to another one.
         config: of a recovered state; None for the initial model.
         elapsed_s: run time so far.
@@ -56,6 +58,7 @@ class Run(Stage):
     ) -> None:
         super().__init__(server)
         server.enter(Phase.READYING)
+        state.vector, state.statistics = (np.require(v, requirements="W") for v in (state.vector, state.statistics))
         self.attendance = server.attendance
         self._to_welcome = server.terms.open(state) or config is not None  # members have to be told term and settings
         if config is None:

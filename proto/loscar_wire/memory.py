@@ -1,13 +1,54 @@
-"""Says which freed memory goes back to the operating system, if the C library is glibc."""
+"""Memory that the operating system can have back: arrays in files, and with glibc what was freed."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import logging
+import os
+import shutil
 import sys
+import tempfile
+from functools import cache
+from pathlib import Path
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # in malloc.h
+
+
+def in_file(size: int, folder: Path | str) -> NDArray[np.float32] | None:
+    """An array of so many float32 in a file without a name, which is gone with its last view. The system keeps it in
+    memory as long as nobody needs that.
+
+    Returns:
+        None if it would take more than a third of what is free in the folder, or the system cannot reserve room.
+    """
+    needed = 4 * size
+    with contextlib.suppress(OSError, AttributeError):
+        if shutil.disk_usage(folder).free > 3 * needed:
+            with tempfile.TemporaryFile(dir=folder) as file:
+                os.posix_fallocate(file.fileno(), 0, needed)  # writing to a hole on a full disk would end the process
+                return np.asarray(np.memmap(file, np.float32, "r+", shape=size))
+    return None
+
+
+def in_workers_file(size: int) -> NDArray[np.float32] | None:
+    """As `in_file`, in a folder that is probably on a disk: /tmp often is in memory, above all in containers."""
+    folder = os.environ.get("TMPDIR") or os.environ.get("LOSCAR_STATE_DIR") or "/var/tmp"
+    found = in_file(size, folder)
+    if found is None and hasattr(os, "posix_fallocate"):
+        _say_once(folder)
+    return found
+
+
+@cache
+def _say_once(folder: str) -> None:
+    logging.getLogger("loscar.worker").warning(
+        "no room in %s for values that wait: they take up to two models of memory; TMPDIR can name another disk", folder
+    )
 
 
 def _call(name: str, *arguments: Any) -> None:

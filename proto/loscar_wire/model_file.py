@@ -7,21 +7,48 @@ rest: a file fits any module with the same names and shapes.
 from __future__ import annotations
 
 import json
+import math
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
 
 from loscar_core.codec.values import ValueType, decode, encode
 from loscar_core.codec.whole_numbers import DIGITS, numbers_of
-from loscar_core.protocol.layout import Layout, offsets
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.layout import Layout, Segment, offsets
+from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_wire.files import replacing
 
 _FINAL_OF = "final_of"
 _HALVES = {kind.value: kind for kind in (ValueType.BFLOAT16, ValueType.FLOAT16)}
+_PIECE = 1 << 20
+"""Values that are rounded and written at a time."""
+
+
+def header_of(
+    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str], least: int = 0
+) -> bytes:
+    """The part of a safetensors file before its values. The library's own writer would copy them all, and block every
+    thread of the process meanwhile.
+
+    Args:
+        tensors: name, NumPy's dtype and shape of each, in the order of their values.
+        least: its smallest length in bytes.
+    """
+    header: dict[str, object] = {"__metadata__": metadata}
+    start = 0
+    for name, dtype, shape in tensors:
+        kind = np.dtype(dtype)
+        code = "BOOL" if dtype == "bool" else f"{kind.kind.upper()}{8 * kind.itemsize}"
+        stop = start + kind.itemsize * math.prod(shape)
+        header[name] = {"dtype": code, "shape": shape, "data_offsets": [start, stop]}
+        start = stop
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * max(least - 8 - len(text), -len(text) % 8)
+    return len(text).to_bytes(8, "little") + text
 
 
 def save_model(path: Path, layout: Layout, vector: Floats, statistics: Floats, final_of: str = "") -> None:
@@ -31,17 +58,20 @@ def save_model(path: Path, layout: Layout, vector: Floats, statistics: Floats, f
         vector: the parameters in logical order.
         final_of: the run that has ended with this model, as 32 hexadecimal digits.
     """
-    # `from_pretrained` refuses other formats. Not save_file, whose errors are no OSErrors.
-    content = memoryview(save(tensors_of(layout, vector, statistics), {"format": "pt"}))
-    start = 8 + int.from_bytes(content[:8], "little")
-    header = bytes(content[8:start])
-    if final_of:  # added here, since the library writes several entries in any order
-        found = json.loads(header)
-        found["__metadata__"][_FINAL_OF] = final_of
-        header = json.dumps(found, separators=(",", ":")).encode()
-        header += b" " * (-len(header) % 8)
+    # The widest types first, so that all values are aligned.
+    saved = sorted(_saved(layout, vector, statistics), key=lambda s: (-np.dtype(_dtype(s[0])).itemsize, s[0].name))
+    metadata = {"format": "pt"} | ({_FINAL_OF: final_of} if final_of else {})  # `from_pretrained` refuses other formats
     with replacing(path) as file:
-        file.writelines([len(header).to_bytes(8, "little"), header, content[start:]])
+        file.write(header_of(((s.name, _dtype(s), s.shape) for s, _ in saved), metadata))
+        for s, values in saved:
+            pieces = [values] if s.dtype in DIGITS else np.split(values, range(_PIECE, values.size, _PIECE))
+            file.writelines(as_bytes(_stored(s, piece)) for piece in pieces)
+
+
+def saved_bytes(layout: Layout) -> int:
+    """The size of the saved model's tensors."""
+    segments = (*layout.parameters, *layout.statistics)
+    return sum(np.dtype(_dtype(s)).itemsize * math.prod(s.shape) for s in segments if s.saved)
 
 
 def run_ended_with(path: Path) -> str:
@@ -53,20 +83,26 @@ def run_ended_with(path: Path) -> str:
         return ""
 
 
-def tensors_of(layout: Layout, vector: Floats, statistics: Floats) -> dict[str, NDArray[Any]]:
-    """The saved model's tensors by name, as for `save_model`; whole numbers have their own type."""
-    tensors: dict[str, NDArray[Any]] = {}
+def tensors_of(layout: Layout, vector: Floats, statistics: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
+    """The saved model's tensors with their names, as for `save_model`; some are views of the arguments."""
+    return ((s.name, _stored(s, values).reshape(s.shape)) for s, values in _saved(layout, vector, statistics))
+
+
+def _saved(layout: Layout, vector: Floats, statistics: Floats) -> Iterator[tuple[Segment, Floats]]:
     for segments, values in ((layout.parameters, vector), (layout.statistics, statistics)):
         for s, start in zip(segments, offsets(segments), strict=False):
-            if not s.saved:
-                continue
-            tensor: NDArray[Any] = values[start : start + s.size]
-            kind = _HALVES.get(s.dtype)
-            if s.dtype in DIGITS:
-                tensor = numbers_of(tensor, DIGITS[s.dtype]).astype(s.dtype)
-            elif s.dtype == "bool":
-                tensor = tensor != 0
-            if kind is not None:  # the server's values are more precise than the workers' model
-                tensor = decode(encode(tensor, kind), kind, s.size)
-            tensors[s.name] = tensor.reshape(s.shape)
-    return tensors
+            if s.saved:
+                yield s, values[start : start + s.size]
+
+
+def _dtype(segment: Segment) -> str:
+    return segment.dtype if segment.dtype in (*DIGITS, "bool") else "float32"
+
+
+def _stored(segment: Segment, values: Floats) -> NDArray[Any]:
+    """A tensor's values as the file has them."""
+    if segment.dtype in DIGITS:
+        return numbers_of(values, DIGITS[segment.dtype]).astype(segment.dtype)
+    if (kind := _HALVES.get(segment.dtype)) is not None:  # the server's values are more precise than the workers' model
+        return decode(encode(values, kind), kind, values.size)
+    return values.astype(_dtype(segment), copy=False)

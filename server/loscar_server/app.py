@@ -443,7 +443,9 @@ async def serve(
 
 
 async def _end_of(service: ParameterService, *, seen: bool) -> None:
-    """Wait until all workers have the run's end, and those that watch it, unless there was time enough for them."""
+    """Wait until all have the run's end: workers, those who are fetching it, and those that watch it, unless there was
+    time enough for them."""
     await service.delivered()
     if seen:
         await service.seen()
+    await service.fetched()

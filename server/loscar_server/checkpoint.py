@@ -13,8 +13,6 @@ import json
 import logging
 import os
 import re
-import shutil
-import tempfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -28,12 +26,13 @@ from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_core.protocol.saved import SavedState
 from loscar_wire.files import replacing
+from loscar_wire.memory import in_file
+from loscar_wire.model_file import header_of
 from loscar_wire.saved import decode_state, encode_state
 
 log = logging.getLogger("loscar.server")
 
 _NAME = re.compile(r"state-(\d{6,})-(\d{12,})\.safetensors")
-_DTYPES = {"float32": "F32", "uint8": "U8"}
 _LONGEST_RUN = 1 << 12
 _LARGE = 1 << 26
 """Bytes of an array that does not have to be in memory: 64 MiB."""
@@ -147,14 +146,7 @@ class Checkpoints:
         It lies in a file without a name. The system can write it there when memory is short, so the server needs no
         memory for a second model. Some file systems take seconds for that: do not call it on the event loop.
         """
-        needed = 4 * size
-        with contextlib.suppress(OSError, AttributeError):  # `loscar fetch` needs no disk
-            if needed >= _LARGE and shutil.disk_usage(self.folder).free > 3 * needed:
-                with tempfile.TemporaryFile(dir=self.folder) as file:
-                    # Writing to a hole on a full disk would end the process.
-                    os.posix_fallocate(file.fileno(), 0, needed)
-                    return np.asarray(np.memmap(file, np.float32, "r+", shape=size))
-        return None
+        return in_file(size, self.folder) if 4 * size >= _LARGE else None
 
     def settle(self, vector: Floats, where: slice) -> None:
         """Write a range of the parameters that will not change any more, for the checkpoint of the run's end.
@@ -257,21 +249,28 @@ def _checksums(arrays: dict[str, NDArray[Any]]) -> dict[str, int]:
 
 
 def _header(arrays: dict[str, NDArray[Any]], over: str, least: int = 0) -> bytes:
-    """The part of a safetensors file before its arrays. The library's own writer would copy all arrays and block every
-    thread of the process meanwhile."""
-    header: dict[str, object] = {"__metadata__": {"crc": json.dumps(_checksums(arrays)), "over": over}}
-    start = 0
-    for name, values in arrays.items():
-        stop = start + values.nbytes
-        header[name] = {"dtype": _DTYPES[values.dtype.name], "shape": [values.size], "data_offsets": [start, stop]}
-        start = stop
-    text = json.dumps(header).encode()
-    text += b" " * max(least - 8 - len(text), -len(text) % 8)
-    return len(text).to_bytes(8, "little") + text
+    described = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
+    return header_of(described, {"crc": json.dumps(_checksums(arrays)), "over": over}, least)
+
+
+def _mapped(path: Path) -> dict[str, NDArray[Any]]:
+    """The large float32 vectors of a whole safetensors file, read-only, as they lie there."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        entries = json.loads(file.read(length))
+        return {
+            name: np.asarray(np.memmap(file, np.float32, "r", 8 + length + start, tuple(entry["shape"])))
+            for name, entry in entries.items()
+            if name != "__metadata__" and entry["dtype"] == "F32"
+            for start, stop in [entry["data_offsets"]]
+            if stop - start >= _LARGE
+        }
 
 
 def read(path: Path) -> SavedState:
     """Read and verify one checkpoint.
+
+    Large arrays stay in the file, read-only: mostly the workers have a later state, which needs the memory.
 
     Raises:
         ConfigError: it is torn or corrupted.
@@ -281,8 +280,9 @@ def read(path: Path) -> SavedState:
         with safe_open(path, framework="numpy") as file:
             metadata = file.metadata() or {}
             checksums = json.loads(metadata["crc"])
+            arrays = _mapped(path)
             # Copied: the library's arrays may be read-only.
-            arrays: dict[str, NDArray[Any]] = {name: file.get_tensor(name).copy() for name in file.keys()}  # noqa: SIM118
+            arrays |= {name: file.get_tensor(name).copy() for name in file.keys() - arrays.keys()}
     except KeyError as error:
         raise ConfigError(f"not a checkpoint of loscar: it has no {error}") from None
     except (SafetensorError, ValueError) as error:

@@ -47,6 +47,9 @@ GOODBYE_FLUSH_S = 5.0
 DELIVERY_S = 0.5
 """How often to look whether the workers have the last state."""
 
+FETCH_S = 3600.0
+"""How long those who fetch the model can keep a server from ending."""
+
 _join = lru_cache(maxsize=1)(join_server_messages)
 """All members are sent the same messages, so they are joined once."""
 
@@ -321,6 +324,14 @@ class ParameterService:
         """Wait until all workers have the run's last state, or are gone. Most leave once they have it."""
         while not self.machine.delivered:
             await self.streams_ended(DELIVERY_S)
+
+    async def fetched(self) -> None:
+        """Wait until nobody is fetching the model: a large one may take longer than the server lingers."""
+        if self._door.fetching:
+            log.info("waiting for those who are fetching the model")
+        until_s = self.clock() + FETCH_S
+        while self._door.fetching and self.clock() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(DELIVERY_S)
 
     async def seen(self) -> None:
         """Wait until whoever watches the run has seen its end."""

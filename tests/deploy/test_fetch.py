@@ -7,10 +7,16 @@ import os
 import signal
 from pathlib import Path
 
+import grpc
 import pytest
+import torch
 from processes import Process, Processes, Server, status_of, wait_until
 from safetensors import safe_open
 from safetensors.numpy import load_file
+
+import loscar
+from loscar_wire._generated import parameter_server_pb2 as pb
+from loscar_wire.transport import FETCH_MODEL, NO_PROXY
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
 TASK = "tiny_task:Normalised"
@@ -136,3 +142,19 @@ def test_a_full_disk_leaves_nothing(processes: Processes, tmp_path: Path) -> Non
     assert "cannot be written: No space left on device" in done.err
     assert not os.path.lexists(tmp_path / "model.safetensors.part")
     assert not (tmp_path / "model.safetensors").exists()
+
+
+def test_a_server_does_not_end_while_its_model_is_on_the_way(processes: Processes) -> None:
+    """A billion parameters take longer over 100 Mbit/s than a server lingers."""
+    server = processes.server("--workers", "1", "--linger", "0s", "--final-round", "none")
+    model = torch.nn.Linear(4096, 2048, bias=False)
+    # The window stays small, so the server cannot send ahead.
+    with grpc.insecure_channel(server.address, [NO_PROXY, ("grpc.http2.bdp_probe", 0)]) as channel:
+        with loscar.join(server.address, model) as session:
+            call = channel.unary_stream(FETCH_MODEL, None, pb.ModelChunk.FromString)(b"")
+            first = next(call)
+            session.stop_run()
+            session.finish()
+        server.says("waiting for those who are fetching the model")
+        assert sum(len(chunk.values) for chunk in (first, *call)) == model.weight.nbytes
+    assert server.wait() == 0

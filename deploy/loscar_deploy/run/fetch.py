@@ -13,7 +13,7 @@ from loscar_core.protocol.layout import Shard, joined
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.strict_json import print_json
 from loscar_deploy.run.client import Client, FetchedModel
-from loscar_wire.model_file import save_model, tensors_of
+from loscar_wire.model_file import save_model, saved_bytes
 from loscar_wire.transport import ClientSecurity, parse_servers
 
 
@@ -54,12 +54,12 @@ async def fetch(
     if config_from is None and status.phase == "finished":
         save = partial(save_model, final_of=status.run_id)
     layout = joined([part.layout for _, part in parts])
-    vector = np.concatenate([part.vector for _, part in parts])
+    vector = first.vector if len(parts) == 1 else np.concatenate([part.vector for _, part in parts])
     try:
         save(out, layout, vector, first.statistics)
     except OSError as error:
         raise SystemRefusedError(f"--out {out} cannot be written: {error.strerror or error}") from None
-    size = sum(tensor.nbytes for tensor in tensors_of(layout, vector, first.statistics).values())
+    size = saved_bytes(layout)
     if as_json:
         found = {"file": str(out), "run_id": status.run_id, "phase": status.phase, "bytes": size}
         print_json({**found, "term": first.position.term, "round": first.position.round})

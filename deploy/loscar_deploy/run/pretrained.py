@@ -77,7 +77,7 @@ def save_pretrained(source: Path, out: Path, layout: Layout, vector: Floats, sta
             parameters=tuple(map(_without_adapter, layout.parameters)),
             statistics=tuple(map(_without_adapter, layout.statistics)),
         )
-    tensors = {name: torch.tensor(value) for name, value in tensors_of(layout, vector, statistics).items()}
+    tensors = {name: torch.tensor(value) for name, value in tensors_of(layout, vector, statistics)}
     known: dict[str, torch.Tensor] = {}
     for file in sorted(source.glob(f"{prefix}model*.safetensors")):  # a large model has several
         known |= load_file(file)
@@ -138,7 +138,7 @@ def _with_prompt(source: Path, tensors: dict[str, torch.Tensor]) -> dict[str, to
 def _save_parts(source: Path, out: Path, layout: Layout, vector: Floats, statistics: Floats) -> None:
     """As `save_pretrained`, for sentence-transformers. Its files leave out the place of each part in the model."""
     layout = replace(layout, parameters=tuple(map(_without_adapter, layout.parameters)))
-    tensors = {name: torch.tensor(value) for name, value in tensors_of(layout, vector, statistics).items()}
+    tensors = {name: torch.tensor(value) for name, value in tensors_of(layout, vector, statistics)}
     files: dict[Path, dict[str, torch.Tensor]] = {}
     left, missing = set(tensors), []
     kept = [segment.name for segment in (*layout.frozen, *layout.statistics)]  # as the source has them
