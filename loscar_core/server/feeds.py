@@ -127,6 +127,10 @@ SOON_S, LARGER = 0.05, 4
 """As long as the transport takes a state's messages within this time, it is given more of the state at a time, up to a
 limit: messages that are up to four times as large, then several of them. Each message, and each wait, costs time."""
 
+MOST_QUEUED = 1 / 8
+"""Share of a very large model's bytes that the answers for a member may take while they wait. Otherwise it would be
+sent the whole model after a pause of a few rounds; and loading that is such a pause."""
+
 
 class Feeds:
     """Sends members what they need besides the rounds. It exists as long as the server's state.
@@ -142,6 +146,7 @@ class Feeds:
         self._clock = clock
         self._members, self._config, self._limits = rounds.members, rounds.config, rounds.limits
         self._sizes = rounds.limits.sizes
+        self._very_large = rounds.replica.vector.size >= self._sizes.rounded
 
     # --- the state ------------------------------------------------------------------------------------------
 
@@ -186,7 +191,7 @@ class Feeds:
 
     def more(self, member: Member, now: float) -> list[ServerEffect]:
         """A member's outbox is empty: send the next messages."""
-        member.behind = 0
+        member.behind = member.behind_bytes = 0
         member.refreshed = False
         if (stream := member.stream) is not None:
             if now - stream.since_s < SOON_S:
@@ -244,14 +249,23 @@ class Feeds:
             self.last_s = now
         if stream.offset == stream.total:
             member.become_caught_up()
+            if stream.indices is None and self._very_large:
+                member.loads_until_s = now + self._limits.round_cap_s
         return chunk
 
     def committed(self, current: ServerRound) -> None:
         """A round was committed, and its answers were queued for all members that follow."""
         plan, state = current.plan, self._rounds.replica
+        room = MOST_QUEUED * state.vector.nbytes if self._very_large else 0
+        size = sum(len(answer.values) + len(answer.indices) for answer in current.closed_answers())
         for member in self._members.by_peer.values():
             if member.following and member.lane is None:
                 member.sent_round = plan.round
                 member.behind += 1
-                if member.behind > self._limits.max_backlog_rounds:
+                member.behind_bytes += size
+                if member.behind <= self._limits.max_backlog_rounds:
+                    continue
+                if member.stream is None and member.behind_bytes < room:
+                    member.contributes = False  # to old rounds at most: the next one must not wait for it (R11)
+                else:
                     member.become_cut_off(state, self._sizes.least_stream)

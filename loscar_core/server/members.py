@@ -82,7 +82,7 @@ class Member:
         sent_round: the last round whose commit was queued for it; 0 if it has to be sent everything.
         partial: the part of a whole state that it has received, if that stream was interrupted.
         slice_values: values in a message of such a stream, fewer after it could not keep up; 0 for the usual number.
-        behind: rounds committed since its outbox was last empty.
+        behind, behind_bytes: rounds committed since its outbox was last empty, and the size of their answers.
         refreshed: it has asked for everything, and was sent it, since its outbox was last empty.
         contributes: it has contributed since it joined, or since it last missed a round (R11).
         contributed_s: server clock when it last sent a part of a contribution.
@@ -92,6 +92,7 @@ class Member:
         lately_s: the same of the last three: a single long one does not change it, two do.
         holds: it has said that it has the last state that it was sent by value. Before that, its heartbeats are about
             another one.
+        loads_until_s: server clock until which it may be silent, since it loads a very large model that it was sent.
         merged_round, report: from its last heartbeat.
         speed: from all of them.
         stale: rounds that it had not merged at its last heartbeat.
@@ -116,6 +117,7 @@ class Member:
     partial: Partial | None = None
     slice_values: int = 0
     behind: int = 0
+    behind_bytes: int = 0
     refreshed: bool = False
     contributes: bool = False
     contributed_s: float = 0.0
@@ -125,6 +127,7 @@ class Member:
     lately_s: float = 0.0
     _cycles_s: deque[float] = field(default_factory=lambda: deque(maxlen=CYCLE_SAMPLES))
     holds: bool = False
+    loads_until_s: float = -math.inf
     merged_round: int = 0
     stale: int = 0
     report: WorkerReport = field(default_factory=WorkerReport)
@@ -175,7 +178,7 @@ class Member:
         self.become_suspended()
         self.following, self.stream, self.sent_round = True, stream, round_
         self.partial, self.holds = None, False
-        self.behind = 0
+        self.behind = self.behind_bytes = 0
 
     def become_caught_up(self) -> None:
         """It was sent all missing values."""
@@ -468,7 +471,10 @@ class MemberTable:
         self._by_silence.move_to_end(member.peer)
 
     def silent(self, now: float) -> list[Member]:
-        """Members whose lease has run out."""
+        """Members whose lease has run out. It is renewed for those that load a very large model."""
+        for member in self.by_peer.values():
+            if not member.holds and member.heard_s + self._limits.lease_s <= now < member.loads_until_s:
+                self.heard(member, now)
         return [m for m in self.by_peer.values() if now >= m.heard_s + self._limits.lease_s]
 
     def next_lease_end(self) -> float | None:

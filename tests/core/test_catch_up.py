@@ -10,8 +10,9 @@ from chaos import Chaos
 from cluster import Cluster, cluster_of
 from desk import Desk
 
+from loscar_core.codec.values import ValueType
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import CatchUp, Commit, VectorChunk
+from loscar_core.protocol.messages import Answer, CatchUp, Commit, VectorChunk
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server import feeds as server_feeds
@@ -294,3 +295,54 @@ def test_interrupted_catch_ups_in_random_schedules(kill: float, monkeypatch: pyt
     for seed in range(12):
         chaos.run(seed)
     assert resumed >= 5
+
+
+# --- very large models --------------------------------------------------------------------------------------
+
+
+def loading() -> Desk:
+    """Peer 2 was just sent a very large model, and says and reads nothing while it loads that."""
+    config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "value_type": ValueType.INT8}
+    desk = Desk(dimension=1 << 14, config=config, limits={"lease_s": 15.0}, sizes=Sizes(rounded=1)).start(1)
+    desk.contribute(1)
+    desk.hello(2)
+    assert desk.member(2).stream is None
+    return desk
+
+
+def test_who_loads_a_very_large_model_is_not_sent_it_again() -> None:
+    """It would never get in. But the answers that wait for it are limited."""
+    desk = loading()
+    while desk.member(2).following:
+        desk.contribute(1)
+        desk.drained(1)
+        assert desk.round < 100
+    queued = sum(len(answer.values) for answer in desk.got(2, Answer))
+    assert queued == pytest.approx(desk.vector.nbytes / 8, rel=0.1)
+
+
+def test_rounds_do_not_wait_for_who_works_through_old_ones() -> None:
+    desk = loading()
+    old = desk.contribution()
+    for done in range(2, 14):
+        if done == 11:
+            desk.ready(2)
+            desk.send(2, old)
+        desk.contribute(1)
+        desk.drained(1)
+        assert desk.round == done
+    desk.drained(2)
+    desk.contribute(2)
+    desk.contribute(1)
+    assert desk.member(2).state is MemberState.ACTIVE
+
+
+@pytest.mark.parametrize(("ready", "gone_s"), [(False, 120), (True, 15)])
+def test_who_loads_a_very_large_model_may_be_silent(ready: bool, gone_s: int) -> None:
+    desk = loading()
+    began = desk.now
+    if ready:
+        desk.ready(2)
+    while 2 not in desk.closed and desk.now < 1000:
+        desk.tick(desk.now + 1)
+    assert desk.now - began == gone_s
