@@ -10,6 +10,7 @@ import contextlib
 import mmap
 import weakref
 from collections import deque
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,18 +36,27 @@ class Buffers:
 
     It keeps spare memory only until a large array of another size is asked for.
 
+    Args:
+        in_file: returns an array of so many float32 that lies in a file, or None if there is no room.
+
     Attributes:
         least: the smallest array that is reused, in values. The allocator itself keeps memory for smaller ones.
     """
 
     least = 1 << 18
 
-    def __init__(self) -> None:
+    def __init__(self, in_file: Callable[[int], NDArray[np.float32] | None] = lambda _: None) -> None:
+        self._in_file = in_file
         self._spare: deque[NDArray[np.float32]] = deque(maxlen=MOST_SPARE)
 
     def clear(self) -> None:
         """Release the spare memory."""
         self._spare.clear()
+
+    def spill(self, size: int) -> NDArray[np.float32]:
+        """As `take`, for many values that wait for long: in a file if that is possible."""
+        found = self._in_file(size)
+        return np.empty(size, np.float32) if found is None else found
 
     def take(self, size: int) -> NDArray[np.float32]:
         """A 1-D float32 array with arbitrary values. Any thread may call it."""

@@ -45,6 +45,8 @@ HISTORY_ROUNDS = 256
 MOST_RANGES = 32
 """Number of rounds that carry everything together, if the model is much larger than that."""
 
+MOST_COPIED = 1 / 8
+"""Largest share of a large model that a worker copies between two steps, for the rounds during the next one."""
 
 SETTLED = 8
 """After so many averages of each coordinate, little of what was learned is left for the end: four bits will do."""

@@ -38,7 +38,8 @@ class Sizes:
             processor's cache between reading and writing.
         gathered: coordinates that are copied at a time where the rest may follow after a step: about a millisecond.
         rounded: with so many coordinates or more, averages that wait for the end of a step are kept as bfloat16. They
-            may be as many as the model has, and what is rounded off stays in x − a.
+            may be as many as the model has, and what is rounded off stays in x − a. If many wait, they do so
+            in files, as does a whole state with which a worker catches up.
         buffers: values of buffers that travel with any model: 32 MiB. With a larger model as many do as it has
             parameters.
         whole_buffer: the largest buffer of whole numbers that travels. Larger ones are masks, which are the same

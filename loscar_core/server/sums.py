@@ -39,6 +39,7 @@ class _Incoming:
     values: Floats
     filled: int = 0
     crc: int = 0
+    payloads: list[tuple[Payload, int]] = field(default_factory=list)  # with their numbers of values, see `encoded`
 
 
 @dataclass(slots=True)
@@ -48,6 +49,7 @@ class PartSum:
     part: Part
     incoming: dict[int, _Incoming] = field(default_factory=dict)
     waiting: dict[int, Floats] = field(default_factory=dict)
+    encoded: dict[int, list[tuple[Payload, int]]] = field(default_factory=dict)  # others that wait, as they were sent
     received: dict[int, int] = field(default_factory=dict)  # slot -> CRC of its bytes, or WITHOUT_VALUES
     total: Floats | None = None
     summed: int = 0  # number of the round's slots, in ascending order, that were added or skipped
@@ -111,6 +113,9 @@ class ServerRound:
         self._remainder = remainder
         self._limits = limits
         self._norm_bound = norm_bound
+        # While a low slot is late, all others wait: decoded, 32 of them would take as much memory as the model.
+        as_sent = limits.aggregate is Aggregate.MEAN and norm_bound is None
+        self._waits_encoded = as_sent and dimension >= limits.sizes.rounded and plan.value_type is not ValueType.FLOAT32
 
     def carry(self, remainder: Floats) -> None:
         """There is a remainder now, though there was none when the round opened. Nothing is answered yet."""
@@ -237,12 +242,19 @@ class ServerRound:
             incoming.filled += count
             incoming.crc = crc
             if incoming.filled < part.size:
+                if self._waits_encoded and count % part.unit == 0:  # else they could be very many
+                    incoming.payloads.append((bytes(message.values), count))  # a view would keep the whole message
                 return False
             whole = incoming.values
         if not part.statistics:
             whole = self._limited(slot, whole)
         state.incoming.pop(slot, None)
         self._received(state, slot, crc, whole)
+        if self._waits_encoded and not part.statistics and slot in state.waiting:
+            payloads = [*(incoming.payloads if incoming else ()), (bytes(message.values), count)]
+            if sum(n for _, n in payloads) == part.size:
+                state.encoded[slot] = payloads
+                del state.waiting[slot]
         return True
 
     def _limited(self, slot: int, values: Floats) -> Floats:
@@ -284,6 +296,8 @@ class ServerRound:
         while state.summed < len(self._order):
             slot = self._order[state.summed]
             values = state.waiting.pop(slot, None)
+            if slot in state.encoded:
+                values = np.concatenate([decode(p, self.plan.value_type, n) for p, n in state.encoded.pop(slot)])
             if values is None:
                 if slot not in skipped:
                     return

@@ -18,7 +18,7 @@ from collections.abc import Collection
 from loscar_core.codec.values import ValueType, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.plan import RoundPlan, fewest_rounds, usual_count
+from loscar_core.protocol.plan import MOST_COPIED, RoundPlan, fewest_rounds, usual_count
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 
@@ -47,6 +47,13 @@ SHORTEST_S = 0.05
 
 CYCLE_STEPS = 1.5
 """Shortest cycle in steps of the fastest worker: values change only at the steps."""
+
+LARGE_CYCLE_STEPS = 1 / MOST_COPIED + 0.618
+"""The same for a large model: in further rounds nobody would have anything to send. Far from whole numbers and simple
+fractions, or a worker that is half as fast would miss the same coordinates in each cycle."""
+
+SMALL_ROUNDS = 128
+"""Up to so many share a very large model if the cycle has time for them: each process keeps a few in memory."""
 
 MOST_SERVICE = 0.1
 """Largest share of its time that a usual training thread may spend on averaging. Averages that come three times as
@@ -139,6 +146,8 @@ class Tuning:
         self._dimension = dimension
         self._fewest = fewest_rounds(dimension, sizes)
         self._has_length, self._has_type = fixed is None, config.value_type is None
+        self._cycle_steps = LARGE_CYCLE_STEPS if sizes.is_large(dimension) and fixed is None else CYCLE_STEPS
+        self._saves_memory = dimension >= sizes.rounded
         self._has_pause = config.sync_interval_s is None and not config.fixed_pace
         self.value_type = config.value_type or (ValueType.INT4 if last is None else last.value_type)
         self.pause_s = 0.0 if config.fixed_pace else config.sync_interval_s or SHORTEST_S
@@ -204,21 +213,24 @@ class Tuning:
         self._looked_s, self._seen = now, 0
         seconds, size = statistics.median(self._rounds_s), self.size
         self._learn(size, seconds)
-        fixed_s = min(seconds, max([self._fixed_s, *(s.round_trip_s for s in speeds)]))
+        round_trip_s = max((s.round_trip_s for s in speeds), default=0.0)
+        fixed_s = min(seconds, max(self._fixed_s, round_trip_s))
         per_byte = (seconds - fixed_s) / size
         step_s = min((s.step_s for s in speeds if s.step_s is not None), default=None)
         if self._has_type and step_s is not None:
             self.value_type = self._wanted_type(per_byte, step_s)
         costly_s = statistics.median([s.service_s for s in speeds] or [0.0]) / MOST_SERVICE
         shortest_s = max(SHORTEST_S, min(costly_s, STALE_STEPS * (step_s or 0.0) * self.count / self._dimension))
+        cycle_s = self._cycle_steps * (step_s or 0.0)
         if self._has_length:
             whole_s = per_byte * payload_size(self.value_type, self._dimension)
             wanted = math.sqrt(FLIGHT_WEIGHT * whole_s / max(fixed_s, shortest_s))
+            if self._saves_memory and self._has_pause:
+                wanted = max(wanted, min(SMALL_ROUNDS, (cycle_s - whole_s) / max(round_trip_s, SHORTEST_S) / CHANGE))
             wanted = min(MOST_ROUNDS, max(self._fewest, wanted))
             if not 1 / CHANGE < wanted / self.length < CHANGE:
                 self._share(max(_power(wanted), self.length / MOST_GROWTH))
         if self._has_pause:
-            cycle_s = 0.0 if step_s is None else CYCLE_STEPS * step_s
             period_s = max(shortest_s, cycle_s * self.count / self._dimension)
             round_s = fixed_s + per_byte * self.size
             pause_s = max(0.0, period_s - round_s)

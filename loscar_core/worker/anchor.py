@@ -173,11 +173,11 @@ class Anchor(Replica):
         elif indices is not None:
             before = self.vector.take(indices)
             self.vector[indices] = after
-        elif self.trust is Trust.ARRIVING:
+        elif state.former is None:  # they have arrived in the vector itself
             before, self.trust = self.vector, Trust.SOUND
         else:
-            before = self.vector
-            self.vector = after.copy()  # copied: later rounds may change the vector before the model has these values
+            _, before = state.former
+            self.vector[:] = after  # copied: later rounds may change the vector before the model has these values
         if state.values.size:
             changed = state.values[size:]
             self.statistics = np.concatenate([changed, self.statistics[changed.size :]])

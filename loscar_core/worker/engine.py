@@ -99,6 +99,7 @@ class WorkerEngine:
         secret: 16 random bytes that prove the ownership of incarnation and name (R10); or empty.
         over: a run that it does not join, since it has seen its end; or empty.
         sizes: how the model is cut; the server must have the same.
+        buffers: see below.
 
     Attributes:
         run_id: of the run that it is in, or shall join.
@@ -138,6 +139,7 @@ class WorkerEngine:
         secret: bytes = b"",
         over: bytes = b"",
         sizes: Sizes = Sizes(),
+        buffers: Buffers | None = None,
     ) -> None:
         self.name = name
         self.secret = secret
@@ -152,7 +154,8 @@ class WorkerEngine:
         self.anchor = Anchor.initial(vector, statistics)
         self.open_round: WorkerRound | None = None
         self.ledger = Ledger()
-        self.transfer = Transfer(sizes)
+        self.buffers = buffers or Buffers()
+        self.transfer = Transfer(sizes, self.buffers)
         self.initialised = False
         self.term = 0
         self.term_heard = 0
@@ -177,7 +180,6 @@ class WorkerEngine:
         self._pause_s = 0.0  # of the open round
         self._stop: StopRun | None = None  # the request for the run's end, once this worker knows of one
         self._narrow = Narrow(layout)
-        self.buffers = Buffers()
 
     # --- the connection -------------------------------------------------------------------------------------
 
@@ -459,7 +461,7 @@ class WorkerEngine:
             delta = values
         else:
             anchor = self.anchor.gather(opened.plan, current.offered, 0, values.size)
-            delta = np.subtract(values, self._narrow.held(current.offered, anchor), out=values)
+            delta = self._narrow.subtract(current.offered, anchor, values.view(np.float32))
         news, plan = news_of(statistics, self.anchor.statistics), opened.plan
         if news is not None and plan.kind.ordinary and round_ % -(-np.count_nonzero(~np.isnan(news)) // plan.count):
             news = None  # they cost as much as the progress at most: large ones are told less often
@@ -530,7 +532,7 @@ class WorkerEngine:
         if complete and record is not None and plan.explicit:
             covers = slice(0, anchor.vector.size) if record.exhausted else record.where
         indices = None if plan.selection is SelectionKind.ALL else where
-        before, after = (self._narrow.held(indices, values) for values in moved)
+        before, after = self._narrow.held(indices, moved[0], self.buffers), self._narrow.round(indices, moved[1])
         statistics = None if anchor.statistics is known else anchor.statistics
         contributed = record is not None
         before, sent = lent(before), None if sent is None else lent(sent)
@@ -552,7 +554,7 @@ class WorkerEngine:
     def _catch_up(self, told: CatchUp) -> list[WorkerEffect]:
         config = self._configured()
         self.disconnected()  # drop everything that came before on this stream
-        state = self.transfer.begin(told, config, self.anchor)
+        state = self.transfer.begin(told, config, self.anchor, first=not self.initialised)
         if not self.initialised and state.indices is None and state.values.size:
             self.anchor.become(state.values[: self.layout.dimension])
         return self._take_state(state) if state.whole else []
@@ -583,7 +585,6 @@ class WorkerEngine:
             seed, lost = self._configured().seed, told.remainder_lost
             settled = settle(self.ledger, anchor, self.incarnation, seed=seed, remainder_lost=lost, former=former)
             if after.size and not any(isinstance(update, Reset) for update in settled):
-                before, after = (self._narrow.held(indices, values) for values in (before, after))
                 least = min((e.plan.count for e in told.recent if e.plan.count), default=1)
                 long_absence = missed > -(-anchor.vector.size // least)
                 effects.append(Moved(indices, before, after, anchor.statistics, long_absence))

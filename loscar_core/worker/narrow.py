@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from loscar_core.codec.values import ValueType, decode, encode
+import numpy as np
+
+from loscar_core.codec.buffers import Buffers
+from loscar_core.codec.values import ValueType, decode_into, encode
 from loscar_core.protocol.layout import Layout, offsets
-from loscar_core.protocol.replica import Floats, positions_within
+from loscar_core.protocol.replica import Floats, part_of, positions_within
 from loscar_core.selection.select import Where
+
+PASS_VALUES = 1 << 17
+"""Values that are rounded at a time, so that it needs no memory to speak of."""
 
 
 class Narrow:
@@ -25,16 +31,33 @@ class Narrow:
                 start = self._ranges.pop()[0]
             self._ranges.append((start, end, kind))
 
-    def held(self, where: Where | None, values: Floats) -> Floats:
+    def held(self, where: Where | None, values: Floats, buffers: Buffers | None = None) -> Floats:
         """The anchor's values as the model stores them; the same array if no tensor is narrow.
 
         Args:
             where: their coordinates, ascending; None for all.
+            buffers: provides the memory for many values.
         """
-        if not self._ranges or values.size == 0:
+        if not self._ranges:
             return values
-        held = values.copy()
+        held = np.empty_like(values) if buffers is None else buffers.take(values.size)
+        held[:] = values
+        return self.round(where, held)
+
+    def round(self, where: Where | None, values: Floats) -> Floats:
+        """As `held`, in the memory of the values."""
         for start, end, kind in self._ranges:
-            here = positions_within(slice(0, values.size) if where is None else where, start, end)
-            held[here] = decode(encode(values[here], kind), kind, values[here].size)
-        return held
+            own = values[positions_within(slice(0, values.size) if where is None else where, start, end)]
+            for at in range(0, own.size, PASS_VALUES):
+                piece = own[at : at + PASS_VALUES]
+                decode_into(encode(piece, kind), kind, piece)
+        return values
+
+    def subtract(self, where: Where, anchor: Floats, values: Floats) -> Floats:
+        """The model's values less the anchor's as it stores them, in the memory of the former; K float32 each."""
+        if not self._ranges:
+            return np.subtract(values, anchor, out=values)
+        for at in range(0, values.size, PASS_VALUES):
+            here = slice(at, min(at + PASS_VALUES, values.size))
+            values[here] -= self.held(part_of(where, here), anchor[here])
+        return values

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from loscar_core.codec.buffers import Buffers
 from loscar_core.codec.values import require_finite
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.config import RunConfig
@@ -31,6 +32,8 @@ class ArrivingState:
         filled: number of values that have arrived.
         patch: for a resumed transfer: coordinates that had arrived before, but have changed since. They are sent first.
         patched: number of these that have arrived.
+        former: if it replaces all of an anchor: that one's vector, and a copy of it for the merge. The copy is made as
+            the values arrive. At once it could take longer than a lease, and the worker would have to catch up again.
     """
 
     told: CatchUp
@@ -40,6 +43,7 @@ class ArrivingState:
     filled: int = 0
     patch: Indices | None = None
     patched: int = 0
+    former: tuple[Floats, Floats] | None = None
 
     @property
     def whole(self) -> bool:
@@ -58,6 +62,9 @@ class ArrivingState:
         if patch is None:
             self.values[next_:end] = values
             self.filled = end
+            if self.former is not None:
+                vector, copy = self.former
+                copy[next_:end] = vector[next_:end]
         else:
             self.values[patch[next_:end]] = values
             self.patched, self.patch = end, None if end == total else patch
@@ -96,13 +103,14 @@ class Transfer:
     """The transfer of a state to this worker.
 
     Args:
-        sizes: the worker's.
+        sizes, buffers: the worker's.
 
     Attributes:
         state: the state that is arriving, or None.
     """
 
-    def __init__(self, sizes: Sizes) -> None:
+    def __init__(self, sizes: Sizes, buffers: Buffers) -> None:
+        self._buffers = buffers
         self._sizes = sizes
         self.state: ArrivingState | None = None
         self._interrupted: ArrivingState | None = None
@@ -120,8 +128,11 @@ class Transfer:
             return None
         return Partial(state.told.position, state.told.digest, min(state.filled, dimension))
 
-    def begin(self, told: CatchUp, config: RunConfig, anchor: Replica) -> ArrivingState:
+    def begin(self, told: CatchUp, config: RunConfig, anchor: Replica, *, first: bool) -> ArrivingState:
         """A server has announced the values that this worker lacks.
+
+        Args:
+            first: whether it has no state of the run yet, so that a whole one becomes its anchor.
 
         Raises:
             MalformedError: there are too many for a partial state, or they do not continue the interrupted transfer.
@@ -136,8 +147,9 @@ class Transfer:
             if not told.full or before is None or told.resume > min(before.filled, dimension) or missed is None:
                 raise MalformedError(f"{told.resume} values are to be kept of a transfer that did not stop there")
             patch = missed[missed < told.resume]
-            self.state = ArrivingState(told, None, before.values, dimension, told.resume, patch if patch.size else None)
+            self.state = replace(before, told=told, filled=told.resume, patch=patch if patch.size else None, patched=0)
             return self.state
+        del before  # its room is needed
         if missed is None and not told.full:
             raise MalformedError("a partial catch-up over more coordinates than are sent in one go")
         size = dimension if missed is None else missed.size
@@ -145,8 +157,14 @@ class Transfer:
         statistics = anchor.statistics.size if missed is None else told.statistics
         if statistics > anchor.statistics.size:
             raise MalformedError(f"{statistics} statistics are to follow, of {anchor.statistics.size}")
-        values = np.empty(0 if nothing else size + statistics, np.float32)
-        self.state = ArrivingState(told, missed, values, 0 if nothing else size)
+        replaces = missed is None and not first
+        spills = replaces and dimension >= self._sizes.rounded
+
+        def room(count: int) -> Floats:
+            return self._buffers.spill(count) if spills else np.empty(count, np.float32)
+
+        values, former = room(0 if nothing else size + statistics), (anchor.vector, room(size)) if replaces else None
+        self.state = ArrivingState(told, missed, values, 0 if nothing else size, former=former)
         return self.state
 
 

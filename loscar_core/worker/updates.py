@@ -100,7 +100,8 @@ class Moved:
     """The anchor was moved to a later state: the model moves by the same difference.
 
     Attributes:
-        indices, anchor, new_anchor, statistics: as in `Averaged`.
+        indices, anchor, new_anchor, statistics: as in `Averaged`, but not rounded. They may be whole models, so that
+            is left to the merge: the connection must not stand still for so long.
         long_absence: whether more rounds were missed than it takes to send every coordinate once.
     """
 

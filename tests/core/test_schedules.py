@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+import torch
 from chaos import DEFAULTS, Chaos
 from cluster import cluster_of
 from small import SMALL
@@ -13,6 +14,7 @@ from loscar_core.codec.values import ValueType
 from loscar_core.errors import WrongSelectionError
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server.limits import ServerLimits
+from loscar_worker import loop_half
 
 SCHEDULES = {
     "default settings": DEFAULTS,
@@ -54,6 +56,15 @@ def test_everything_adds_up_whatever_happens(name: str, seeds: range) -> None:
 def test_everything_adds_up_in_many_parts(name: str) -> None:
     for seed in range(100, 106):
         replace(SCHEDULES[name], sizes=SMALL).run(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["default settings", "deadlines", "refreshes", "int8", "newcomers to a large model"])
+def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """But for the rounding of averages that wait, which the book does not follow."""
+    monkeypatch.setattr(loop_half, "halves", lambda size, _: torch.empty(size))
+    for seed in range(3):
+        replace(SCHEDULES[name], sizes=replace(SMALL, rounded=1)).run(seed)
 
 
 def test_some_parts_in_and_others_not() -> None:

@@ -113,6 +113,14 @@ def test_a_slow_link_carries_the_model_in_many_short_rounds() -> None:
     assert link.cycle_s < 1.25 * 10
 
 
+def test_long_steps_of_a_very_large_model_get_small_rounds_and_no_empty_ones() -> None:
+    """A worker copies an eighth of it for each step, at a cost that says nothing against small rounds."""
+    link = Link(dimension=1 << 30, rate=12.5e6, step_s=20.0, service_s=0.1)
+    link.run(2000)
+    assert link.length == 128
+    assert 6 * link.step_s < link.cycle_s < 12 * link.step_s
+
+
 @given(st.floats(0.001, 0.5), st.floats(0.0, 1.0), st.floats(1e4, 1e10), st.floats(0.001, 20.0), st.integers(1, 10**9))
 @settings(max_examples=60, deadline=None)
 def test_it_settles_within_its_bounds(

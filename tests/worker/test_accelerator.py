@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from loscar_core.codec.buffers import Buffers
 from loscar_core.codec.values import ValueType
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.plan import RoundKind, RoundPlan
@@ -109,6 +110,14 @@ def test_a_worker_comes_back_where_there_is_no_float64() -> None:
     worker.loop.deliver([Moved(None, zeros, zeros + 1, None, long_absence=True)])
     worker.halves[0].merge_waiting()
     assert not worker.mailbox.updates
+
+
+def test_progress_is_copied_from_a_device_without_streams() -> None:
+    """A Mac's. The anchor of a very large model is subtracted at once, and that is in the host's memory."""
+    copy = HostCopy(3, Buffers(), lambda here: np.ones(3, np.float32)[here])
+    with Accelerator():
+        copy.add(torch.zeros(3, device="meta"), slice(0, 3))
+    assert copy.values().tolist() == [-1, -1, -1]
 
 
 def test_a_wait_would_be_seen() -> None:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from small import SMALL
 from torch import nn
 
+from loscar_core.codec.buffers import Buffers
 from loscar_core.codec.values import ValueType
 from loscar_core.methods import Arrival
 from loscar_core.methods.loscar_sgd import LoscarSgd
@@ -30,6 +31,7 @@ from loscar_core.server.effects import Close, Send
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.engine import WorkerEngine
+from loscar_wire.memory import in_workers_file
 from loscar_worker import loop_half
 from loscar_worker.model import ModelView
 from loscar_worker.places import HostCopy
@@ -69,7 +71,9 @@ class Half(SimulatedSession):
         self.walked = np.zeros(size * len(dtypes))
         view = ModelView(self.model, sizes=sizes)
         state = view.layout, view.vector(), view.statistics()
-        engine = WorkerEngine(name, name.encode().ljust(16, b"."), *state, sizes=sizes)
+        engine = WorkerEngine(
+            name, name.encode().ljust(16, b"."), *state, sizes=sizes, buffers=Buffers(in_workers_file)
+        )
         pace = Pace(sync_interval_s=1.0)
         self.records: list[RoundRecord] = []
         hooks = Hooks(self.records.append)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 
-from loscar_core.protocol.plan import RoundKind, RoundPlan
+from loscar_core.protocol.plan import MOST_COPIED, RoundKind, RoundPlan
 from loscar_core.selection.select import Where, sweep_length
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.updates import Averaged, RoundOpen, Settled, Update
@@ -24,10 +24,6 @@ vain, and a round loses little by waiting for the boundary."""
 
 FIRST_PATIENCE_S, LEAST_PATIENCE_S = 1.0, 0.05
 """How long a round waits for a boundary while the length of a step is unknown, and at least where steps are short."""
-
-MOST_COPIED = 1 / 8
-"""Largest share of a large model that is copied. Of others everything may be, and the prepared selections of a whole
-sweep are kept."""
 
 
 def suits(plan: RoundPlan) -> bool:
@@ -191,8 +187,8 @@ class Ahead:
         before the boundary after that."""
         ahead = 0 if self._per_step < WORTH_COPYING else int(self._per_step) + 2
         if is_large := self._engine.sizes.is_large(self._dimension):
-            ahead = min(ahead, int(MOST_COPIED * self._dimension / plan.count))
+            ahead = min(ahead, int(MOST_COPIED * sweep_length(self._dimension, plan.count)))
         turns = [turn(plan, self._dimension, later) for later in range(self._waiting is None, ahead + 1)]
         self.wanted = {each: self.selected(each) for each in turns}
-        if is_large:
+        if is_large:  # of others the prepared selections of a whole sweep are kept
             self._selected = dict(self.wanted)

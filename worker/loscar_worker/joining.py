@@ -12,11 +12,13 @@ from weakref import WeakValueDictionary
 from torch import nn
 from torch.optim import Optimizer
 
+from loscar_core.codec.buffers import Buffers
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import parse_rejoin
 from loscar_core.protocol.history import incarnation_of
 from loscar_core.protocol.layout import Shard
 from loscar_core.worker.engine import WorkerEngine
+from loscar_wire.memory import in_workers_file
 from loscar_wire.transport import ClientSecurity, check_secrecy, parse_servers
 from loscar_worker.connection import ConnectionOptions
 from loscar_worker.copies import innermost
@@ -150,6 +152,7 @@ def join(
                 shard=shard,
                 secret=secret,
                 over=over,
+                buffers=Buffers(in_workers_file),
             )
             engine.held_back = len(targets_of) > 1  # no shard should wait for this worker before all have welcomed it
             shards.append((engine, ConnectionOptions(targets, security, connect_timeout_s, server_timeout_s)))

@@ -48,6 +48,10 @@ from loscar_worker.places import HostCopy, Selected, halves
 NOWHERE = Selected(0, ())
 NOTHING = np.empty(0, np.float32)
 
+MOST_WAITING = 1 / 6
+"""Share of a very large model whose averages may wait in memory. With a step as long as the fastest worker's it is an
+eighth at most; those of a longer one, or of an evaluation, wait in files."""
+
 ARRIVAL_S = 0.002
 """How often to look whether a GPU has copied what is to be sent."""
 
@@ -93,6 +97,7 @@ class LoopHalf:
         self._selected: tuple[int, Selected] | None = None  # prepared selection of the last announced round
         self._ahead: Ahead | None = None  # while rounds are answered as soon as they open
         self._arriving: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
+        self._spill = NOTHING  # the rest of the file in which averages wait
 
     @property
     def method(self) -> Method:
@@ -208,13 +213,28 @@ class LoopHalf:
         for at in reversed(range(len(self.mailbox.updates))):
             old = self.mailbox.updates[at]
             if not _is_of_sweep(old.update):
-                return new  # it may change the same coordinates
+                break  # it may change the same coordinates
             if old.selected.size and turn(old.update.plan, dimension) == same:
                 self.mailbox.updates[at] = replace(old, selected=NOWHERE, values=())
                 for joined, values in zip(old.values, new.values, strict=True):
                     torch.add(values, joined, alpha=new.keep, out=joined)
                 return replace(new, values=old.values, keep=old.keep * new.keep)
-        return new
+        return self._spilled(new) if dimension >= self.engine.sizes.rounded else new
+
+    def _spilled(self, new: ReadyUpdate) -> ReadyUpdate:
+        """An average with its values in a file, if too many wait already. Several share one, since each stays open."""
+        most = int(MOST_WAITING * self.engine.layout.dimension)
+        if sum(each.selected.size for each in (*self.mailbox.updates, new)) <= most:
+            self._spill = NOTHING
+            return new
+        values = []
+        for each in new.values:
+            size = -(-each.nbytes // 4)
+            if self._spill.size < size:
+                self._spill = self.engine.buffers.spill(max(size, most // 2))
+            room, self._spill = np.split(self._spill, [size])
+            values.append(torch.from_numpy(room).view(each.dtype)[: each.numel()].copy_(each))
+        return replace(new, values=values)
 
     def _contribute(self, snapshot: Snapshot, reject: Callable[[], None] = lambda: None) -> None:
         """Contribute to a round; `reject` is called if it was too late."""
@@ -278,11 +298,10 @@ class LoopHalf:
                 return ReadyUpdate(_light(effect), now, selected, values, merge.keep, merge.distance, taken=taken)
             case Moved(indices, anchor, new_anchor):
                 selected = view.select(indices)
-                if effect.long_absence:
-                    before, values = (view.prepare(selected, each) for each in (anchor, new_anchor - anchor))
-                    return ReadyUpdate(effect, now, selected, values, before=before)
-                values = view.prepare(selected, np.subtract(new_anchor, anchor, out=new_anchor))
-                return ReadyUpdate(_light(effect), now, selected, values)
+                before, values = (view.prepare(selected, each) for each in (anchor, new_anchor))
+                dtypes = [view.storages[number].dtype for number, _, _ in selected.pieces]
+                update = effect if effect.long_absence else _light(effect)
+                return ReadyUpdate(update, now, selected, values, before=before, dtypes=dtypes)
             case Reset(indices, values_):
                 selected = view.select(indices)
                 return ReadyUpdate(effect, now, selected, view.prepare(selected, values_), keep=0.0)

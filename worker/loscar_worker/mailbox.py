@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
 from loscar_core.errors import LoscarError, SessionFailedError
@@ -16,7 +17,7 @@ from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.plan import RoundPlan
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.updates import RoundOpen, RunEnded, Update
-from loscar_worker.places import HostCopy, Selected, uploaded
+from loscar_worker.places import HostCopy, Selected, held, uploaded
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +91,8 @@ class ReadyUpdate:
         selected: its coordinates.
         values, keep: see above.
         distance: see `Merge`.
-        before: the anchor's old values, for `Moved` after a long absence.
+        before: for `Moved`, the anchor's old values; `values` are its new ones then, see `moved`.
+        dtypes: for `Moved`, in which the model has each piece.
         taken: the copies that this worker's contribution was made from, if it was not a snapshot for the round.
     """
 
@@ -101,11 +103,17 @@ class ReadyUpdate:
     keep: float = 1.0
     distance: float | None = None
     before: Sequence[Tensor] = ()
+    dtypes: Sequence[torch.dtype] = ()
     taken: Copies | None = None
+
+    def moved(self, piece: int, here: slice) -> tuple[Tensor, Tensor]:
+        """For `Moved`: some of the anchor's old values and their change, as the model would hold them; float32."""
+        old, new = (held(each[piece][here], self.dtypes[piece]) for each in (self.before, self.values))
+        return old, new - old
 
     def applied(self, live: Tensor, piece: int, here: slice) -> Tensor:
         """New values of some coordinates; arguments as for `ModelView.change`."""
-        values = uploaded(self.values[piece][here], live.device)
+        values = uploaded(self.moved(piece, here)[1] if self.before else self.values[piece][here], live.device)
         if self.keep == 0:
             return values
         return live + values if self.keep == 1 else live * self.keep + values

@@ -347,12 +347,15 @@ class ModelView:
         self.load_statistics(statistics)
         changed = not np.array_equal(before, self.statistics(), equal_nan=True)
         for tensor in self._parameters:
-            own = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape).to(tensor)
+            values = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape)
             start += tensor.numel()
-            if not torch.equal(tensor, own):
-                changed = True
-                with torch.no_grad():
-                    tensor.copy_(own)
+            # In pieces, since a narrower dtype takes a copy; on a GPU each piece would take a wait.
+            pieces = 1 + tensor.numel() // self._sizes.gathered if tensor.is_cpu else 1
+            both = (each.view(each.shape or 1).chunk(pieces) for each in (tensor.detach(), values))
+            for live, piece in zip(*both, strict=True):
+                if not torch.equal(live, own := piece.to(live)):
+                    changed = True
+                    live.copy_(own)
         return changed
 
     @contextmanager

@@ -23,7 +23,8 @@ HOST = torch.device("cpu")
 
 GPUS = ("cuda", "xpu", torch._C._get_privateuse1_backend_name())
 """Types of devices that work through streams, beside the host; the last is the one that another package may have added
-to PyTorch, such as `npu`."""
+to PyTorch, such as `npu`. Not `mps`: its copies that do not wait may deliver wrong values
+(https://github.com/pytorch/pytorch/issues/189690)."""
 
 MOST_ON_DEVICE = 1 << 19
 """Coordinates that take memory beside the model at a time if it is on a GPU."""
@@ -105,7 +106,7 @@ class HostCopy:
             write_at(self._values, among, values)
         else:
             assert isinstance(among, slice)
-            self._values[among] = values - torch.from_numpy(self._anchor(among))
+            self._values[among] = values.cpu() - torch.from_numpy(self._anchor(among))
 
     @property
     def arrived(self) -> bool:
@@ -134,6 +135,13 @@ class HostCopy:
 def halves(size: int, buffers: Buffers) -> Tensor:
     """A bfloat16 vector with arbitrary values."""
     return torch.from_numpy(buffers.take(-(-size // 2))).view(torch.bfloat16)[:size]
+
+
+def held(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Float32 values as a tensor of that dtype would hold them, as `Narrow` rounds."""
+    if dtype.itemsize >= values.itemsize:
+        return values
+    return values.clamp(torch.finfo(dtype).min, torch.finfo(dtype).max).to(dtype).float()
 
 
 def fetched(values: Tensor) -> HostCopy:

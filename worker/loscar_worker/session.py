@@ -413,7 +413,7 @@ class Session(BaseSession):
             return
         self._require_own_model()
         parts = [background.consensus() for background in self._backgrounds]
-        vector, statistics = (np.concatenate(each) for each in zip(*parts, strict=True))
+        vector, statistics = parts[0] if len(parts) == 1 else map(np.concatenate, zip(*parts, strict=True))
         self._lent = True
         try:
             with self._view.replaced(vector, statistics):
@@ -466,8 +466,8 @@ class Session(BaseSession):
         self._view.wait()
         return {
             "shards": list(map(self._exported, self.halves, self._backgrounds)),
-            "live": torch.from_numpy(self._view.vector().copy()),
-            "live_statistics": torch.from_numpy(self._view.statistics().copy()),
+            "live": torch.from_numpy(self._view.vector()),
+            "live_statistics": torch.from_numpy(self._view.statistics()),
             "frozen": [list(segment.sketch) for segment in self._view.frozen()],
             "steps": self.steps,
             "averages": self._averages,

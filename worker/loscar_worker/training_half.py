@@ -392,13 +392,14 @@ class TrainingHalf:
         if self._rejoin is RejoinKind.PROJECT:
             dot = norm = 0.0
             for live, piece, here in self._view.read(ready.selected):
-                gain = ready.values[piece][here].double()  # on the host, since not all devices have float64
-                dot += float(((live.cpu() - ready.before[piece][here]).double() * gain).sum())
+                anchor, gain = ready.moved(piece, here)
+                gain = gain.double()  # on the host, since not all devices have float64
+                dot += float(((live.cpu() - anchor).double() * gain).sum())
                 norm += float(gain.square().sum())
             beta = projection(dot, norm)
 
         def rejoined(live: Tensor, piece: int, here: slice) -> Tensor:
-            anchor, gain = (uploaded(each[piece][here], live.device) for each in (ready.before, ready.values))
+            anchor, gain = (uploaded(each, live.device) for each in ready.moved(piece, here))
             return anchor + gain * (1 - beta) + (live - anchor) * keep
 
         self._view.change(ready.selected, rejoined)

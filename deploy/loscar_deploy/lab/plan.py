@@ -23,6 +23,7 @@ from loscar_core.server.limits import ServerLimits
 from loscar_deploy.links.spec import DirectionSpec, LinkSpec
 from loscar_deploy.simulate.command import Simulation
 from loscar_deploy.simulate.simulation import SimulationPlan, SimulationResult
+from loscar_worker.loop_half import MOST_WAITING
 from loscar_worker.round_record import RoundRecord
 from loscar_worker.tasks.base import ArrayDataset, Batch, Task
 
@@ -183,6 +184,8 @@ class Plan:
         narrow = self.question.config.value_type is not ValueType.FLOAT32
         making = 19 * k if self.question.config.selection is SelectionKind.RANDOM else 0
         arriving = min(d, k * max(seat.step_s for seat in self.question.seats) / self.round_s)
+        if d >= Sizes().rounded:  # in two bytes each, and the rest in files
+            arriving = min(arriving, MOST_WAITING * d) / 2
         worker = (8 if small else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
         server = (12 if narrow and small else 8) * d + (16 if narrow else 12) * k + 2 * self.payload + making
         return worker, server + 4 * k * self.question.workers + 4 * d * self.workers_aside
@@ -220,7 +223,7 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
 
     usual = Sizes()
     part, large = max(_PART, usual.part * small // size), max(1, usual.large * small // size)
-    sizes = replace(usual, part=part, large=large)
+    sizes = replace(usual, part=part, large=large, rounded=small + (size < usual.rounded))
     plan = SimulationPlan(
         _SmallModel(small, len(seats), alike=alike),
         config,
