@@ -5,12 +5,15 @@ such a line. The same with larger buffers, and over a short way:
 
     a stream      bytes over one TCP connection
     gRPC          the same in gRPC's messages, as LOSCAR sends them
+    a worker      joins a run whose model has as many bytes; with all that it does before and after they travel
+    four shards   the same with four servers on one host, and so four connections
 
-    sudo python benchmarks/links/fat_line.py                      a minute, needs root, and both cores for itself
+    sudo python benchmarks/links/fat_line.py             four minutes, needs root, and both cores for itself
 """
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -37,6 +40,15 @@ stream = socket.create_connection((sys.argv[1], int(sys.argv[2])))
 while stream.recv_into(buffer):
     pass
 print(time.perf_counter() - started)
+"""
+JOIN = """
+import sys, time, torch, loscar, loscar_worker.joining
+torch.set_num_threads(1)
+model = torch.nn.ParameterList([torch.randn(int(sys.argv[2]) // 4)])
+started = time.perf_counter()
+loscar.join(sys.argv[1], model)
+print(time.perf_counter() - started, flush=True)
+sys.stdin.read()
 """
 FULL = 0.6
 """Least share of what a short way carries that a long one carries with larger buffers."""
@@ -70,6 +82,19 @@ class Hosts(ExitStack):
         port = self.start(0, bare).stdout.readline().strip()
         return float(self.start(1, [*bare, "--from", port, "--bytes", str(size)]).stdout.readline())
 
+    def join_s(self, size: int, shards: int) -> float:
+        """Of a worker behind the line. Another one has begun the run, and takes no steps."""
+        flags = ["server", "--listen", f"{self.server}:0", "--insecure", "--json", "--log-level", "error"]
+        flags += ["--run-id", "line", "--workers", "1", "--local-steps", "1"]
+        started = [self.start(0, _bench.loscar([*flags, "--shard", f"{i}/{shards}"])) for i in range(shards)]
+        addresses = ";".join(json.loads(server.stdout.readline())["listening"] for server in started)
+        for host in (0, 1):
+            started.append(self.start(host, [sys.executable, "-c", JOIN, addresses, str(size)]))
+            seconds = float(started[-1].stdout.readline())
+        for process in reversed(started):
+            process.kill()
+        return seconds
+
 
 def main() -> int:
     parser = _bench.parser(__doc__)
@@ -81,10 +106,11 @@ def main() -> int:
     rows, found = [], []
     for rtt, buffers in (("2ms", None), ("100ms", None), ("100ms", options.buffers)):
         with Hosts(f"rtt={rtt},rate={options.rate}", buffers) as hosts:
-            rates = [size / 1e6 / seconds for seconds in (hosts.stream_s(size), hosts.grpc_s(size))]
+            times_s = hosts.stream_s(size), hosts.grpc_s(size), hosts.join_s(size, 1), hosts.join_s(size, 4)
+        rates = [size / 1e6 / seconds for seconds in times_s]
         found.append(rates)
         rows.append([rtt, "larger" if buffers else "as they are", *(f"{rate:.0f}" for rate in rates)])
-    headings = ["round trip", "buffers", "a stream, MB/s", "gRPC, MB/s"]
+    headings = ["round trip", "buffers", "a stream, MB/s", "gRPC", "a worker", "four shards"]
     result = {
         "megabytes": options.megabytes,
         "rate": options.rate,

@@ -1,4 +1,4 @@
-"""A billion parameters: what joining, rounds, a newcomer, a killed server, the end and `fetch` cost.
+"""A billion parameters: what joining, rounds, a newcomer, a cut link, a killed server, the end and `fetch` cost.
 
 A Llama of 1.1 billion parameters in bfloat16, with random weights, trains on two machines, each behind a link of 100
 Mbit/s: once with LoRA, once with all weights. Each step takes one short sequence, and frees the gradients as it goes.
@@ -7,21 +7,24 @@ In both, the phases are
     joining       the second machine joins the first one, and the run begins
     rounds        two minutes of training
     a newcomer    one machine is killed, and another one takes its place
+    a cut link    carries nothing for longer than a lease; from then until its machine takes part again
     the server    is killed and started again, until both machines are back
     the end       from `loscar stop` until both have the final model
     fetch         the final model, from the server, without a link
 
-Memory, in GB: what a worker takes beside its model and its steps, and the server beside its libraries, at most in each
-phase. Bytes: of all messages, to and from the server.
+Memory, in GB and without pages of files, at most in each phase: what a worker takes beside its model and its steps, the
+server beside its libraries, and `loscar fetch` in all. Bytes: of all messages, to and from the server. In the end both
+machines and the file must have the same weights.
 
     python benchmarks/memory/billion.py --lora          ten minutes, 8 GB
-    python benchmarks/memory/billion.py                 half an hour, 22 GB: nothing else fits on a machine of 24 GB
+    python benchmarks/memory/billion.py                 40 minutes, all memory of a machine of 24 GB, 45 GB of its disk
     python benchmarks/memory/billion.py --layers 2 --link rate=1gbit        a smaller one, to try it
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import select
 import signal
@@ -29,15 +32,30 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from benchmarks import _bench
-from benchmarks.memory.large_model import WORKER, OwnMemory, Processes, memory, reset
+from safetensors import safe_open
 
-ROUNDS_S, TOKENS, RATE = 120.0, 16, 1e-4
+from benchmarks import _bench
+from benchmarks.memory.large_model import JOIN, SERVER, WORKER, OwnMemory, Processes, bare_transfer, memory
+from loscar_core.errors import ConnectError
+from loscar_core.server.status import RunStatus
+from loscar_deploy.run.client import Client
+from loscar_wire.transport import ClientSecurity
+
+ROUNDS_S, CUT_S, TOKENS, RATE = 120.0, 30.0, 16, 1e-4
 LORA = 0.05
 """Most memory of a worker with LoRA, in units of the base."""
+SAMPLED = 16
+"""The bare transfer is timed with this part of the model."""
+
+
+def checksum(tensors: Iterable[Any]) -> int:
+    """Of some arrays, in any order."""
+    return sum(zlib.crc32(each) for each in tensors)
 
 
 def train(address: str, layers: int, lora: bool) -> None:
@@ -80,23 +98,22 @@ def train(address: str, layers: int, lora: bool) -> None:
 
     keep_freed_memory()  # as joining does: what a step has freed counts as the steps' own
     step()
-    reset("self")
-    started = time.monotonic()
+    own, started = OwnMemory("self"), time.monotonic()
     step()
-    step_s, bare = time.monotonic() - started, memory("self")
-    reset("self")
+    step_s = time.monotonic() - started
+    own.bare += own.taken()
     print(json.dumps({**sizes, "step_s": round(step_s, 1)}), flush=True)
     started = time.monotonic()
     with loscar.join(address, model) as session:
         print(json.dumps(time.monotonic() - started), flush=True)
         while not session.finished:
             if select.select([sys.stdin], [], [], 0)[0] and sys.stdin.readline():
-                print(json.dumps([memory("self") - bare, session.steps]), flush=True)
-                reset("self")
+                print(json.dumps(own.taken()), flush=True)
             step()
             session.step()
         print(json.dumps("over"), flush=True)
-    print(json.dumps([memory("self") - bare, session.steps]), flush=True)
+    print(json.dumps(own.taken()), flush=True)
+    print(json.dumps(checksum(p.detach().float().numpy() for p in trained)), flush=True)
 
 
 class Trial(Processes):
@@ -110,7 +127,9 @@ class Trial(Processes):
         self.address = ""
         self.workers: list[Any] = []
         self.worker_most: list[int] = []  # bytes, by phase
-        self._began = time.monotonic()
+        self.server_most: list[int] = []
+        self.newcomer_s, self.same = 0.0, False
+        self._libraries = 0  # bytes of a server without a model
         self.serve()
 
     def serve(self) -> None:
@@ -118,8 +137,9 @@ class Trial(Processes):
         flags = ["server", "--listen", self.address or "127.0.0.1:0", "--json", "--log-level", "info", "--workers", "2"]
         flags += ["--checkpoints", str(self._folder / "checkpoints"), "--resume", "--run-id", "billion"]
         self.server = self.start(_bench.loscar(flags))
+        self._own, self._bytes = OwnMemory(self.server.pid), 0  # from before it reads its checkpoint
         self.address = json.loads(self.server.stdout.readline())["listening"]
-        self._own, self._bytes = OwnMemory(self.server.pid), 0
+        self._own.bare = self._libraries = self._libraries or memory(self.server.pid)
 
     def join(self) -> None:
         """Start a machine."""
@@ -132,54 +152,86 @@ class Trial(Processes):
     def hear(worker: Any) -> Any:
         return json.loads(worker.stdout.readline())
 
-    def status(self) -> dict[str, Any]:
-        command = _bench.loscar(["status", "--server", self.address, "--json"])
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        return dict(json.loads(done.stdout)) if done.returncode == 0 else {}
+    def status(self, wanted: Callable[[RunStatus], bool] = lambda _: True) -> RunStatus:
+        """The server's, once it is as wanted."""
 
-    def phase(self, name: str, seconds: float | None = None, *, over: bool = False) -> None:
-        """A phase is over: note its time, unless it was measured elsewhere, memory and bytes."""
-        seconds = time.monotonic() - self._began if seconds is None else seconds
-        status = {} if over else self.status()
-        sent = status.get("bytes_in", 0) + status.get("bytes_out", 0)
+        async def look() -> RunStatus | None:
+            client = Client(self.address, ClientSecurity())
+            try:
+                return await client.status()
+            except ConnectError:
+                return None
+            finally:
+                await client.close()
+
+        while (found := asyncio.run(look())) is None or not wanted(found):
+            if any(process.poll() for process in (self.server, *self.workers)):
+                sys.exit("a process has died: is there memory enough?")
+            time.sleep(1)
+        return found
+
+    def all_back(self) -> float:
+        """Wait until both machines take part; returns how long that took."""
+        began = time.monotonic()
+        self.status(lambda found: sum(member.state == "active" for member in found.members) == 2)
+        return time.monotonic() - began
+
+    def phase(self, name: str, seconds: float, *, over: bool = False) -> None:
+        """A phase is over: note its time, memory and bytes."""
+        status = self.status()
+        sent = status.bytes_in + status.bytes_out
         for worker in () if over else self.workers:
             worker.stdin.write("\n")
-        most = max(self.hear(worker)[0] for worker in self.workers)
-        self.worker_most.append(most)
-        moved = "" if over else f"{(sent - self._bytes) / 1e9:.2f}"
-        self.rows.append([name, f"{seconds:.0f}", f"{most / 1e9:.2f}", f"{self._own.taken() / 1e9:.2f}", moved])
-        print(*self.rows[-1], self.said, status.get("round"), sep="  ", file=sys.stderr, flush=True)
-        self._bytes, self._began = sent, time.monotonic()
+        self.worker_most.append(max(map(self.hear, self.workers)))
+        self.note(name, seconds, self.worker_most[-1], sent - self._bytes)
+        self._bytes = sent
+
+    def note(self, name: str, seconds: float, taken: int, moved: int) -> None:
+        self.server_most.append(self._own.taken())
+        self.rows.append([name, f"{seconds:.0f}", *(f"{n / 1e9:.2f}" for n in (taken, self.server_most[-1], moved))])
+        print(*self.rows[-1], self.said, sep="  ", file=sys.stderr, flush=True)
 
 
 def measure(options: argparse.Namespace, folder: Path) -> Trial:
     with Trial(options, folder) as trial:
         trial.join()
         trial.join()
-        trial.phase("joining", min(trial.hear(worker) for worker in trial.workers))
+        trial.phase("joining", min(map(trial.hear, trial.workers)))
         time.sleep(ROUNDS_S)
-        trial.phase("rounds")
+        trial.phase("rounds", ROUNDS_S)
+
         trial.workers.pop().kill()
         trial.join()
-        trial.phase("a newcomer", trial.hear(trial.workers[-1]))
-        trial.server.send_signal(signal.SIGKILL)
+        trial.newcomer_s = trial.hear(trial.workers[-1])
+        trial.all_back()
+        trial.phase("a newcomer", trial.newcomer_s)
+
+        trial.last_link.send_signal(signal.SIGSTOP)
+        time.sleep(CUT_S)
+        trial.last_link.send_signal(signal.SIGCONT)
+        trial.phase("a cut link", trial.all_back())
+
+        began = time.monotonic()
+        trial.server.kill()
         trial.server.wait()
         trial.serve()
-        while sum(m["state"] == "active" for m in trial.status().get("members", ())) < 2:
-            time.sleep(0.5)
-        trial.phase("the server")
+        trial.all_back()
+        trial.phase("the server", time.monotonic() - began)
+
+        began = time.monotonic()
         subprocess.run(_bench.loscar(["stop", "--server", trial.address]), check=True, capture_output=True)
         for worker in trial.workers:
             assert trial.hear(worker) == "over"
-        model = str(folder / "model.safetensors")
-        began = time.monotonic()
-        subprocess.run(
-            _bench.loscar(["fetch", "--server", trial.address, "--out", model]), check=True, capture_output=True
-        )
-        fetched_s = time.monotonic() - began
-        trial._began += fetched_s
-        trial.phase("the end", over=True)
-        trial.rows.append(["fetch", f"{fetched_s:.0f}", "", "", f"{Path(model).stat().st_size / 1e9:.2f}"])
+        trial.phase("the end", time.monotonic() - began, over=True)
+        checksums = set(map(trial.hear, trial.workers))
+
+        model, began = folder / "model.safetensors", time.monotonic()
+        fetch = trial.start(_bench.loscar(["fetch", "--server", trial.address, "--out", str(model)]))
+        own = OwnMemory(fetch.pid, 0)
+        assert fetch.wait() == 0
+        trial.note("fetch", time.monotonic() - began, own.taken(), model.stat().st_size)
+        with safe_open(model, framework="numpy") as file:
+            trial.same = checksums == {checksum(map(file.get_tensor, file.keys()))}
         return trial
 
 
@@ -197,10 +249,19 @@ def main() -> int:
         trial = measure(options, Path(folder))
     headings = ("phase", "seconds", "a worker, GB", "the server, GB", "moved, GB")
     name = "billion_lora" if options.lora else "billion"
-    # Trained weights are averaged as float32, and the model is in bfloat16.
-    most = LORA * 2 * trial.said["parameters"] if options.lora else WORKER * 4 * trial.said["trained"]
-    target = _bench.Target("a worker, GB", max(trial.worker_most) / 1e9, "at most", most / 1e9)
-    return _bench.finish(name, options, {"link": options.link, **trial.said}, headings, trial.rows, [target])
+    targets = [_bench.Target("one model in the end", trial.same, "exactly", True)]
+    if options.lora:
+        base = 2 * trial.said["parameters"]
+        targets.append(_bench.Target("a worker, bases", max(trial.worker_most) / base, "at most", LORA))
+    else:
+        size = 4 * trial.said["trained"]  # it is averaged as float32
+        bare_s = SAMPLED * bare_transfer(trial.said["trained"] // SAMPLED, options.link)
+        targets += [
+            _bench.Target("a worker, models", max(trial.worker_most) / size, "at most", WORKER),
+            _bench.Target("the server, models", max(trial.server_most) / size, "at most", SERVER),
+            _bench.Target("join", trial.newcomer_s / bare_s, "at most", JOIN),
+        ]
+    return _bench.finish(name, options, {"link": options.link, **trial.said}, headings, trial.rows, targets)
 
 
 if __name__ == "__main__":

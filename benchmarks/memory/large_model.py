@@ -31,41 +31,41 @@ from benchmarks import _bare_transfer, _bench
 
 WORKER, SERVER, SERVER_JOINING, JOIN = 1.25, 1.1, 1.25, 1.1
 PHASES = ("start", "training", "a worker joins", "end")
-STEP_S, PHASE_S, TENSORS = 0.3, 15.0, 16
+PHASE_S, TENSORS = 15.0, 16
 BARE = _bare_transfer.__file__
 
 
-def memory(process: int | str, name: str = "VmHWM") -> int:
-    """Bytes of a process's memory: the most since `reset`, or now (VmRSS)."""
+def memory(process: int | str) -> int:
+    """Bytes of a process's memory, without pages of files, which the system can take back."""
     status = Path(f"/proc/{process}/status").read_text(encoding="utf-8")
-    return 1024 * int(status.split(f"{name}:")[1].split()[0])
-
-
-def reset(process: int | str) -> None:
-    """Forget the most memory so far."""
-    Path(f"/proc/{process}/clear_refs").write_text("5", encoding="utf-8")
+    return 1024 * int(status.split("RssAnon:")[1].split()[0])
 
 
 class OwnMemory:
-    """The most memory of a process, without pages of files, which the system can take back."""
+    """The most `memory` of a process.
 
-    def __init__(self, process: int | str) -> None:
-        self._process, self._bare, self._most = process, memory(process, "RssAnon"), 0
+    Args:
+        bare: bytes that do not count; by default those that it has now.
+    """
+
+    def __init__(self, process: int | str, bare: int | None = None) -> None:
+        self._process, self._most = process, 0
+        self.bare = memory(process) if bare is None else bare
         threading.Thread(target=self._look, daemon=True).start()
 
     def _look(self) -> None:
         with contextlib.suppress(OSError, IndexError):  # the process has ended
             while True:
-                self._most = max(self._most, memory(self._process, "RssAnon"))
+                self._most = max(self._most, memory(self._process))
                 time.sleep(0.02)
 
     def taken(self) -> int:
-        """Bytes beyond those at the start; the most since the last call."""
+        """Bytes beyond the bare ones; the most since the last call."""
         most, self._most = self._most, 0
-        return most - self._bare
+        return most - self.bare
 
 
-def worker(address: str, parameters: int) -> None:
+def worker(address: str, parameters: int, dtype: str, step_s: float) -> None:
     """Train until the run is over; each line that arrives begins the next phase."""
     import torch
     from torch import nn
@@ -76,8 +76,10 @@ def worker(address: str, parameters: int) -> None:
 
     torch.set_num_threads(1)
     each = parameters // TENSORS
-    model = nn.ParameterList(nn.Parameter(0.02 * torch.randn(each)) for _ in range(TENSORS))
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    model = nn.ParameterList(
+        nn.Parameter(0.02 * torch.randn(each, dtype=getattr(torch, dtype))) for _ in range(TENSORS)
+    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
     for p in model:
         p.grad = torch.full_like(p, 0.01)
     optimizer.step()
@@ -90,7 +92,7 @@ def worker(address: str, parameters: int) -> None:
                 found.append(own.taken())
             optimizer.step()
             session.step()
-            time.sleep(STEP_S)
+            time.sleep(step_s)
     found.append(own.taken())
     print(json.dumps([round(most / (4 * parameters), 3) for most in found]), flush=True)
 
@@ -107,8 +109,8 @@ class Processes(contextlib.ExitStack):
 
     def link(self, to: str, spec: str) -> str:
         """The address of a new link."""
-        said = self.start(_bench.loscar(["link", "--listen", "127.0.0.1:0", "--to", to, spec])).stdout.readline()
-        return str(said.split("listening on ")[1].split(",")[0])
+        self.last_link = self.start(_bench.loscar(["link", "--listen", "127.0.0.1:0", "--to", to, spec]))
+        return str(self.last_link.stdout.readline().split("listening on ")[1].split(",")[0])
 
 
 def bare_transfer(parameters: int, link: str) -> float:
@@ -121,8 +123,8 @@ def bare_transfer(parameters: int, link: str) -> float:
         return float(fetch.stdout.readline())
 
 
-def measure(parameters: int, link: str, options: list[str]) -> dict[str, Any]:
-    """The figures of one run."""
+def measure(parameters: int, link: str, options: list[str], training: list[str]) -> dict[str, Any]:
+    """The figures of one run, with these options of the server and of the workers."""
     with tempfile.TemporaryDirectory() as folder, Processes() as processes:
         flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", "2"]
         flags += ["--linger", "0s", "--checkpoints", folder, "--checkpoint-every", "10s"]
@@ -132,7 +134,7 @@ def measure(parameters: int, link: str, options: list[str]) -> dict[str, Any]:
 
         def join() -> None:
             command = [sys.executable, __file__, "--worker", processes.link(address, link)]
-            workers.append(processes.start([*command, "--params", str(parameters)]))
+            workers.append(processes.start([*command, "--params", str(parameters), *training]))
 
         def next_phase() -> None:
             server_most.append(own.taken())
@@ -167,13 +169,15 @@ def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--params", type=float, default=124e6)
     parser.add_argument("--link", default="rtt=20ms,rate=200mbit", help="as for loscar run (default %(default)s)")
+    parser.add_argument("--dtype", default="float32", help="of the weights; a model counts as float32 all the same")
+    parser.add_argument("--step", type=float, default=0.3, help="seconds between two steps (default 0.3)")
     parser.add_argument("--worker", metavar="ADDRESS", help="be a worker of the run there")
     arguments, options = parser.parse_known_args()
     parameters = int(arguments.params) // TENSORS * TENSORS
     if arguments.worker:
-        worker(arguments.worker, parameters)
+        worker(arguments.worker, parameters, arguments.dtype, arguments.step)
         return 0
-    found = measure(parameters, arguments.link, options)
+    found = measure(parameters, arguments.link, options, ["--dtype", arguments.dtype, "--step", str(arguments.step)])
     bare_s = bare_transfer(parameters, arguments.link)
     headings = ("phase", "a worker, models", "a newcomer", "the server")
     rows = [
