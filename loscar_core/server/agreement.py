@@ -6,7 +6,7 @@ their mean by
 
     ρ = r^1.5,   r = Σ‖δ̂ᵢ‖ / ‖Σδ̂ᵢ‖ within 1 and √k
 
-which is 1 where all agree, for each run of 128 selected coordinates by itself: these are neighbours in the model, and
+which is 1 where all agree, for each run of 512 selected coordinates by itself: these are neighbours in the model, and
 workers agree on some tensors more than on others. Exponent and size are measured. With an exponent of 1 the consensus
 moves as far as one worker; if averages are rare, each has to last for many steps, and more is better. Decoupled DiLoCo
 (arXiv 2604.21428) has a related rule for whole tensors.
@@ -23,7 +23,7 @@ EXPONENT = 1.5
 
 
 def norms(values: Floats) -> Floats:
-    """The length of each run of 128 values, the last of which may be shorter; ⌈n/128⌉ float32."""
+    """The length of each run of 512 values, the last of which may be shorter; ⌈n/512⌉ float32."""
     whole = values[: values.size // RUN * RUN].reshape(-1, RUN)
     rest = values[whole.size :]
     with np.errstate(over="ignore"):
