@@ -49,6 +49,8 @@ from loscar_wire.transport import ClientSecurity
 ROUNDS_S, CUT_S, TOKENS, RATE = 120.0, 30.0, 16, 1e-4
 LORA = 0.05
 """Most memory of a worker with LoRA, in units of the base."""
+BARE_STEPS = 3
+"""Steps before joining that tell what steps take: by themselves the first ones need 0.02 GB less than later ones."""
 SAMPLED = 16
 """The bare transfer is timed with this part of the model."""
 
@@ -99,8 +101,9 @@ def train(address: str, layers: int, lora: bool) -> None:
     keep_freed_memory()  # as joining does: what a step has freed counts as the steps' own
     step()
     own, started = OwnMemory("self"), time.monotonic()
-    step()
-    step_s = time.monotonic() - started
+    for _ in range(BARE_STEPS):
+        step()
+    step_s = (time.monotonic() - started) / BARE_STEPS
     own.bare += own.taken()
     print(json.dumps({**sizes, "step_s": round(step_s, 1)}), flush=True)
     started = time.monotonic()
