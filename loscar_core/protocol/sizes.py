@@ -70,6 +70,10 @@ class Sizes:
         """Whether a model of so many coordinates counts as large."""
         return dimension > self.large
 
+    def is_very_large(self, dimension: int) -> bool:
+        """Whether it is so large that memory counts for more than processor time, see `rounded`."""
+        return dimension >= self.rounded
+
     @property
     def mark(self) -> int:
         """Changes the checksum of contributions if rounds are cut in another way than usual: 32 bits, usually 0."""

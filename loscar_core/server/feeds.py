@@ -146,7 +146,7 @@ class Feeds:
         self._clock = clock
         self._members, self._config, self._limits = rounds.members, rounds.config, rounds.limits
         self._sizes = rounds.limits.sizes
-        self._very_large = rounds.replica.vector.size >= self._sizes.rounded
+        self._very_large = self._sizes.is_very_large(rounds.replica.vector.size)
 
     # --- the state ------------------------------------------------------------------------------------------
 

@@ -115,7 +115,9 @@ class ServerRound:
         self._norm_bound = norm_bound
         # While a low slot is late, all others wait: decoded, 32 of them would take as much memory as the model.
         as_sent = limits.aggregate is Aggregate.MEAN and norm_bound is None
-        self._waits_encoded = as_sent and dimension >= limits.sizes.rounded and plan.value_type is not ValueType.FLOAT32
+        self._waits_encoded = (
+            as_sent and limits.sizes.is_very_large(dimension) and plan.value_type is not ValueType.FLOAT32
+        )
 
     def carry(self, remainder: Floats) -> None:
         """There is a remainder now, though there was none when the round opened. Nothing is answered yet."""

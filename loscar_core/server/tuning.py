@@ -147,7 +147,7 @@ class Tuning:
         self._fewest = fewest_rounds(dimension, sizes)
         self._has_length, self._has_type = fixed is None, config.value_type is None
         self._cycle_steps = LARGE_CYCLE_STEPS if sizes.is_large(dimension) and fixed is None else CYCLE_STEPS
-        self._saves_memory = dimension >= sizes.rounded
+        self._saves_memory = sizes.is_very_large(dimension)
         self._has_pause = config.sync_interval_s is None and not config.fixed_pace
         self.value_type = config.value_type or (ValueType.INT4 if last is None else last.value_type)
         self.pause_s = 0.0 if config.fixed_pace else config.sync_interval_s or SHORTEST_S

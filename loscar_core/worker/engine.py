@@ -413,7 +413,7 @@ class WorkerEngine:
 
         Another thread may call both: if the anchor changes meanwhile, the copy is old, and is not contributed.
         """
-        if self.config is None or plan.kind.ends or self.anchor.vector.size < self.sizes.rounded:
+        if self.config is None or plan.kind.ends or not self.sizes.is_very_large(self.anchor.vector.size):
             return None
         where = plan.where(self.config.seed, self.anchor.vector.size)
         if not isinstance(where, slice):

@@ -72,7 +72,7 @@ class WorkerRound:
         self.parts = plan.parts(seed, dimension, statistics, sizes)
         self.value_parts = [part for part in self.parts if not part.statistics]
         self._buffers = buffers or Buffers()
-        self._keeps = dimension < sizes.rounded  # what it sends; a very large model's is decoded from the messages
+        self._keeps = not sizes.is_very_large(dimension)  # what it sends; else that is decoded from the messages
         self._statistics: dict[int, Floats] = {}  # by part, the new ones of those that have changed
         self.included = [b""] * len(self.parts)
         self.filled = [0] * len(self.parts)

@@ -158,7 +158,7 @@ class Transfer:
         if statistics > anchor.statistics.size:
             raise MalformedError(f"{statistics} statistics are to follow, of {anchor.statistics.size}")
         replaces = missed is None and not first
-        spills = replaces and dimension >= self._sizes.rounded
+        spills = replaces and self._sizes.is_very_large(dimension)
 
         def room(count: int) -> Floats:
             return self._buffers.spill(count) if spills else np.empty(count, np.float32)

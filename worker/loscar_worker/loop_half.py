@@ -219,7 +219,7 @@ class LoopHalf:
                 for joined, values in zip(old.values, new.values, strict=True):
                     torch.add(values, joined, alpha=new.keep, out=joined)
                 return replace(new, values=old.values, keep=old.keep * new.keep)
-        return self._spilled(new) if dimension >= self.engine.sizes.rounded else new
+        return self._spilled(new) if self.engine.sizes.is_very_large(dimension) else new
 
     def _spilled(self, new: ReadyUpdate) -> ReadyUpdate:
         """An average with its values in a file, if too many wait already. Several share one, since each stays open."""
@@ -292,7 +292,7 @@ class LoopHalf:
                 if merge is None:
                     return ReadyUpdate(_light(effect), now, NOWHERE, taken=taken)
                 values = view.prepare(selected, merge.values)
-                if merge.keep and self.engine.layout.dimension >= self.engine.sizes.rounded:
+                if merge.keep and self.engine.sizes.is_very_large(self.engine.layout.dimension):
                     # What this rounds off stays in x - a.
                     values = [halves(each.numel(), self.engine.buffers).copy_(each) for each in values]
                 return ReadyUpdate(_light(effect), now, selected, values, merge.keep, merge.distance, taken=taken)

@@ -184,7 +184,7 @@ class Plan:
         narrow = self.question.config.value_type is not ValueType.FLOAT32
         making = 19 * k if self.question.config.selection is SelectionKind.RANDOM else 0
         arriving = min(d, k * max(seat.step_s for seat in self.question.seats) / self.round_s)
-        if d >= Sizes().rounded:  # in two bytes each, and the rest in files
+        if Sizes().is_very_large(d):  # in two bytes each, and the rest in files
             arriving = min(arriving, MOST_WAITING * d) / 2
         worker = (8 if small else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
         server = (12 if narrow and small else 8) * d + (16 if narrow else 12) * k + 2 * self.payload + making
@@ -223,7 +223,7 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
 
     usual = Sizes()
     part, large = max(_PART, usual.part * small // size), max(1, usual.large * small // size)
-    sizes = replace(usual, part=part, large=large, rounded=small + (size < usual.rounded))
+    sizes = replace(usual, part=part, large=large, rounded=small if usual.is_very_large(size) else small + 1)
     plan = SimulationPlan(
         _SmallModel(small, len(seats), alike=alike),
         config,
