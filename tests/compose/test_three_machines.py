@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from ipaddress import ip_network
 from pathlib import Path
 
 import numpy as np
@@ -92,7 +93,9 @@ def machines(engine: Engine, stacks: Callable[..., Stack], tmp_path: Path) -> di
     for name, line in stand_ins.items():
         (programs / name).write_text(f"#!/bin/bash\n{line}\n", encoding="utf-8")
         (programs / name).chmod(0o755)
-    gateway = call("docker", "network", "inspect", "bridge", "-f", "{{(index .IPAM.Config 0).Gateway}}").stdout.strip()
+    bridge = json.loads(call("docker", "network", "inspect", "bridge", "-f", "{{json (index .IPAM.Config 0)}}").stdout)
+    # An engine that runs for the first time names no gateway, and takes the subnet's first address.
+    gateway = bridge.get("Gateway") or str(ip_network(bridge["Subnet"])[1])
     with socket.socket() as probe:
         probe.bind((gateway, 0))
         host = f"{gateway}:{probe.getsockname()[1]}"
