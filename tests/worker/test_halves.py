@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -406,3 +407,23 @@ def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
     assert learned.min() > 10 * PLACE
     for half in bench.halves:
         np.testing.assert_allclose(half.live_values(), 1 + learned, rtol=0.01)
+
+
+def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
+    """The server may change the size and the value type of rounds any number of times."""
+    size = 1 << 16
+    bench = Bench(1, size=size, local_steps=None)
+    (half,) = bench.halves
+    bench.deliver()
+    assert bench.machine.rounds is not None
+    tuning = bench.machine.rounds.tuning
+    tracemalloc.start()
+    try:
+        for length, kind in product((4, 8), ValueType):
+            tuning.count, tuning.value_type, last = size // length, kind, half.round + 2 * length
+            while half.round < last:
+                bench.step(half)
+        kept = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert kept < 3 * 8 * size

@@ -96,6 +96,8 @@ class Ahead:
         plan = turn(plan, self._dimension)
         found = self._selected.get(plan)
         if found is None:
+            if not plan.is_like(next(iter(self._selected), plan)):
+                self._selected = {}  # rounds have another size or value type now: each would keep a sweep's indices
             config = self._engine.config
             assert config is not None
             known = plan.where(config.seed, self._dimension) if where is None else where
