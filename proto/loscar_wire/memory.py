@@ -70,9 +70,11 @@ def return_large_arrays() -> None:
     """For a server: from now on return arrays of 4 MiB and more when they are freed. Smaller ones stay on the heap.
 
     By itself glibc keeps arrays of up to 32 MiB on its heap, which then has gaps: with a model of 60 million parameters
-    the server took a whole model more.
+    the server took a whole model more. Once it is told one limit it no longer adapts the other, and would return all
+    but 128 KiB at the heap's end: each part of each contribution would need fresh pages.
     """
     _call("mallopt", M_MMAP_THRESHOLD, 1 << 22)
+    _call("mallopt", M_TRIM_THRESHOLD, 1 << 24)
 
 
 def keep_freed_memory() -> None:

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have other rules")
+
 FAULTS = """
 import resource
 import numpy as np
@@ -29,9 +31,26 @@ print(given_back, step())
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have other rules")
 def test_a_step_gets_the_memory_that_the_last_one_freed() -> None:
     """Not new pages from the operating system."""
     done = subprocess.run([sys.executable, "-c", FAULTS], capture_output=True, text=True, check=True)
     given_back, kept = map(int, done.stdout.split())
     assert kept < 100 < given_back
+
+
+PARTS = """
+import resource
+import numpy as np
+from loscar_wire.memory import return_large_arrays
+
+return_large_arrays()
+for _ in range(3):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    parts = [np.ones(1 << 18, np.float32) for _ in range(4)]
+    del parts
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+def test_a_server_decodes_parts_in_the_memory_of_earlier_ones() -> None:
+    assert int(subprocess.run([sys.executable, "-c", PARTS], capture_output=True, text=True, check=True).stdout) < 100
