@@ -26,7 +26,8 @@ def pack(values: Payload) -> tuple[bytes, int]:
     planes = np.frombuffer(values, np.uint8).reshape(-1, _PLANES).T[::-1]
     deflate = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS, zlib.DEF_MEM_LEVEL, zlib.Z_HUFFMAN_ONLY)
     highest = deflate.compress(planes[0].tobytes()) + deflate.flush()
-    kept = max((i for i in range(1, _PLANES) if planes[i].any()), default=0)
+    used = int(np.bitwise_or.reduce(np.frombuffer(values, "<u4"))).to_bytes(_PLANES, "big")
+    kept = len(used[1:].rstrip(b"\0"))
     return b"".join((highest, *(plane.tobytes() for plane in planes[1 : kept + 1]))), len(highest)
 
 
