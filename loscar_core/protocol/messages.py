@@ -87,6 +87,9 @@ ANY_RUN = "any-run"
 PACKED = "packed"
 """Capability: the worker reads packed vectors, see `VectorChunk`."""
 
+SKIPS = "skips"
+"""Capability: while a whole state arrives, the worker needs no answers for coordinates that are still to come."""
+
 FURTHER_ADDRESS = "further-address"
 """Capability: this server is not the first of the worker's addresses, so no run begins here."""
 
@@ -124,7 +127,7 @@ class Hello:
         digest: the anchor's digest.
         lineage: which terms closed the rounds below `position`.
         recent: the last rounds that it committed, oldest first.
-        capabilities: optional features: `OTHER_SERVERS`, `FURTHER_ADDRESS`, `ANY_RUN`, `JOINED`, `PACKED`.
+        capabilities: optional features: `OTHER_SERVERS`, `FURTHER_ADDRESS`, `ANY_RUN`, `JOINED`, `PACKED`, `SKIPS`.
         partial: of a state that was being sent to it when the last stream broke.
         shard: the shard that it expects here.
         secret: for `history.incarnation_of`. Without one, any process can take over its incarnation and name.
@@ -445,7 +448,7 @@ class Answer:
 
     Attributes:
         round, part, offset: as in `Contribution`.
-        values: encoded values.
+        values: encoded values; none for statistics that are as they were, and for a part that the worker `SKIPS`.
         included: with the first slice: the slots in the sum, one bit each.
         indices, base, total: see `loscar_core.protocol.sparse`; not used with a seeded selection.
     """

@@ -13,6 +13,7 @@ from loscar_core.errors import WrongRoundError
 from loscar_core.protocol.history import Lineage, Position
 from loscar_core.protocol.messages import (
     RECENT_SENT,
+    Answer,
     CatchUp,
     Hello,
     Partial,
@@ -199,8 +200,8 @@ class Feeds:
             else:  # a commit would have to wait behind too much
                 stream.growth = max(1, stream.growth // 2)
             stream.since_s = now
-            messages = range(max(1, stream.growth // LARGER))
-            return [Send((member.peer,), self._next_slice(member, stream, now)) for _ in messages if member.stream]
+            slices = range(max(1, stream.growth // LARGER))
+            return [Send((member.peer,), message) for _ in slices for message in self._next_slice(member, now)]
         if not member.needs_state:
             return []
         # Its replica is at `sent_round`.
@@ -237,21 +238,31 @@ class Feeds:
             messages.append(next_slice(state, patch))
         while member.stream is not None and member.stream.indices is not None:
             # All at once: there must be no commit within a partial catch-up.
-            messages.append(self._next_slice(member, member.stream, now))
-        messages += of.announcement(self._clock.elapsed_s(now))
-        if member.stream is not None:
-            messages.append(self._next_slice(member, member.stream, now))
+            messages += self._next_slice(member, now)
+        opened = of.announcement(self._clock.elapsed_s(now))
+        messages += (message for message in opened if not (member.skips and isinstance(message, Answer)))
+        messages += self._next_slice(member, now)
         return [Send((member.peer,), message) for message in messages]
 
-    def _next_slice(self, member: Member, stream: Stream, now: float) -> VectorChunk:
-        chunk = next_slice(self._rounds.followed_by(member).replica, stream)
+    def _next_slice(self, member: Member, now: float) -> list[ServerMessage]:
+        """The next message of a member's stream, if it has one; after the last, the answers that it was not sent."""
+        if (stream := member.stream) is None:
+            return []
+        messages: list[ServerMessage] = [next_slice(self._rounds.followed_by(member).replica, stream)]
         if member.joined_s <= self.since_s:
             self.last_s = now
         if stream.offset == stream.total:
+            if member.skips and self._rounds.open is not None:
+                messages += self._rounds.open.closed_answers()
             member.become_caught_up()
             if stream.indices is None and self._very_large:
                 member.loads_until_s = now + self._limits.round_cap_s
-        return chunk
+        return messages
+
+    def answered(self, current: ServerRound) -> list[ServerEffect]:
+        """All parts of a round are answered: send what they need of that to the members that skip."""
+        skipping = ((m.peer, m.stream) for m in self._members.by_peer.values() if m.stream is not None and m.skips)
+        return [Send((peer,), answer) for peer, stream in skipping for answer in current.answers_for(stream.offset)]
 
     def committed(self, current: ServerRound) -> None:
         """A round was committed, and its answers were queued for all members that follow."""

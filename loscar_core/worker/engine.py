@@ -34,6 +34,7 @@ from loscar_core.protocol.messages import (
     FURTHER_ADDRESS,
     OTHER_SERVERS,
     RECENT_SENT,
+    SKIPS,
     Answer,
     CatchUp,
     Commit,
@@ -192,6 +193,7 @@ class WorkerEngine:
             (OTHER_SERVERS, self.other_servers),
             (FURTHER_ADDRESS, self.further_address),
             (ANY_RUN, self._is_free),
+            (SKIPS, True),
         )
         return Hello(
             protocol_version=PROTOCOL_VERSION,
@@ -481,10 +483,11 @@ class WorkerEngine:
         return record.messages
 
     def _answer(self, answer: Answer) -> None:
-        current = self.open_round
+        current, state = self.open_round, self.transfer.state
         if current is None or answer.round != current.plan.round:
             raise MalformedError(f"an answer to round {answer.round}, which is not open")
-        current.take(answer)
+        if state is None or not current.skip(answer, state.filled):
+            current.take(answer)
         self.bytes_down += len(answer.values) + len(answer.indices)
 
     def _commit(self, commit: Commit) -> list[WorkerEffect]:

@@ -13,7 +13,7 @@ from loscar_core.codec.values import ValueType, decode, decode_into, encode_view
 from loscar_core.errors import MalformedError, NonFiniteError
 from loscar_core.protocol.messages import Answer, Contribution
 from loscar_core.protocol.plan import Part, RoundPlan, slices
-from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.replica import Floats, positions_within
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.protocol.sparse import SparsePart, sparse_slices
 from loscar_core.protocol.statistics import from_bytes, to_bytes
@@ -137,7 +137,7 @@ class WorkerRound:
                     raise
                 if kind is not ValueType.FLOAT32 and keeps:
                     decode_into(payload, kind, values)
-                moved = moved or bool(values.any())
+                moved = moved or bool(values[0] or values.any())
                 here.append(Contribution(like.term, like.round, part.index, offset, payload, like.checksum))
             # Without progress no values travel.
             messages += here if moved else [replace(like, part=part.index)]
@@ -157,10 +157,13 @@ class WorkerRound:
             raise MalformedError(f"a contribution to round {self.plan.round} of which messages are missing")
         return Record(self.plan, self.where, self.delta, self._parts_of(self.where), tuple(messages))
 
-    def _without_values(self, message: Contribution) -> bool:
-        """Restore a part that was sent without values, unless the message makes no sense."""
+    def _without_values(self, message: Contribution | Answer, first: int = 0) -> bool:
+        """Take zeros for a part that was sent without values, unless the message makes no sense, or the part begins
+        before the position `first`."""
         part = self.parts[message.part] if 0 <= message.part < len(self.parts) else None
         if part is None or part.statistics or message.offset or self.filled[part.index] or self.plan.explicit:
+            return False
+        if part.start < first:
             return False
         self.delta[part.start : part.stop] = 0
         self.filled[part.index] = part.size
@@ -193,6 +196,14 @@ class WorkerRound:
             raise MalformedError(f"an answer to part {answer.part} of {len(self.parts)}")
         part = self.parts[answer.part]
         (self._take_dense if part.statistics else self._take)(part, answer)
+
+    def skip(self, answer: Answer, arrived: int) -> bool:
+        """While a whole state arrives: receive an answer without values, if its part has none of the first `arrived`
+        coordinates. False for any other answer."""
+        if answer.values or not self._without_values(answer, positions_within(self.offered, 0, arrived).stop):
+            return False
+        self.included[answer.part] = answer.included
+        return True
 
     def _take(self, part: Part, answer: Answer) -> None:
         """Receive a slice of a part of the selection."""

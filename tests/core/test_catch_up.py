@@ -8,17 +8,20 @@ import numpy as np
 import pytest
 from chaos import Chaos
 from cluster import Cluster, cluster_of
-from desk import Desk
+from desk import Desk, incarnation
 
 from loscar_core.codec.values import ValueType
+from loscar_core.errors import MalformedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Answer, CatchUp, Commit, VectorChunk
+from loscar_core.protocol.messages import SKIPS, Answer, CatchUp, Commit, Contribution, VectorChunk
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server import feeds as server_feeds
+from loscar_core.server.effects import Notice
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.members import MemberState
-from loscar_core.worker.updates import Moved
+from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.updates import Emit, Moved, RoundOpen
 
 
 @pytest.mark.parametrize("full", [False, True])
@@ -69,6 +72,78 @@ def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
         assert joiner.engine.anchor.position == run.machine.replica.position  # type: ignore[union-attr]
         assert len(joiner.engine.anchor.history.last(100)) >= commits
         run.check()
+
+
+def test_a_newcomer_is_not_sent_answers_for_coordinates_that_are_still_to_come() -> None:
+    """They would take its link from the state. Workers that do not say that they can do without get them."""
+    config = {"selection": SelectionKind.RANGE, "density": 1 / 8}
+    desk = Desk(dimension=1 << 12, config=config, sizes=Sizes(stream=1 << 6, stream_growth=1)).start(1)
+    desk.contribute(1)
+    desk.hello(2, capabilities=(SKIPS,))
+    desk.hello(3)
+    while desk.member(2).stream is not None:
+        desk.contribute(1)
+        for peer in (1, 2, 3):
+            desk.drained(peer)
+    new, old = (sum(len(answer.values) for answer in desk.got(peer, Answer)) for peer in (2, 3))
+    assert old == 4 * 512 * len(desk.got(3, Commit))
+    assert new / old == pytest.approx(0.5, abs=0.1)
+
+
+@pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP, SelectionKind.TOPK])
+@pytest.mark.parametrize("pace", [1, 3, 7])
+def test_a_state_may_pass_the_parts_of_a_round_that_is_half_answered(selection: SelectionKind, pace: int) -> None:
+    sizes = Sizes(part=16, least_part=16, unit=16, stream=8, stream_growth=1)
+    config = {"selection": selection, "density": 1 / 4}
+    desk = Desk(dimension=256, statistics=3, config=config, sizes=sizes)
+    regular, joiner = (
+        WorkerEngine(name, incarnation(name), desk.layout, desk.vector.copy(), desk.statistics, sizes=sizes)
+        for name in "ab"
+    )
+    waiting: list[Contribution] = []
+
+    def read(peer: int, engine: WorkerEngine) -> None:
+        for message in desk.sent.pop(peer, []):
+            for effect in engine.received(message):
+                if isinstance(effect, Emit):
+                    desk.send(peer, effect.message)
+                elif isinstance(effect, RoundOpen) and engine is regular:
+                    values = np.sin(effect.indices + desk.round, dtype=np.float32)
+                    waiting.extend(engine.snapshot(effect, values, np.full(3, desk.round, np.float32), 1, 0) or ())
+
+    desk.send(1, regular.hello())
+    for turn in range(120):
+        desk.tick(desk.now + 1)
+        read(1, regular)
+        desk.drained(1)
+        if waiting:
+            desk.send(1, waiting.pop(0))
+        if turn == 20:
+            assert desk.round > 0
+            desk.send(2, joiner.hello())
+        for _ in range(pace):
+            read(2, joiner)
+            desk.drained(2)
+        if joiner.initialised and not waiting:
+            break
+    read(2, joiner)
+    assert joiner.initialised
+    assert not [notice for notice in desk.logged(Notice) if "diverged" in notice.text]
+    assert desk.machine.replica is not None
+    np.testing.assert_array_equal(joiner.anchor.vector, desk.machine.replica.vector)
+    np.testing.assert_array_equal(joiner.anchor.statistics, desk.machine.replica.statistics)
+
+
+def test_an_answer_for_coordinates_that_have_arrived_needs_its_values() -> None:
+    config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, Sizes(stream=5)
+    desk = Desk(config=config, sizes=sizes).start(1)
+    desk.contribute(1)
+    engine = WorkerEngine("b", incarnation("b"), desk.layout, desk.vector.copy(), desk.statistics, sizes=sizes)
+    desk.send(2, engine.hello())
+    for message in desk.sent[2]:  # with the first of the coordinates of round 2
+        engine.received(message)
+    with pytest.raises(MalformedError, match="0 values"):
+        engine.received(Answer(2, 0, 0, b"", b"\1"))
 
 
 def test_an_update_that_waits_is_not_changed_by_later_rounds() -> None:
