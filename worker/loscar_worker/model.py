@@ -241,17 +241,21 @@ class ModelView:
             anchor: see `HostCopy`.
         """
         copy = HostCopy(selected.size, buffers or Buffers(), anchor)
-        for _ in self.gathering(selected, copy):
+        for _ in self.gathering(selected, copy, lambda: False):
             pass
         return copy
 
-    def gathering(self, selected: Selected, into: HostCopy) -> Iterator[None]:
-        """As `gather`, with a pause after every `Sizes.gathered` coordinates, in which the model may be trained."""
+    def gathering(self, selected: Selected, into: HostCopy, due: Callable[[], bool] = lambda: True) -> Iterator[None]:
+        """As `gather`, with pauses in which the model may be trained.
+
+        Args:
+            due: whether to pause; asked after every `Sizes.gathered` coordinates.
+        """
         self.reclaim()
         for piece, (number, where, among) in enumerate(selected.pieces):
             storage = self.storages[number]
             for here in passes(storage, where, self._sizes.gathered):
-                if piece or here.start:
+                if (piece or here.start) and due():
                     yield
                     self.reclaim()
                 values = read_at(storage, part_on(where, here, storage.device)).float()
@@ -289,17 +293,24 @@ class ModelView:
         Args:
             new: called with what `read` provides; returns the new values, on any device.
         """
-        for _ in self.changing(selected, new):
+        for _ in self.changing(selected, new, lambda: False):
             pass
 
-    def changing(self, selected: Selected, new: Callable[[Tensor, int, slice], Tensor]) -> Iterator[None]:
-        """As `change`, with a pause after every `Sizes.merged` coordinates, in which the model may be trained."""
+    def changing(
+        self, selected: Selected, new: Callable[[Tensor, int, slice], Tensor], due: Callable[[], bool] = lambda: True
+    ) -> Iterator[None]:
+        """As `change`, with pauses in which the model may be trained.
+
+        Args:
+            due: whether to pause; asked after every `Sizes.merged` coordinates. After a pause all parameters are looked
+                at, which takes longer than these coordinates if there are hundreds.
+        """
         self.reclaim()
         self.copies.look(self.storages)
         for piece, (number, where, _) in enumerate(selected.pieces):
             storage = self.storages[number]
             for here in passes(storage, where, self._sizes.merged):
-                if piece or here.start:
+                if (piece or here.start) and due():
                     yield
                     self.reclaim()
                     self.copies.look(self.storages)

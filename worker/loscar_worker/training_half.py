@@ -124,6 +124,7 @@ class TrainingHalf:
         self._copying: Iterator[None] | None = None  # the rest of a copy
         self._copied_at = 0  # boundaries at which that was made so far
         self._left_at = math.inf  # when the present step began
+        self._until_s = math.inf  # when the present merge or copy has to pause
 
     @property
     def engine(self) -> WorkerEngine:
@@ -255,11 +256,15 @@ class TrainingHalf:
     def merge_on(self, until_s: float = math.inf) -> bool:
         """Go on with a merge that has begun, by one slice at least, until that time. Returns whether none is left."""
         merging, self._merging = self._merging, None  # none for callbacks, which may ask for the model
+        self._until_s = until_s
         for _ in merging or ():
-            if self._training.clock() >= until_s:
-                self._merging = merging
-                return False
+            self._merging = merging
+            return False
         return True
+
+    def _is_time(self) -> bool:
+        """Whether the next step may not wait any longer."""
+        return self._training.clock() >= self._until_s
 
     @property
     def idle(self) -> bool:
@@ -301,25 +306,22 @@ class TrainingHalf:
 
     def _copy_ahead(self, slice_s: float) -> None:
         """Copy the coordinates of the rounds that will be answered before the next boundary, or go on with that."""
-        until_s = self._training.clock() + slice_s
-        self._copying, self._copied_at = self._copying or self._copy(until_s), self._copied_at + 1
+        self._until_s = self._training.clock() + slice_s
+        self._copying, self._copied_at = self._copying or self._copy(), self._copied_at + 1
         for _ in self._copying:
-            if self._training.clock() >= until_s:
-                return
+            return
         self._copying, self._copied_at = None, 0
 
-    def _copy(self, until_s: float) -> Iterator[None]:
+    def _copy(self) -> Iterator[None]:
         """Copy for one round with pauses in which steps may be taken, since each coordinate is averaged by itself. Or
         for several without pauses, as far as there is time."""
         wanted, merged = self.loop.wanted, self.mailbox.merged - (self._merging is not None)
         copies: dict[RoundPlan, HostCopy | None] = {}
         for plan, selected in wanted.items():
-            if copies and self._training.clock() >= until_s:
+            if copies and self._is_time():
                 break
             copies[plan] = copy = HostCopy(selected.size, self.engine.buffers, self.engine.anchor_for(plan))
-            for _ in self._view.gathering(selected, copy):
-                if len(wanted) == 1:
-                    yield
+            yield from self._view.gathering(selected, copy, lambda: len(wanted) == 1 and self._is_time())
         if wanted:
             steps, overlap, statistics = self._training.steps, self._cycle.last_overlap, self._view.copy_statistics()
             copied = Copies(copies, statistics, merged, steps, overlap, self._training.run_s, self._copied_at)
@@ -340,9 +342,8 @@ class TrainingHalf:
             overwritten = isinstance(update, Reset) or (
                 isinstance(update, Averaged) and update.plan.kind is RoundKind.FINAL
             )
-            for _ in self._view.changing(ready.selected, ready.applied):
-                if overwritten:
-                    continue  # steps taken between would be half lost
+            # Steps taken in the middle of overwriting would be half lost.
+            for _ in self._view.changing(ready.selected, ready.applied, lambda: not overwritten and self._is_time()):
                 paused = self._training.clock()
                 yield
                 started += self._training.clock() - paused
