@@ -10,13 +10,16 @@ server writes a checkpoint every ten seconds.
 Time: a join against a bare gRPC transfer of the model's bytes over such a link (at most 1.1 times).
 
     python benchmarks/memory/large_model.py                     124 million parameters: five minutes, 9 GB
-    python benchmarks/memory/large_model.py --params 3e7 --link rtt=100ms,rate=100mbit
+    python benchmarks/memory/large_model.py --link rtt=20ms,rate=100mbit --name large_model_100mbit
+    python benchmarks/memory/large_model.py --dtype bfloat16 --step 2 --name large_model_bfloat16
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import mmap
 import os
 import select
 import subprocess
@@ -24,10 +27,11 @@ import sys
 import tempfile
 import threading
 import time
-from pathlib import Path
 from typing import Any
 
 from benchmarks import _bare_transfer, _bench
+from loscar_deploy.run.client import Client
+from loscar_wire.transport import ClientSecurity
 
 WORKER, SERVER, SERVER_JOINING, JOIN = 1.25, 1.1, 1.25, 1.1
 PHASES = ("start", "training", "a worker joins", "end")
@@ -37,8 +41,9 @@ BARE = _bare_transfer.__file__
 
 def memory(process: int | str) -> int:
     """Bytes of a process's memory, without pages of files, which the system can take back."""
-    status = Path(f"/proc/{process}/status").read_text(encoding="utf-8")
-    return 1024 * int(status.split("RssAnon:")[1].split()[0])
+    with open(f"/proc/{process}/statm", "rb", buffering=0) as file:  # `status` would cost a tenth of a worker's time
+        _, resident, of_files, *_ = map(int, file.read(100).split())
+    return mmap.PAGESIZE * (resident - of_files)
 
 
 class OwnMemory:
@@ -54,7 +59,7 @@ class OwnMemory:
         threading.Thread(target=self._look, daemon=True).start()
 
     def _look(self) -> None:
-        with contextlib.suppress(OSError, IndexError):  # the process has ended
+        with contextlib.suppress(OSError):  # the process has ended
             while True:
                 self._most = max(self._most, memory(self._process))
                 time.sleep(0.02)
@@ -123,6 +128,15 @@ def bare_transfer(parameters: int, link: str) -> float:
         return float(fetch.stdout.readline())
 
 
+async def stop(address: str) -> None:
+    """As `loscar stop`, whose own start would take seconds on busy cores."""
+    client = Client(address, ClientSecurity())
+    try:
+        await client.stop("the measurement is over")
+    finally:
+        await client.close()
+
+
 def measure(parameters: int, link: str, options: list[str], training: list[str]) -> dict[str, Any]:
     """The figures of one run, with these options of the server and of the workers."""
     with tempfile.TemporaryDirectory() as folder, Processes() as processes:
@@ -152,7 +166,7 @@ def measure(parameters: int, link: str, options: list[str], training: list[str])
         time.sleep(PHASE_S)
         next_phase()
         stopping = time.monotonic()
-        subprocess.run(_bench.loscar(["stop", "--server", address]), check=True, capture_output=True)
+        asyncio.run(stop(address))
         found = [json.loads(process.stdout.readline()) for process in workers]  # the server ends after the last one
         ended_s = time.monotonic() - stopping
         newcomer = found.pop()
@@ -171,6 +185,7 @@ def main() -> int:
     parser.add_argument("--link", default="rtt=20ms,rate=200mbit", help="as for loscar run (default %(default)s)")
     parser.add_argument("--dtype", default="float32", help="of the weights; a model counts as float32 all the same")
     parser.add_argument("--step", type=float, default=0.3, help="seconds between two steps (default 0.3)")
+    parser.add_argument("--name", default="large_model", help="of the result (default %(default)s)")
     parser.add_argument("--worker", metavar="ADDRESS", help="be a worker of the run there")
     arguments, options = parser.parse_known_args()
     parameters = int(arguments.params) // TENSORS * TENSORS
@@ -192,9 +207,10 @@ def main() -> int:
         _bench.Target("the server, while a worker joins", joining, "at most", SERVER_JOINING),
         _bench.Target("join", round(found["joined_s"][-1] / bare_s, 2), "at most", JOIN),
     ]
-    result = {"params": parameters, "link": arguments.link, "options": options, **found, "bare_s": round(bare_s, 2)}
+    result = {"params": parameters, "link": arguments.link, "dtype": arguments.dtype, "step_s": arguments.step}
+    result |= {"options": options, **found, "bare_s": round(bare_s, 2)}
     text = f"a bare transfer: {bare_s:.1f} s; the end: {found['ended_s']} s"
-    return _bench.finish("large_model", arguments, result, headings, rows, targets, text)
+    return _bench.finish(arguments.name, arguments, result, headings, rows, targets, text)
 
 
 if __name__ == "__main__":
