@@ -6,13 +6,14 @@ rounds go on. Values are sent, since the server would have to keep a sum of miss
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from loscar_core.errors import WrongRoundError
 from loscar_core.protocol.history import Lineage, Position
 from loscar_core.protocol.messages import (
     RECENT_SENT,
+    SKIPS,
     Answer,
     CatchUp,
     Hello,
@@ -22,7 +23,7 @@ from loscar_core.protocol.messages import (
     VectorChunk,
 )
 from loscar_core.protocol.plan import HISTORY_ROUNDS, RoundPlan, missed_coordinates
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import Replica, positions_within
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.clock import RunClock
 from loscar_core.server.effects import Notice, Send, ServerEffect
@@ -240,7 +241,7 @@ class Feeds:
             # All at once: there must be no commit within a partial catch-up.
             messages += self._next_slice(member, now)
         opened = of.announcement(self._clock.elapsed_s(now))
-        messages += (message for message in opened if not (member.skips and isinstance(message, Answer)))
+        messages += (message for message in opened if not (self._skips(member) and isinstance(message, Answer)))
         messages += self._next_slice(member, now)
         return [Send((member.peer,), message) for message in messages]
 
@@ -252,17 +253,40 @@ class Feeds:
         if member.joined_s <= self.since_s:
             self.last_s = now
         if stream.offset == stream.total:
-            if member.skips and self._rounds.open is not None:
+            if self._skips(member) and self._rounds.open is not None:
                 messages += self._rounds.open.closed_answers()
             member.become_caught_up()
             if stream.indices is None and self._very_large:
                 member.loads_until_s = now + self._limits.round_cap_s
         return messages
 
-    def answered(self, current: ServerRound) -> list[ServerEffect]:
-        """All parts of a round are answered: send what they need of that to the members that skip."""
-        skipping = ((m.peer, m.stream) for m in self._members.by_peer.values() if m.stream is not None and m.skips)
-        return [Send((peer,), answer) for peer, stream in skipping for answer in current.answers_for(stream.offset)]
+    # --- the rounds -----------------------------------------------------------------------------------------
+
+    def _skips(self, member: Member) -> bool:
+        """Whether a member gets the open round's answers only at the commit, and without what its stream will bring
+        anyway: on a link that the rounds keep busy, that would get little."""
+        stream, current = member.stream, self._rounds.open
+        if stream is None or stream.indices is not None or member.lane is not None:
+            return False
+        return current is not None and not current.plan.explicit and SKIPS in member.hello.capabilities
+
+    def answers(self, answers: Sequence[Answer]) -> list[ServerEffect]:
+        """Parts of the open round were closed: send these answers to all that follow and do not skip."""
+        following = self._members.following() if answers else ()
+        peers = tuple(peer for peer in following if not self._skips(self._members.by_peer[peer]))
+        return [Send(peers, answer) for answer in answers]
+
+    def held_answers(self, current: ServerRound) -> list[ServerEffect]:
+        """All its parts are closed: send those that skip the answers for the coordinates that they have."""
+        skipping = ((m.peer, m.stream) for m in self._members.by_peer.values() if m.stream and self._skips(m))
+        have = {peer: positions_within(current.where, 0, stream.offset).stop for peer, stream in skipping}
+        sends = []
+        for answer in current.closed_answers() if have else ():
+            part = current.parts[answer.part]
+            sends.append(Send(tuple(p for p, n in have.items() if part.statistics or n > part.start), answer))
+            if not part.statistics and answer.offset == 0:
+                sends.append(Send(tuple(p for p, n in have.items() if n <= part.start), replace(answer, values=b"")))
+        return [send for send in sends if send.peers]
 
     def committed(self, current: ServerRound) -> None:
         """A round was committed, and its answers were queued for all members that follow."""

@@ -18,7 +18,7 @@ from itertools import count
 
 from loscar_core.errors import ConfigError, MalformedError, RefusedError, SupersededError
 from loscar_core.protocol.history import FORGOTTEN, INCARNATION_BYTES, OWNED, owns, require_owner, worker_of
-from loscar_core.protocol.messages import SKIPS, Hello, Partial, Reason, RosterChange, SlotTaken, WorkerReport
+from loscar_core.protocol.messages import Hello, Partial, Reason, RosterChange, SlotTaken, WorkerReport
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import Indices
@@ -155,13 +155,6 @@ class Member:
     def needs_state(self) -> bool:
         """Whether the answers were stopped, since it could not keep up."""
         return not self.following and self.stream is None
-
-    @property
-    def skips(self) -> bool:
-        """Whether it is sent the answers of a round only at the commit, and without what its stream will bring anyway:
-        on a link that rounds keep busy the stream would get little."""
-        whole = self.stream is not None and self.stream.indices is None
-        return whole and self.lane is None and SKIPS in self.hello.capabilities
 
     # --- transitions ----------------------------------------------------------------------------------------
 
@@ -317,10 +310,6 @@ class MemberTable:
     def following(self) -> tuple[int, ...]:
         """Streams of the members that are sent the answers of the rounds."""
         return tuple(m.peer for m in self.by_peer.values() if m.following and m.lane is None)
-
-    def answered_at_once(self) -> tuple[int, ...]:
-        """Those of them that are sent each answer as soon as it is made."""
-        return tuple(peer for peer in self.following() if not self.by_peer[peer].skips)
 
     def absent(self, now: float) -> int:
         """The number of workers that have left and whose slots are still kept for them."""

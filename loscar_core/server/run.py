@@ -324,10 +324,10 @@ class Run(Stage):
                 return
             stopping = server.stop_reason is not None
             answers = rounds.close_parts(present, self.now, server.answer_bytes, part, stopping=stopping)
-            server.out += [fx.Send(self.members.answered_at_once(), answer) for answer in answers]
+            server.out += self._feeds.answers(answers)
             if not current.complete:
                 return
-            server.out += self._feeds.answered(current)
+            server.out += self._feeds.held_answers(current)
             self._commit(current)
             part = None
 

@@ -8,7 +8,7 @@ the whole round is committed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from loscar_core.errors import MalformedError, WrongRoundError, WrongSelectionEr
 from loscar_core.protocol.history import bitmap
 from loscar_core.protocol.messages import Answer, Contribution
 from loscar_core.protocol.plan import Part, RoundKind, RoundPlan, slices
-from loscar_core.protocol.replica import Floats, Replica, positions_within
+from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.statistics import MAX_MAGNITUDE, from_bytes, mean_of, require_told, to_bytes
 from loscar_core.selection.select import Where
 from loscar_core.server.agreement import lengthen, norms
@@ -179,18 +179,6 @@ class ServerRound:
     def closed_answers(self) -> list[Answer]:
         """The answers so far, for a member that has missed them."""
         return [a for s in self._sums if s.answer is not None for a in s.answer]
-
-    def answers_for(self, held: int) -> list[Answer]:
-        """The same for a member that has only the first `held` coordinates: without values for parts of the others."""
-        if self.plan.explicit:
-            return self.closed_answers()
-        needed = positions_within(self.where, 0, held).stop
-        answers: list[Answer] = []
-        for s in self._sums:
-            if s.answer is not None:
-                wanted = s.part.statistics or s.part.start < needed
-                answers += s.answer if wanted else [replace(s.answer[0], values=b"")]
-        return answers
 
     def forget_unfinished(self, slot: int) -> None:
         """A member's stream broke: drop its incomplete parts, which it will send again."""

@@ -486,7 +486,7 @@ class WorkerEngine:
         current, state = self.open_round, self.transfer.state
         if current is None or answer.round != current.plan.round:
             raise MalformedError(f"an answer to round {answer.round}, which is not open")
-        if state is None or not current.skip(answer, state.filled):
+        if state is None or not current.skip(answer):
             current.take(answer)
         self.bytes_down += len(answer.values) + len(answer.indices)
 
@@ -496,6 +496,8 @@ class WorkerEngine:
             raise MalformedError(f"a commit of round {commit.round}, which is not open")
         if not current.whole:
             raise MalformedError(f"round {commit.round} is committed before all of it was answered")
+        if current.lacks(self.layout.dimension if state is None else state.filled):
+            raise MalformedError(f"round {commit.round} is committed without the values of coordinates that are here")
         if state is None:
             effects = self._take_average(current, commit)
             if self._awaits_refresh:

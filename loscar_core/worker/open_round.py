@@ -74,6 +74,7 @@ class WorkerRound:
         self._buffers = buffers or Buffers()
         self._keeps = not sizes.is_very_large(dimension)  # what it sends; else that is decoded from the messages
         self._statistics: dict[int, Floats] = {}  # by part, the new ones of those that have changed
+        self._skipped: list[int] = []  # where these parts begin
         self.included = [b""] * len(self.parts)
         self.filled = [0] * len(self.parts)
 
@@ -157,13 +158,10 @@ class WorkerRound:
             raise MalformedError(f"a contribution to round {self.plan.round} of which messages are missing")
         return Record(self.plan, self.where, self.delta, self._parts_of(self.where), tuple(messages))
 
-    def _without_values(self, message: Contribution | Answer, first: int = 0) -> bool:
-        """Take zeros for a part that was sent without values, unless the message makes no sense, or the part begins
-        before the position `first`."""
+    def _without_values(self, message: Contribution | Answer) -> bool:
+        """Take zeros for a part that was sent without values, unless the message makes no sense."""
         part = self.parts[message.part] if 0 <= message.part < len(self.parts) else None
         if part is None or part.statistics or message.offset or self.filled[part.index] or self.plan.explicit:
-            return False
-        if part.start < first:
             return False
         self.delta[part.start : part.stop] = 0
         self.filled[part.index] = part.size
@@ -197,13 +195,17 @@ class WorkerRound:
         part = self.parts[answer.part]
         (self._take_dense if part.statistics else self._take)(part, answer)
 
-    def skip(self, answer: Answer, arrived: int) -> bool:
-        """While a whole state arrives: receive an answer without values, if its part has none of the first `arrived`
-        coordinates. False for any other answer."""
-        if answer.values or not self._without_values(answer, positions_within(self.offered, 0, arrived).stop):
+    def skip(self, answer: Answer) -> bool:
+        """Receive the answer to a part whose coordinates are still to come with a state. False if it is none."""
+        if answer.values or not self._without_values(answer):
             return False
         self.included[answer.part] = answer.included
+        self._skipped.append(self.parts[answer.part].start)
         return True
+
+    def lacks(self, held: int) -> bool:
+        """Whether a skipped part has one of the first so many coordinates."""
+        return bool(self._skipped) and min(self._skipped) < positions_within(self.offered, 0, held).stop
 
     def _take(self, part: Part, answer: Answer) -> None:
         """Receive a slice of a part of the selection."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -81,13 +82,15 @@ def test_a_newcomer_is_not_sent_answers_for_coordinates_that_are_still_to_come()
     desk.contribute(1)
     desk.hello(2, capabilities=(SKIPS,))
     desk.hello(3)
+    desk.hello(4, capabilities=(SKIPS,))
     while desk.member(2).stream is not None:
         desk.contribute(1)
-        for peer in (1, 2, 3):
+        for peer in (1, 2, 3, 4):
             desk.drained(peer)
     new, old = (sum(len(answer.values) for answer in desk.got(peer, Answer)) for peer in (2, 3))
     assert old == 4 * 512 * len(desk.got(3, Commit))
     assert new / old == pytest.approx(0.5, abs=0.1)
+    assert all(a is b for a, b in zip(desk.got(2, Answer), desk.got(4, Answer), strict=True))  # encoded once
 
 
 @pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP, SelectionKind.TOPK])
@@ -140,10 +143,14 @@ def test_an_answer_for_coordinates_that_have_arrived_needs_its_values() -> None:
     desk.contribute(1)
     engine = WorkerEngine("b", incarnation("b"), desk.layout, desk.vector.copy(), desk.statistics, sizes=sizes)
     desk.send(2, engine.hello())
-    for message in desk.sent[2]:  # with the first of the coordinates of round 2
+    desk.contribute(1)
+    *before, answer, commit, _ = desk.sent[2]  # in the end, who has which slot
+    assert isinstance(answer, Answer)
+    assert answer.values  # the first of its coordinates has come
+    for message in (*before, replace(answer, values=b"")):
         engine.received(message)
-    with pytest.raises(MalformedError, match="0 values"):
-        engine.received(Answer(2, 0, 0, b"", b"\1"))
+    with pytest.raises(MalformedError, match="without the values"):
+        engine.received(commit)
 
 
 def test_an_update_that_waits_is_not_changed_by_later_rounds() -> None:

@@ -28,7 +28,7 @@ RECORDED = {
     "values": "3fa97871",
     "indices": "fb9d4a83",
     "selections": "b22a5e71",
-    "conversation": "feb8d98b",
+    "conversation": "913fb9eb",
 }
 
 CHANGED = """what workers and servers must agree on has changed: {}

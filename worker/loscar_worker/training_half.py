@@ -256,8 +256,10 @@ class TrainingHalf:
     def merge_on(self, until_s: float = math.inf) -> bool:
         """Go on with a merge that has begun, by one slice at least, until that time. Returns whether none is left."""
         merging, self._merging = self._merging, None  # none for callbacks, which may ask for the model
+        if merging is None:
+            return True
         self._until_s = until_s
-        for _ in merging or ():
+        for _ in merging:
             self._merging = merging
             return False
         return True

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "4749a5403d2aef4e61d5a500d5b67126d0d732309add70496a8815609b09c119"
+SHA256 = "f9160e85388e9fa23f690a4fad10e7a69c0e085c080b4f71d1020f1ef901da60"
