@@ -123,6 +123,7 @@ class WorkerEngine:
         message_bytes: approximate size of a contribution's messages; the connection fits it to the link.
         wanted: the last request for this worker's progress, until every coordinate was in a round since.
         buffers: provides the memory of its large arrays, and of the copies for it.
+        narrow: rounds values as the model stores them.
         bytes_up, bytes_down: payload of contributions and answers so far.
     """
 
@@ -180,7 +181,7 @@ class WorkerEngine:
         self._ready_held = False
         self._pause_s = 0.0  # of the open round
         self._stop: StopRun | None = None  # the request for the run's end, once this worker knows of one
-        self._narrow = Narrow(layout)
+        self.narrow = Narrow(layout)
 
     # --- the connection -------------------------------------------------------------------------------------
 
@@ -423,7 +424,7 @@ class WorkerEngine:
 
         def values(here: slice) -> Floats:
             at = part_of(where, here)
-            return self._narrow.held(at, self.anchor.vector[at])
+            return self.narrow.held(at, self.anchor.vector[at])
 
         return values
 
@@ -463,7 +464,7 @@ class WorkerEngine:
             delta = values
         else:
             anchor = self.anchor.gather(opened.plan, current.offered, 0, values.size)
-            delta = self._narrow.subtract(current.offered, anchor, values.view(np.float32))
+            delta = self.narrow.subtract(current.offered, anchor, values.view(np.float32))
         news, plan = news_of(statistics, self.anchor.statistics), opened.plan
         if news is not None and plan.kind.ordinary and round_ % -(-np.count_nonzero(~np.isnan(news)) // plan.count):
             news = None  # they cost as much as the progress at most: large ones are told less often
@@ -537,7 +538,7 @@ class WorkerEngine:
         if complete and record is not None and plan.explicit:
             covers = slice(0, anchor.vector.size) if record.exhausted else record.where
         indices = None if plan.selection is SelectionKind.ALL else where
-        before, after = self._narrow.held(indices, moved[0], self.buffers), self._narrow.round(indices, moved[1])
+        before, after = moved[0], self.narrow.round(indices, moved[1])
         statistics = None if anchor.statistics is known else anchor.statistics
         contributed = record is not None
         before, sent = lent(before), None if sent is None else lent(sent)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from loscar_core.codec.buffers import Buffers
 from loscar_core.codec.values import ValueType, decode_into, encode
 from loscar_core.protocol.layout import Layout, offsets
 from loscar_core.protocol.replica import Floats, part_of, positions_within
@@ -31,18 +30,13 @@ class Narrow:
                 start = self._ranges.pop()[0]
             self._ranges.append((start, end, kind))
 
-    def held(self, where: Where | None, values: Floats, buffers: Buffers | None = None) -> Floats:
+    def held(self, where: Where | None, values: Floats) -> Floats:
         """The anchor's values as the model stores them; the same array if no tensor is narrow.
 
         Args:
             where: their coordinates, ascending; None for all.
-            buffers: provides the memory for many values.
         """
-        if not self._ranges:
-            return values
-        held = np.empty_like(values) if buffers is None else buffers.take(values.size)
-        held[:] = values
-        return self.round(where, held)
+        return self.round(where, values.copy()) if self._ranges else values
 
     def round(self, where: Where | None, values: Floats) -> Floats:
         """As `held`, in the memory of the values."""

@@ -72,8 +72,9 @@ class Averaged:
     Attributes:
         plan: of the round.
         indices: its coordinates, K int64 ascending, or a range; None for all of them.
-        anchor, new_anchor: the anchor's values there before and after the round, K float32; rounded for tensors of a
-            narrower dtype. The former is read-only.
+        anchor, new_anchor: the anchor's values there before and after the round, K float32. The latter is rounded for
+            tensors of a narrower dtype. The former is read-only, and left to `Narrow.held`, which needs no second copy
+            where a merge goes part by part.
         sent: the part of this worker's contribution that is in the average, K float32, read-only; None if nothing is.
         statistics: their means, float32; None if the model has none.
         contributed: whether this worker has contributed to the round, included in the average or not.
@@ -100,8 +101,8 @@ class Moved:
     """The anchor was moved to a later state: the model moves by the same difference.
 
     Attributes:
-        indices, anchor, new_anchor, statistics: as in `Averaged`, but not rounded. They may be whole models, so that
-            is left to the merge: the connection must not stand still for so long.
+        indices, anchor, new_anchor, statistics: as in `Averaged`, but neither is rounded. They may be whole models, so
+            that is left to the merge: the connection must not stand still for so long.
         long_absence: whether more rounds were missed than it takes to send every coordinate once.
     """
 

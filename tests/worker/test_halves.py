@@ -427,3 +427,26 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     finally:
         tracemalloc.stop()
     assert kept < 3 * 8 * size
+
+
+def test_narrow_weights_take_an_average_without_another_copy_of_the_anchors_values() -> None:
+    def peak(dtype: torch.dtype) -> int:
+        sizes = Sizes(rounded=1, part=1 << 12)
+        bench = Bench(1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25)
+        (half,) = bench.halves
+        bench.deliver()
+        half.steps_on = slice(None)
+        half.train()
+        half.may_train()
+        effects = [effect for _, message in bench.up for effect in bench.machine.received(0, message, 0.0)]
+        tracemalloc.start()
+        try:
+            for effect in effects:
+                if isinstance(effect, Send):
+                    half.receive(effect.message)
+            assert half.position.round == 1
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert peak(torch.bfloat16) - peak(torch.float32) < 4 * (1 << 17)  # less than the round as float32

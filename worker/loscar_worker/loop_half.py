@@ -23,7 +23,7 @@ from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerMessage
 from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.protocol.replica import lent
+from loscar_core.protocol.replica import Floats, lent, part_of
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.updates import (
     Averaged,
@@ -333,14 +333,19 @@ class LoopHalf:
         first = self.first  # shard 0, which knows the run's end
         done = first.done(first.elapsed_s, first.run_steps)
         fraction = average.new_anchor.size / self._view.whole_dimension
-        before, after, record, method = average.anchor, average.new_anchor, average.record, self.method
-        sent = average.sent if record is None or method.by_coordinate else lent(record.sent)
-        arrival = Arrival(before, after, sent, average.whole, fraction, progress=done or 0.0)
+        after, record, method = average.new_anchor, average.record, self.method
+        everything = slice(0, after.size)
+
+        def merge_at(here: slice, sent: Floats | None) -> Merge | None:
+            where = part_of(everything if average.indices is None else average.indices, here)
+            before = lent(self.engine.narrow.held(where, average.anchor[here]))
+            return method.merge(Arrival(before, after[here], sent, average.whole, fraction, progress=done or 0.0))
+
         if record is None or not method.by_coordinate:
-            return method.merge(arrival)
+            return merge_at(everything, average.sent if record is None else lent(record.sent))
         merge = None
         for here, values in record.decoded():
-            merge = method.merge(replace(arrival, anchor=before[here], new_anchor=after[here], sent=values))
+            merge = merge_at(here, values)
             if merge is not None:
                 after[here] = merge.values
         return None if merge is None else replace(merge, values=after)
