@@ -34,7 +34,7 @@ CLIENTS = 4
 MESSAGE_BYTES = 1 << 20
 
 
-DENSE = ("--density", "1", "--selection", "all")
+DENSE = ("--density", "1", "--selection", "all", "--wire-dtype", "float32")
 
 
 def ours(

@@ -96,6 +96,7 @@ def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, An
     selection, density, _ = CASES[case]
     flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", str(CLIENTS)]
     flags += ["--density", str(density), "--selection", selection, "--final-round", "none", "--linger", "0s"]
+    flags += ["--wire-dtype", "float32"]
     servers: list[subprocess.Popen[str]] = []
     try:
         addresses = []

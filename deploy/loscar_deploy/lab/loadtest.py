@@ -31,7 +31,6 @@ from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.plan import parts_of, slices
 from loscar_core.protocol.replica import checksum_of
-from loscar_core.protocol.sizes import Sizes
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.updates import Averaged, RoundOpen, RunEnded, WorkerEffect
@@ -39,6 +38,7 @@ from loscar_deploy.lab.loadtest_echo import echo_cost
 from loscar_deploy.lab.options import LoadPlan
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.run.children import Child, Children
+from loscar_wire.outbox import MAX_MESSAGE_BYTES
 from loscar_wire.tickets import Ticket
 from loscar_wire.transport import ClientSecurity, format_address, parse_address, parse_server
 from loscar_worker.connection import Connection, ConnectionOptions
@@ -67,10 +67,10 @@ def check_near(server: str) -> None:
         raise ConfigError(f"--server {server} is {far[0]}, a public address: load tests stay in one's own network")
 
 
-def message_sizes(selected: int) -> Iterator[tuple[int, int, int]]:
+def message_sizes(selected: int, message_bytes: int) -> Iterator[tuple[int, int, int]]:
     """How a contribution of so many values is sent: part, offset and number of values of each message."""
     for part in parts_of(selected):
-        for offset, length in slices(part, Sizes().message_bytes // 4):
+        for offset, length in slices(part, message_bytes // 4):
             yield part.index, offset, length
 
 
@@ -140,7 +140,7 @@ class SyntheticWorker:
         if messages:
             self._test.contributions += 1
             # The engine leaves values out where all are 0. Those of a trained model travel.
-            kind, cut = opened.plan.value_type, message_sizes(opened.size)
+            kind, cut = opened.plan.value_type, message_sizes(opened.size, self._engine.message_bytes)
             self._connection.send(
                 replace(messages[0], part=part, offset=offset, values=encode_view(self._test.zeros[:length], kind))
                 for part, offset, length in cut
@@ -229,7 +229,7 @@ class LoadTest:
                 await children.stop_all()
         reference = None
         if not self.plan.no_reference:
-            sizes = [4 * length for _, _, length in message_sizes(self._coordinates)]
+            sizes = [4 * length for _, _, length in message_sizes(self._coordinates, MAX_MESSAGE_BYTES)]
             round_s = (self._ended - self._started) / self.measured
             reference = await echo_cost(self.plan.workers, sizes, self.measured, round_s)
         return self._result(reference)

@@ -38,7 +38,9 @@ def run(args: Namespace) -> int:
 
     from loscar_deploy.lab.loadtest_report import answer, lines_of, most_workers, run_load_tests
     from loscar_deploy.lab.options import LoadPlan
+    from loscar_wire.memory import keep_freed_memory
 
+    keep_freed_memory()  # as real workers do
     limit_s = math.inf if args.limit is None else o.seconds("--limit", args.limit, positive=True)
     counts = args.workers.split(",")
     several = len(counts) > 1 or args.limit is not None
