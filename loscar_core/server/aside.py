@@ -36,7 +36,7 @@ HELD_UP_STEPS, HELD_UP_S = 3.0, 0.5
 in a round."""
 
 FEWEST = 4
-"""It must have contributed so often, since the first time may take long for other reasons."""
+"""It must have sent values so often, since the first ones may take long for other reasons, such as a long step."""
 
 SURE = 2.0
 """It takes part in the rounds again if it could be so many times slower and still not hold them up, …"""
@@ -68,7 +68,7 @@ def held_up_by(rounds: Rounds) -> Member | None:
         return None
     slowest, usual = members[-1], members[(len(members) - 1) // 2]
     costly = _is_costly(rounds, slowest.lately_s, usual.lately_s)
-    return slowest if costly and slowest.contributed >= FEWEST else None
+    return slowest if costly and min(slowest.contributed, slowest.measured) >= FEWEST else None
 
 
 def _is_costly(rounds: Rounds, cycle_s: float, usual_s: float) -> bool:

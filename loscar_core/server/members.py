@@ -230,9 +230,9 @@ class Member:
         self.cycle_s, self.lately_s = before.cycle_s, before.lately_s
 
     @property
-    def measured(self) -> bool:
-        """Whether anything is known of its cycles."""
-        return bool(self._cycles_s)
+    def measured(self) -> int:
+        """How many of its cycles are known; contributions without values have none."""
+        return len(self._cycles_s)
 
     def note_cycle(self, seconds: float) -> None:
         """Record the length of a cycle, or how long the present one has lasted."""

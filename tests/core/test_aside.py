@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from desk import Desk
 from records import Records
 from road import LEASE_S, QUICK_S, SLOW_S, Road, Steady
 from small import SMALL
@@ -449,3 +450,17 @@ def test_a_large_model_whose_end_takes_several_rounds() -> None:
     road.until_aside()
     road.end_with_one_model()
     assert [entry.plan.kind for entry in road.replica.history.last(2)] == [RoundKind.FINAL] * 2
+
+
+def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
+    """Until a worker knows how long its steps are, it has no copies ready. Its empty messages say nothing either."""
+    automatic = {"selection": None, "local_steps": None}
+    desk = Desk(dimension=64, config=automatic, limits={"workers": 2}).start(1, 2)
+    for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
+        desk.now += 0.4
+        desk.contribute(1)
+        desk.now += late_s or 0.0
+        desk.send(2, desk.contribution(values=b"") if late_s is None else desk.contribution())
+        desk.drained(1)
+        desk.drained(2)
+        assert desk.member(2).state is MemberState.ACTIVE
