@@ -74,7 +74,7 @@ def return_large_arrays() -> None:
     but 128 KiB at the heap's end: each part of each contribution would need fresh pages.
     """
     _call("mallopt", M_MMAP_THRESHOLD, 1 << 22)
-    _call("mallopt", M_TRIM_THRESHOLD, 1 << 23)
+    _call("mallopt", M_TRIM_THRESHOLD, 1 << 22)
 
 
 def keep_freed_memory() -> None:

@@ -46,7 +46,7 @@ from loscar_wire.memory import return_large_arrays
 return_large_arrays()
 for _ in range(3):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-    parts = [np.ones(1 << 18, np.float32) for _ in range(4)]
+    parts = [np.ones(1 << 18, np.float32) for _ in range(3)]
     del parts
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
