@@ -67,7 +67,11 @@ def held_up_by(rounds: Rounds) -> Member | None:
     if len(members) < 2:
         return None
     slowest, usual = members[-1], members[(len(members) - 1) // 2]
-    costly = _is_costly(rounds, slowest.lately_s, usual.lately_s)
+    cycle_s = slowest.lately_s
+    if rounds.limits.sizes.is_very_large(rounds.replica.vector.size) and slowest not in rounds.late:
+        # A mistake costs models of memory and a whole transfer: a busy moment is no reason for that.
+        cycle_s = min(cycle_s, slowest.cycle_s)
+    costly = _is_costly(rounds, cycle_s, usual.lately_s)
     return slowest if costly and min(slowest.contributed, slowest.measured) >= FEWEST else None
 
 

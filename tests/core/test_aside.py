@@ -464,3 +464,18 @@ def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
         desk.drained(1)
         desk.drained(2)
         assert desk.member(2).state is MemberState.ACTIVE
+
+
+@pytest.mark.parametrize(("slow", "state"), [(3, MemberState.ACTIVE), (20, MemberState.ASIDE)])
+def test_a_few_slow_rounds_put_nobody_aside_with_a_very_large_model(slow: int, state: MemberState) -> None:
+    automatic = {"selection": None, "local_steps": None}
+    desk = Desk(dimension=64, config=automatic, limits={"workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
+    for late_s in [0.0] * 16 + [5.0] * slow:
+        if desk.member(2).state is MemberState.ACTIVE:
+            desk.now += 0.4
+            desk.contribute(1)
+            desk.now += late_s
+            desk.contribute(2)
+            desk.drained(1)
+            desk.drained(2)
+    assert desk.member(2).state is state
