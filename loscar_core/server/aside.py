@@ -36,7 +36,7 @@ HELD_UP_STEPS, HELD_UP_S = 3.0, 0.5
 in a round."""
 
 FEWEST = 4
-"""It must have sent values so often, since the first ones may take long for other reasons, such as a long step."""
+"""It must have contributed so often, since the first time may take long for other reasons."""
 
 SURE = 2.0
 """It takes part in the rounds again if it could be so many times slower and still not hold them up, …"""
@@ -67,12 +67,12 @@ def held_up_by(rounds: Rounds) -> Member | None:
     if len(members) < 2:
         return None
     slowest, usual = members[-1], members[(len(members) - 1) // 2]
-    cycle_s = slowest.lately_s
+    cycle_s, times = slowest.lately_s, slowest.contributed
     if rounds.limits.sizes.is_very_large(rounds.replica.vector.size) and slowest not in rounds.late:
-        # A mistake costs models of memory and a whole transfer: a busy moment is no reason for that.
-        cycle_s = min(cycle_s, slowest.cycle_s)
+        # A mistake costs models of memory and a whole transfer: a busy moment, or the first long steps, are no reason.
+        cycle_s, times = min(cycle_s, slowest.cycle_s), min(times, slowest.measured)
     costly = _is_costly(rounds, cycle_s, usual.lately_s)
-    return slowest if costly and min(slowest.contributed, slowest.measured) >= FEWEST else None
+    return slowest if costly and times >= FEWEST else None
 
 
 def _is_costly(rounds: Rounds, cycle_s: float, usual_s: float) -> bool:

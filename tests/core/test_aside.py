@@ -455,7 +455,7 @@ def test_a_large_model_whose_end_takes_several_rounds() -> None:
 def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
     """Until a worker knows how long its steps are, it has no copies ready. Its empty messages say nothing either."""
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"workers": 2}).start(1, 2)
+    desk = Desk(dimension=64, config=automatic, limits={"workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
     for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
         desk.now += 0.4
         desk.contribute(1)
