@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -123,11 +124,14 @@ def test_a_model_over_two_servers(stacks: Callable[..., Stack], pki: Path) -> No
     assert [stack.ended(c) for c in (stack.container("server"), stack.container("shard"), *workers)] == [0, 0, 0, 0]
 
 
-def test_missing_certificates_are_named(stacks: Callable[..., Stack], tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["token", "ca.pem", "server.pem", "server-key.pem", "probe.pem", "probe-key.pem"])
+def test_a_missing_certificate_is_named(stacks: Callable[..., Stack], pki: Path, tmp_path: Path, name: str) -> None:
+    """One at a time: of several the engine names the first, and Compose 1.29 hands them over in no fixed order."""
+    shutil.copytree(pki, tmp_path, ignore=shutil.ignore_patterns(name), dirs_exist_ok=True)
     stack = stacks("tls", LOSCAR_PKI=str(tmp_path), LOSCAR_PUBLISH="127.0.0.1:0")
     done = stack.compose("up", "-d", "--no-build", "server", check=False)
     assert done.returncode != 0
-    assert any(f"{tmp_path}/{name}" in done.stderr for name in ("token", "server.pem", "ca.pem", "server-key.pem"))
+    assert f"{tmp_path}/{name}" in done.stderr
 
 
 def test_a_link_that_cannot_be_ends_the_container(stacks: Callable[..., Stack]) -> None:
