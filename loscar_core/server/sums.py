@@ -148,8 +148,9 @@ class ServerRound:
         return all(slot in s.received for s in self._sums)
 
     def told(self, slot: int) -> bool:
-        """Whether most parts of a whole contribution had values."""
-        return 2 * sum(s.received[slot] != WITHOUT_VALUES for s in self._sums) > len(self._sums)
+        """Whether a whole contribution had values for most parts of the selection. Statistics may never have any."""
+        sums = self._sums[: len(self.value_parts)]
+        return 2 * sum(s.received[slot] != WITHOUT_VALUES for s in sums) > len(sums)
 
     def whole(self) -> set[int]:
         """The slots whose contributions to every part are complete."""

@@ -123,6 +123,20 @@ def test_a_deadline_is_four_of_the_member_s_own_cycles() -> None:
     assert [m.slot for m in desk.machine.members.active()] == [0]
 
 
+@pytest.mark.parametrize("moves", [True, False])
+def test_a_cycle_is_measured_by_the_parameters_whatever_the_statistics_do(moves: bool) -> None:
+    """Buffers that never change, such as masks, are parts without values. They may be most of a round's parts."""
+    desk = Desk(statistics=1 << 14, limits={"round_cap_s": 1000.0, "deadline_cycles": 4.0}).start(1)
+    for _ in range(3):
+        desk.tick(desk.now + 5)
+        assert desk.machine.round is not None
+        for part in desk.machine.round.parts:
+            whole = desk.contribution(part=part.index)
+            desk.send(1, replace(whole, values=b"") if part.statistics == moves else whole)
+        desk.drained(1)
+    assert desk.member(1).deadline_s(desk.machine.limits) == (20 if moves else 1000)
+
+
 def test_short_cycles_do_not_make_short_deadlines() -> None:
     desk = Desk(limits={"round_cap_s": 1000.0}).start(1, 2)
     for _ in range(4):
