@@ -153,11 +153,11 @@ class ServerMachine(Server):
         """Run time: seconds since round 1 was opened, over all server processes; -1 before."""
         return self.stage.elapsed_s(now)
 
-    def saved_state(self, room: Floats | None = None) -> Iterator[SavedState | None]:
+    def saved_state(self, room: Floats | None = None, more: Floats | None = None) -> Iterator[SavedState | None]:
         """Copy the run's state as of one commit, in pieces, between which the run can go on.
 
         Args:
-            room: for the copy of the parameters, d float32; by default new memory.
+            room, more: for the copies of the parameters and of the remainder, d float32 each; by default new memory.
 
         Yields:
             None after each piece, and the state at the end; only None if there is no state, or it was given up
@@ -166,7 +166,7 @@ class ServerMachine(Server):
         rounds, layout = self.rounds, self.layout
         if rounds is None or layout is None:
             return
-        state, remainder = yield from rounds.copy(room)
+        state, remainder = yield from rounds.copy(room, more)
         if self.rounds is rounds:
             elapsed_s = max(0.0, self.elapsed_s(self.now))
             over = (self.stop_reason or "") if self.phase is Phase.FINISHED else ""

@@ -483,11 +483,11 @@ class Rounds(Lane):
 
     # --- copies ---------------------------------------------------------------------------------------------
 
-    def copy(self, room: Floats | None) -> Generator[None, None, tuple[Replica, Floats | None]]:
+    def copy(self, room: Floats | None, more: Floats | None) -> Generator[None, None, tuple[Replica, Floats | None]]:
         """Copy the state and the remainder as of one commit, in pieces, between which rounds go on.
 
         Args:
-            room: for the copy of the parameters; by default new memory.
+            room, more: for the copies of the parameters and of the remainder; None takes new memory.
 
         Yields:
             After each piece.
@@ -495,7 +495,7 @@ class Rounds(Lane):
         live, remainder = self.replica, self.remainder
         arrays = [(live.vector, np.empty_like(live.vector) if room is None else room)]
         if remainder is not None:
-            arrays.append((remainder, np.empty_like(remainder)))
+            arrays.append((remainder, np.empty_like(remainder) if more is None else more))
         self._copies.append(arrays)  # commits update the finished part of the copy too
         try:
             for start in range(0, live.vector.size, self.limits.sizes.saved):

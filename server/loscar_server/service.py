@@ -384,15 +384,18 @@ class ParameterService:
 
     async def copied(self) -> SavedState | None:
         """A copy of the run's state as of one commit, or None if there is none. Rounds go on meanwhile."""
-        state, room, live = None, None, self.machine.replica
-        if live is not None and self.machine.phase is Phase.FINISHED:
-            room = live.vector  # nothing changes it any more, so it is its own copy
-        elif self._room is not None and live is not None:
-            room = await asyncio.to_thread(self._room, live.vector.size)
-        for taken in self.machine.saved_state(room):
+        state, live = None, self.machine.replica
+        room = await self._room_for(None if live is None else live.vector)
+        for taken in self.machine.saved_state(room, await self._room_for(self.machine.remainder)):
             state = taken
             await asyncio.sleep(0)
         return state
+
+    async def _room_for(self, values: Floats | None) -> Floats | None:
+        """Where to copy an array of the state; None for new memory."""
+        if self.machine.phase is Phase.FINISHED:
+            return values  # nothing changes it any more, so it is its own copy
+        return None if values is None or self._room is None else await asyncio.to_thread(self._room, values.size)
 
     async def fetch_model(self, data: bytes, context: Context) -> None:
         """Send a copy of the consensus as of one commit; rounds go on meanwhile."""

@@ -28,6 +28,7 @@ import torch
 from cluster import RUN, Cluster
 from desk import Desk
 from processes import DEADLINE_S, Processes, Server, status_of, wait_until
+from road import SLOW_S, Road
 from safetensors.numpy import save
 from small import SMALL
 
@@ -48,6 +49,7 @@ from loscar_deploy.run.client import Client
 from loscar_server.app import ServerProcess
 from loscar_server.checkpoint import Checkpoints, Draft, read
 from loscar_server.options import ServerOptions
+from loscar_server.service import ParameterService
 from loscar_wire.saved import encode_state
 from loscar_wire.transport import ClientSecurity
 
@@ -223,6 +225,29 @@ def test_a_copy_of_a_large_model_takes_no_memory(tmp_path: Path) -> None:
         assert own() - before < copy.nbytes / 10
         assert copy.sum() == copy.size
         assert list(tmp_path.iterdir()) == files
+
+
+def test_the_remainder_of_a_member_aside_is_copied_like_the_parameters() -> None:
+    """It is as large as the model: into the room on the disk, and not at all once the run is over."""
+    road, rooms = Road(), []
+    road.until_aside()
+    road.go(5 * SLOW_S)
+
+    def room(size: int) -> np.ndarray:
+        rooms.append(np.empty(size, np.float32))
+        return rooms[-1]
+
+    def copied_into() -> list[int]:
+        saved = asyncio.run(ParameterService(road.machine, None, lambda _: None, room=room).copied())
+        assert saved is not None
+        assert saved.remainder is not None
+        assert same(saved, state_of(road.machine))
+        return [id(saved.replica.vector), id(saved.remainder)]
+
+    assert copied_into() == list(map(id, rooms))
+    road.stop()
+    road.until_finished()
+    assert copied_into() == [id(road.replica.vector), id(road.machine.remainder)]
 
 
 def test_a_model_can_be_copied_without_the_disk(tmp_path: Path) -> None:
