@@ -9,7 +9,7 @@ In both, the phases are
     a newcomer    one machine is killed, and another one takes its place
     a cut link    carries nothing for longer than a lease; from then until its machine takes part again
     the server    is killed and started again, until both machines are back
-    the end       from `loscar stop` until both have the final model
+    the end       from the request to stop until both have the final model
     fetch         the final model, from the server, without a link
 
 Memory, in GB and without pages of files, at most in each phase: what a worker takes beside its model and its steps, the
@@ -28,7 +28,6 @@ import asyncio
 import json
 import select
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -40,7 +39,7 @@ from typing import Any
 from safetensors import safe_open
 
 from benchmarks import _bench
-from benchmarks.memory.large_model import JOIN, SERVER, WORKER, OwnMemory, Processes, bare_transfer, memory
+from benchmarks.memory.large_model import JOIN, SERVER, WORKER, OwnMemory, Processes, bare_transfer, memory, stop
 from loscar_core.errors import ConnectError
 from loscar_core.server.status import RunStatus
 from loscar_deploy.run.client import Client
@@ -191,7 +190,7 @@ class Trial(Processes):
 
     def note(self, name: str, seconds: float, taken: int, moved: int) -> None:
         self.server_most.append(self._own.taken())
-        self.rows.append([name, f"{seconds:.0f}", *(f"{n / 1e9:.2f}" for n in (taken, self.server_most[-1], moved))])
+        self.rows.append([name, f"{seconds:.0f}", *(f"{n / 1e9:z.2f}" for n in (taken, self.server_most[-1], moved))])
         print(*self.rows[-1], self.said, sep="  ", file=sys.stderr, flush=True)
 
 
@@ -222,7 +221,7 @@ def measure(options: argparse.Namespace, folder: Path) -> Trial:
         trial.phase("the server", time.monotonic() - began)
 
         began = time.monotonic()
-        subprocess.run(_bench.loscar(["stop", "--server", trial.address]), check=True, capture_output=True)
+        asyncio.run(stop(trial.address))
         for worker in trial.workers:
             assert trial.hear(worker) == "over"
         trial.phase("the end", time.monotonic() - began, over=True)

@@ -142,7 +142,7 @@ def test_what_gets_other_memory_is_taken_back_with_its_values(module: Mixed) -> 
 
     view = ModelView(module, sizes=Sizes(merged=4, gathered=4))
     before = plain_vector(module).numpy()
-    for _ in view.changing(view.select(None), lambda live, *_: live * 1):
+    for _ in view.changing(view.select(None), lambda live, *_: live * 1, lambda: True):
         renew()
     renew()
     with view.replaced(np.zeros(before.size, np.float32), view.statistics()):

@@ -297,7 +297,7 @@ class ModelView:
             pass
 
     def changing(
-        self, selected: Selected, new: Callable[[Tensor, int, slice], Tensor], due: Callable[[], bool] = lambda: True
+        self, selected: Selected, new: Callable[[Tensor, int, slice], Tensor], due: Callable[[], bool]
     ) -> Iterator[None]:
         """As `change`, with pauses in which the model may be trained.
 
