@@ -7,7 +7,8 @@ take back. A worker's is what it takes beside the model and its gradients (targe
 anchor); the server's is what it takes beside its libraries (at most 1.1 models, and 1.25 while somebody joins). The
 server writes a checkpoint every ten seconds.
 
-Time: a join against a bare gRPC transfer of the model's bytes over such a link (at most 1.1 times).
+Time: a join against a bare gRPC transfer of the model's bytes over such a link (at most 1.1 times); and
+the end, from the request to stop until all sessions are closed (at most 3 s, with the default size and link).
 
     python benchmarks/memory/large_model.py                     124 million parameters: five minutes, 9 GB
     python benchmarks/memory/large_model.py --link rtt=20ms,rate=100mbit --name large_model_100mbit
@@ -34,6 +35,7 @@ from loscar_deploy.run.client import Client
 from loscar_wire.transport import ClientSecurity
 
 WORKER, SERVER, SERVER_JOINING, JOIN = 1.25, 1.1, 1.25, 1.1
+END_S = 3.0
 PHASES = ("start", "training", "a worker joins", "end")
 PHASE_S, TENSORS = 15.0, 16
 BARE = _bare_transfer.__file__
@@ -207,6 +209,8 @@ def main() -> int:
         _bench.Target("the server, while a worker joins", joining, "at most", SERVER_JOINING),
         _bench.Target("join", round(found["joined_s"][-1] / bare_s, 2), "at most", JOIN),
     ]
+    if all(getattr(arguments, name) == parser.get_default(name) for name in ("params", "link")):
+        targets.append(_bench.Target("the end, seconds", found["ended_s"], "at most", END_S))
     result = {"params": parameters, "link": arguments.link, "dtype": arguments.dtype, "step_s": arguments.step}
     result |= {"options": options, **found, "bare_s": round(bare_s, 2)}
     text = f"a bare transfer: {bare_s:.1f} s; the end: {found['ended_s']} s"

@@ -2,11 +2,11 @@
 
 Four workers, each in a process of its own, average 25 M coordinates at density 1 as float32: 100 MB from and 100 MB to
 each of them in every round. They are the load test's synthetic workers: the real protocol with its checks, sums and
-digests, but no model. The echo is asyncio gRPC with messages of 1 MiB, and four client processes. Both take turns,
-since a shared machine is not equally fast at all times; the figure is the median of the pairs' ratios (target: at
-least 0.85).
+digests, but no model. The echo is asyncio gRPC with messages of 1 MiB, and four client processes. Two averages without
+a protocol show what is possible between them, see `_bare_average.py`. All take turns, since a shared machine is not
+equally fast at all times; the figures are medians of the turns' ratios (target: at least 0.85).
 
-    python benchmarks/server/goodput.py                            about three minutes
+    python benchmarks/server/goodput.py                            about eight minutes
     python benchmarks/server/goodput.py --params 250e3 --rounds 200
 """
 
@@ -19,6 +19,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -26,12 +27,15 @@ import psutil
 import uvloop
 
 from benchmarks import _bench
+from benchmarks.server import _bare_average
+from benchmarks.server._bare_average import CLIENTS
+from loscar_deploy.lab import loadtest_echo
 from loscar_deploy.lab.loadtest_echo import METHOD, there_and_back
 from loscar_wire.transport import CLIENT_OPTIONS
 
 TARGET = 0.85
-CLIENTS = 4
 MESSAGE_BYTES = 1 << 20
+AVERAGES = ("bare", "checked")
 
 
 DENSE = ("--density", "1", "--selection", "all", "--wire-dtype", "float32")
@@ -85,10 +89,11 @@ def ours(
     }
 
 
-def echo(coordinates: int, rounds: int) -> dict[str, float]:
-    """The same of the echo; what is sent comes back."""
+def echo(coordinates: int, rounds: int, average: str = "") -> dict[str, float]:
+    """The same of the echo, from which what is sent comes back; or of one of the `AVERAGES`."""
+    program = [_bare_average.__file__, str(coordinates), average] if average else ["-m", loadtest_echo.__name__]
     server = subprocess.Popen(
-        [sys.executable, "-m", "loscar_deploy.lab.loadtest_echo"],
+        [sys.executable, *program],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -97,6 +102,7 @@ def echo(coordinates: int, rounds: int) -> dict[str, float]:
     try:
         port = server.stdout.readline().strip()
         command = [sys.executable, __file__, "--client", port, "--params", str(coordinates), "--rounds", str(rounds)]
+        command += ["--average", average] if average else []
         started = [
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(CLIENTS)
         ]
@@ -121,19 +127,22 @@ def echo(coordinates: int, rounds: int) -> dict[str, float]:
     }
 
 
-async def echo_client(port: str, coordinates: int, rounds: int) -> None:
-    """One client of the echo: connects, waits for a word, and says when it began and ended."""
+async def echo_client(port: str, coordinates: int, rounds: int, average: str | None) -> None:
+    """One client of the echo, or of an average: connects, waits for a word, and says when it began and ended."""
     whole, rest = divmod(4 * coordinates, MESSAGE_BYTES)
     payloads = [bytes(MESSAGE_BYTES)] * whole + ([bytes(rest)] if rest else [])
     channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS)
     call: Any = channel.stream_stream(METHOD)()
+    one_round = partial(there_and_back, call, payloads)
+    if average:
+        one_round = partial(_bare_average.Client(coordinates, average == "checked").one_round, call)
 
-    await there_and_back(call, payloads)
+    await one_round()
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.readline)
     began = time.monotonic()
     for _ in range(rounds):
-        await there_and_back(call, payloads)
+        await one_round()
     print(json.dumps({"began": began, "ended": time.monotonic()}), flush=True)
     call.cancel()
     await channel.close()
@@ -145,17 +154,19 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=10, help="rounds of each turn (default 10)")
     parser.add_argument("--pairs", type=int, default=5, help="turns of each (default 5)")
     parser.add_argument("--client", metavar="PORT", help="be a client of the echo there")
+    parser.add_argument("--average", choices=AVERAGES, help="with --client: of this average instead")
     arguments = parser.parse_args()
     coordinates, rounds = int(arguments.params), arguments.rounds
     if arguments.client is not None:
-        uvloop.run(echo_client(arguments.client, coordinates, rounds))
+        uvloop.run(echo_client(arguments.client, coordinates, rounds, arguments.average))
         return 0
     pairs = []
     for _ in range(arguments.pairs):
         pair = {"ours": ours(coordinates, rounds), "echo": echo(coordinates, rounds)}
+        pair |= {f"{average} average": echo(coordinates, rounds, average) for average in AVERAGES}
         pairs.append(pair)
         print({who: {k: round(v, 3) for k, v in f.items()} for who, f in pair.items()}, file=sys.stderr, flush=True)
-    ratios = [pair["ours"]["bytes_per_s"] / pair["echo"]["bytes_per_s"] for pair in pairs]
+    ratios = {who: [pair[who]["bytes_per_s"] / pair["echo"]["bytes_per_s"] for pair in pairs] for who in pairs[0]}
 
     def median(who: str, what: str) -> float:
         return statistics.median(pair[who][what] for pair in pairs)
@@ -164,14 +175,15 @@ def main() -> int:
         [
             who,
             f"{median(who, 'bytes_per_s') / 1e6:.0f}",
+            f"{statistics.median(ratios[who]):.2f}",
             f"{median(who, 'round_ms'):.0f}",
             f"{median(who, 'cpu_s'):.2f}",
         ]
-        for who in ("ours", "echo")
+        for who in pairs[0]
     ]
-    headings = ["", "MB/s in and out", "ms a round", "server CPU s a round"]
-    target = _bench.Target("ratio", round(statistics.median(ratios), 3), "at least", TARGET)
-    result = {"coordinates": coordinates, "ratios": [round(r, 3) for r in ratios], "pairs": pairs}
+    headings = ["", "MB/s in and out", "× the echo", "ms a round", "server CPU s a round"]
+    target = _bench.Target("ratio", round(statistics.median(ratios["ours"]), 3), "at least", TARGET)
+    result = {"coordinates": coordinates, "ratios": [round(r, 3) for r in ratios["ours"]], "pairs": pairs}
     return _bench.finish("goodput", arguments, result, headings, rows, [target])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import starmap
 from typing import Any
 
@@ -18,14 +18,14 @@ METHOD = "/loscar.v1.Echo/Echo"
 ENDS_S = 10.0
 
 
-async def _serve() -> None:
-    """Send every message back, until standard input is closed."""
+async def _echo(_: Any, context: Any) -> None:
+    while (data := await context.read()) is not grpc.aio.EOF:
+        await context.write(data)
 
-    async def echo(_: Any, context: Any) -> None:
-        while (data := await context.read()) is not grpc.aio.EOF:
-            await context.write(data)
 
-    handlers = {"Echo": grpc.stream_stream_rpc_method_handler(echo)}
+async def serve_streams(handler: Callable[[Any, Any], Awaitable[None]]) -> None:
+    """Print a port, and serve `METHOD` there with a handler of gRPC until standard input is closed."""
+    handlers = {"Echo": grpc.stream_stream_rpc_method_handler(handler)}
     server = grpc.aio.server(options=SERVER_OPTIONS)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("loscar.v1.Echo", handlers),))
     port = server.add_insecure_port("127.0.0.1:0")
@@ -110,4 +110,4 @@ async def echo_cost(streams: int, messages: list[int], rounds: int, round_s: flo
 
 
 if __name__ == "__main__":
-    uvloop.run(_serve())
+    uvloop.run(serve_streams(_echo))
