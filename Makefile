@@ -1,9 +1,10 @@
 # From a fresh clone, `make run` does a run and `make test` tests the project.
 PYTHON ?= python3
-# Parallel processes of tests and mypy; more than there are cores may make tests time out.
-JOBS ?= 2
+# Number of test processes. Many tests wait for sockets and child processes, so three keep two cores busy.
+JOBS ?= 3
 VENV := .venv
 BIN := $(VENV)/bin
+PYTEST = $(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal
 # Where PyTorch comes from besides pip's own indexes. For ARM these have a build that brings gigabytes of CUDA; a machine
 # with ARM and an NVIDIA GPU needs it: make run TORCH_INDEX_URL=
 TORCH_INDEX_URL ?= $(if $(filter Linux-aarch64 Linux-arm64,$(shell uname -s)-$(shell uname -m)),https://download.pytorch.org/whl/cpu)
@@ -21,21 +22,29 @@ COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose 
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: release run test test-all test-long test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
+.PHONY: release run test test-integrations test-deployment test-slow test-all test-long test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
 
-test: $(VENV)/test.stamp
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-cache --no-logo
-	$(BIN)/mypy --num-workers $(JOBS)
-	$(BIN)/python -m pytest -m "not slow and not long" --numprocesses $(JOBS) --dist worksteal $(ARGS)
+test: lint types
+	$(PYTEST) -m "not slow and not long" $(ARGS)
 
-# The slower tests and those of integrations with other libraries, for releases and continuous integration.
-test-all: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
-	$(BIN)/python -m pytest -m "slow and not long" --numprocesses $(JOBS) --dist worksteal $(ARGS)
+# The tests of the integrations with Lightning, Transformers, Accelerate and PEFT.
+test-integrations: $(VENV)/dev.stamp
+	$(PYTEST) $(addprefix tests/worker/test_,integrations.py peft.py saving.py group.py) $(ARGS)
+
+# One Compose deployment that trains to its end. It needs a container engine.
+test-deployment: $(VENV)/test.stamp
+	$(BIN)/python -m pytest tests/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
+
+# The tests that `make test` leaves out because they are slow. They run every night and before a release.
+test-slow: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
+	$(PYTEST) -m "slow and not long" $(ARGS)
+
+# Everything that an ordinary Linux machine can test; about an hour. Container tests are skipped without an engine.
+test-all: export LOSCAR_TEST_MINUTES ?= 90
+test-all: test test-slow compose-test
 
 # Tests that take minutes, or need a browser, Ray, systemd, Slurm or many training libraries.
 test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp
@@ -46,8 +55,8 @@ test-long: $(VENV)/long.stamp $(LIBRARIES)/stamp
 test-gpu: $(VENV)/dev.stamp
 	PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
 
-# Build the source archive and the wheel in dist/, and test both in new environments.
-release: $(VENV)/dev.stamp
+# Run all tests, build the source archive and the wheel in dist/, and test both in new environments.
+release: test-all
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt build twine
 	rm -rf dist
 	$(BIN)/python -m build
@@ -121,7 +130,7 @@ lint: $(VENV)/test.stamp
 	$(BIN)/lint-imports --no-cache --no-logo
 
 types: $(VENV)/test.stamp
-	$(BIN)/mypy --num-workers $(JOBS)
+	$(BIN)/mypy --num-workers 2
 
 proto: $(PROTO_VENV)/stamp
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)

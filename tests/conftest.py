@@ -16,6 +16,9 @@ from typing import Any
 import psutil
 import pytest
 
+# Test processes run in parallel. With a thread pool in each of them, PyTorch and NumPy would spin on the same cores.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
 sys.path.insert(0, str(Path(__file__).parent / "support"))
 
 from processes import Processes
