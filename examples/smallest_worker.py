@@ -162,8 +162,9 @@ class Member:
         self.incarnation = os.urandom(16)  # new with every stream, so that nothing is counted twice
         self.outgoing: queue.SimpleQueue[pb.WorkerMessage | None] = queue.SimpleQueue()
         self.caught_up = self.finished = False
+        self.steps = 0
         self.plan: pb.Plan | None = None
-        hello = pb.Hello(protocol_version=2, name=name, incarnation=self.incarnation, layout=LAYOUT)
+        hello = pb.Hello(protocol_version=3, name=name, incarnation=self.incarnation, layout=LAYOUT)
         hello.vector_checksum = zlib.crc32(x.tobytes())
         self.say(hello=hello)
 
@@ -241,6 +242,9 @@ class Member:
         plan = self.plan
         if plan.kind != pb.ROUND_KIND_FINAL:
             train(self.x, self.config.local_steps or 10, self.random)
+            self.steps += self.config.local_steps or 10
+        # The server weights contributions by these counts. A coordinate has its turn once in size / count rounds.
+        unsent_steps = min(self.steps, (self.config.local_steps or 10) * self.x.size // plan.count)
         self.sent = self.x[self.where] - self.anchor[self.where]
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
@@ -250,6 +254,8 @@ class Member:
             # Only what arrives counts as sent: the rest stays in x - a.
             self.sent[start : start + size] = decode(values, plan.value_type, min(size, self.sent.size - start))
             message = pb.Contribution(term=self.term, round=plan.round, part=part, values=values, checksum=checksum)
+            if part == 0:
+                message.total_steps, message.update_steps = self.steps, unsent_steps
             self.say(contribution=message)
 
     def on_answer(self, m: pb.Answer) -> None:

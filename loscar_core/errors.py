@@ -16,7 +16,8 @@
     │   ├── WrongRoundError
     │   ├── WrongSelectionError
     │   ├── MalformedError       counts, indices, sizes, order
-    │   └── NonFiniteError       NaN or infinity among the values
+    │   └── DivergedError        the worker's updates are far too large
+    │       └── NonFiniteError   NaN or infinity among the values
     ├── RefusedError             the server refuses a member: full, slot taken, too many peers
     ├── SupersededError          a newer process went on from the same saved state
     ├── ReplicaDivergedError     the anchor's digest left the server's chain twice in a row
@@ -159,9 +160,17 @@ class MalformedError(ProtocolError):
     pass
 
 
-class NonFiniteError(ProtocolError):
-    summary = "the model holds NaN or infinity"
+class DivergedError(ProtocolError):
+    summary = "this worker's training has diverged"
     exit_code = 13
+    hint = (
+        "the training diverged: check this worker's learning rate and data, or clip gradients; if its large updates "
+        "are intended, raise the server's --norm-bound"
+    )
+
+
+class NonFiniteError(DivergedError):
+    summary = "the model holds NaN or infinity"
     hint = "the training diverged: lower the learning rate, or clip gradients"
 
 

@@ -10,6 +10,7 @@ machine could have taken alone and did not. Steps that took too long say how bus
     sudo python benchmarks/races/race.py --systems hivemind             the same for one system; the others' are kept
     sudo python benchmarks/races/race.py --link rtt=100ms,rate=5mbit    another race, kept beside the first
     sudo python benchmarks/races/race.py --lose 0.4,0.6                 machine 1 is gone for a fifth of the time
+    sudo python benchmarks/races/race.py --slowdown 1,4,10,10           a fleet with one fast machine
     python benchmarks/races/gain.py                                     without root: LOSCAR and one machine alone
 
 It needs Linux, and for the others `pip install 'loscar[race]'`. GradientMail and forgather need Python 3.12, a
@@ -45,9 +46,11 @@ from benchmarks.races._race_machine import Lane
 from benchmarks.races._race_systems import SYSTEMS, Seat
 from benchmarks.races._racer import BATCH, loss_of, new_model, split, windows_of
 from benchmarks.races.gain import WINDOWS, reached_s, symbols
+from loscar_deploy.common.options import slowdowns
 from loscar_deploy.links.spec import LinkSpec, parse_links
 
-STEP_S, SLOW, LR, MARKS = 0.2, 2.0, 1e-3, 10
+STEP_S, LR, MARKS = 0.2, 1e-3, 10
+SLOWDOWN = "1,1,1,2"
 PORT, START_S = 41000, 0.5
 PICTURE = _bench.PICTURES / "race.png"
 HEADINGS = (
@@ -92,7 +95,7 @@ class Race:
     def _machine(self, number: int, started: float = 0.0) -> subprocess.Popen[str]:
         options, network, machines = self._options, self._network, self._machines
         joint = self._system.joint
-        slowness = SLOW if joint or number == machines - 1 > 0 else 1.0
+        slowness = max(options.slowdown) if joint else options.slowdown[number]
         seat = Seat(
             number,
             machines,
@@ -199,7 +202,8 @@ def row(name: str, race: dict[str, Any]) -> list[str]:
     reached = [None if level is None else reached_s(curve, level) for curve in curves]
     machines = [[m for i, m in enumerate(run["machines"]) if i != 1 or not settings["lose"]] for run in runs]
     steps = [[machine["steps"] for machine in there] for there in machines]
-    possible = [seconds / STEP_S / (SLOW if i and i == len(steps[0]) - 1 else 1) for i in range(len(steps[0]))]
+    factors = [factor for i, factor in enumerate(settings["slowdown"]) if i != 1 or not settings["lose"]]
+    possible = [seconds / STEP_S / factor for factor in factors[: len(steps[0])]]
     return [
         what,
         _bench.spread([run["losses"][-1] for run in runs], 3),
@@ -220,7 +224,9 @@ def table_of_all(recorded: Sequence[dict[str, Any]]) -> dict[str, Any]:
     headings, rows = ["system"], {name: [system.what] for name, system in SYSTEMS.items()}
     for race in recorded:
         links = " and ".join(dict.fromkeys(map(str, parse_links(race["settings"]["link"], 4))))
-        headings.append(links + ", one machine lost" * bool(race["settings"]["lose"]))
+        factors = ",".join(f"{factor:g}" for factor in race["settings"]["slowdown"])
+        fleet = "" if factors == SLOWDOWN else f", slowdowns {factors}"
+        headings.append(links + ", one machine lost" * bool(race["settings"]["lose"]) + fleet)
         for name, cells in rows.items():
             cells.append(row(name, race)[1] if name in race["runs"] else "")
     return {"headings": headings, "rows": [cells for cells in rows.values() if any(cells[1:])]}
@@ -254,10 +260,14 @@ def main() -> int:
     parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="as for loscar run (default %(default)s)")
     parser.add_argument("--seeds", default="0", help="a race for each (default 0)")
     parser.add_argument("--lose", metavar="FROM,TO", help="shares of the race between which machine 1 is gone")
+    parser.add_argument(
+        "--slowdown", default=SLOWDOWN, help="of the four machines, fastest first (default %(default)s)"
+    )
     options = parser.parse_args()
+    options.slowdown = slowdowns(options.slowdown, 4)
     options.systems = [name for name in options.systems.split(",") if name]
     options.lose = [float(share) for share in options.lose.split(",")] if options.lose else None
-    settings = {"link": options.link, "seconds": options.seconds, "lose": options.lose, "steps_s": [STEP_S, SLOW]}
+    settings = {"link": options.link, "seconds": options.seconds, "lose": options.lose, "slowdown": options.slowdown}
     raced: dict[str, list[dict[str, Any]]] = {name: [] for name in options.systems}
     for name, run in races(options):
         raced[name].append(run)
@@ -279,7 +289,11 @@ def main() -> int:
             if best[SYSTEMS[name].make] == name
         }
         _bench.draw_losses(curves, "time / s", options.out.with_suffix(".png") if options.out else PICTURE)
-    result = {"races": recorded, "tables": {"links": table_of_all(recorded)}}
+    tables = {"links": table_of_all(recorded)}
+    for other in recorded:
+        if other["settings"]["slowdown"] != recorded[0]["settings"]["slowdown"]:
+            tables["heterogeneous"] = {"headings": HEADINGS, "rows": table(other)}
+    result = {"races": recorded, "tables": tables}
     target = _bench.Target("LOSCAR ends best in all races", all(map(won, recorded)), "exactly", True)
     text = "" if race is recorded[0] else _bench.table(HEADINGS, table(race))
     return _bench.finish("race", options, result, HEADINGS, table(recorded[0]), [target], text)

@@ -182,7 +182,7 @@ def race(options: argparse.Namespace, way: str, seed: int) -> dict[str, Any]:
     if way in ("diloco", "streaming"):
         found = Rival(options, options.machines, seed, streaming=way == "streaming").run()
     else:
-        averaging = Averaging.MEAN if way == "mean" else Averaging.AGREEMENT
+        averaging = Averaging.MEAN if way == "mean" else Averaging.ADAPTIVE
         found = product(options, averaging, 1 if way == "alone" else options.machines, seed)
     print(f"{way}, seed {seed}: {found['curve'][-1][1]:.4f}", file=sys.stderr, flush=True)
     return {"way": way, "seed": seed, **found}

@@ -19,7 +19,7 @@ from loscar_core.codec.codings import RUN as RUN
 from loscar_core.codec.codings import TO_SEND, BFloat16, Coding, Float16, Float32, Int2, Int4, Int8
 from loscar_core.codec.codings import Payload as Payload
 from loscar_core.codec.codings import require_finite as require_finite
-from loscar_core.errors import MalformedError
+from loscar_core.errors import DivergedError, MalformedError
 
 
 class ValueType(Enum):
@@ -107,7 +107,7 @@ def decode(payload: Payload, kind: ValueType, count: int, largest: float | None 
         if kind is ValueType.FLOAT32 or largest is not None:
             require_finite(out, "received values")
         if largest is not None and count > 0:
-            raise MalformedError(f"values beyond ±{largest:g}")
+            raise DivergedError(f"values beyond ±{largest:g}")
     return out
 
 

@@ -49,15 +49,14 @@ class FinalRound(StrEnum):
 
 
 class Averaging(StrEnum):
-    """What the consensus takes over from the contributions to a round."""
+    """How the server combines the contributions to a round; see `loscar_core.server.aggregation`."""
 
-    AGREEMENT = "agreement"
-    """Their mean, longer where they differ: see `loscar_core.server.agreement`."""
+    ADAPTIVE = "adaptive"
+    """Weights follow the workers' recent steps, and the aggregate is longer where the updates disagree."""
+    EQUAL = "equal"
+    """The same rule with equal weights, for workers that hold different data."""
     MEAN = "mean"
-
-
-_AVERAGING = {"loscar": Averaging.AGREEMENT}
-"""By method, where it is automatic; otherwise the mean."""
+    """The plain mean of the LOSCAR-SGD paper."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +67,7 @@ class RunConfig:
         density, value_type, sync_interval_s: None lets the server choose, and change its choice. That needs rounds
             whose length depends on the links alone. So with a fixed N or Q they are DENSITY, float32 and INTERVAL_S
             instead, and the density also if workers select for themselves.
-        averaging: None is AGREEMENT with LOSCAR-SGD, and MEAN with other methods, which take the consensus for that. If
-            workers select for themselves, it is always MEAN, since they would always differ.
+        averaging: None is ADAPTIVE with LOSCAR-SGD, and MEAN with other methods, which are defined by the mean.
         local_steps: N; None contributes as soon as the round's pause is over.
         overlap_steps: Q; 0 blocks; None merges when the answer is there.
         name: the run's, as it was given; empty when it has only a number.
@@ -92,7 +90,7 @@ class RunConfig:
     merge: MergeKind = option(MergeKind.DELAY_CORRECTED, "delay-corrected or overwrite", "KIND")
     averaging: Averaging | None = option(
         None,
-        "what a round moves the model by: agreement (further where workers differ), mean, or auto",
+        "how updates are combined: adaptive (weighted by work), equal (for different data), mean, or auto",
         "KIND",
         auto=True,
     )
@@ -143,9 +141,9 @@ class RunConfig:
         return (self.local_steps, self.overlap_steps) != (None, None)
 
     @property
-    def by_agreement(self) -> bool:
-        """Whether the consensus moves further where workers differ."""
-        return (self.averaging or _AVERAGING.get(self.method.partition(":")[0])) is Averaging.AGREEMENT
+    def averaging_rule(self) -> Averaging:
+        """The aggregation rule, with `auto` resolved."""
+        return self.averaging or (Averaging.ADAPTIVE if self.method.partition(":")[0] == "loscar" else Averaging.MEAN)
 
     def on(self, server: RunConfig) -> RunConfig:
         """The same run on a server process, which has a shard, a name and limits for the run's length of its own."""

@@ -189,6 +189,8 @@ class Contribution:
         local_steps: optimizer steps taken since the last snapshot; with the first slice of part 0 only.
         overlap_steps: steps between the previous snapshot and its merge; likewise.
         indices, base, total: see `loscar_core.protocol.sparse`; not used with a seeded selection.
+        total_steps: the worker's step count when the values were copied; with the first slice of part 0 only.
+        update_steps: steps that the values contain, that is, since a round last included these coordinates; likewise.
     """
 
     term: int
@@ -202,6 +204,8 @@ class Contribution:
     indices: bytes = b""
     base: int = 0
     total: int = 0
+    total_steps: int = 0
+    update_steps: int = 0
 
 
 @dataclass(frozen=True, slots=True)

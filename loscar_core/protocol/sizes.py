@@ -32,7 +32,7 @@ class Sizes:
         stream: values in one message of a vector: 256 KiB.
         least_stream: fewest of them, for members that cannot keep up.
         stream_growth: how many times as much a member is given at a time, as long as its link takes it quickly.
-        aside: memory for the consensuses of members aside: 1 GiB.
+        aside: values of the stragglers' replicas that the server keeps in memory: 1 GiB. Further ones are in files.
         saved: values that are copied at a time for a checkpoint, which blocks the server.
         merged: coordinates that are merged at a time if the model is in the host's memory: few enough to stay in the
             processor's cache between reading and writing.

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import MalformedError, NonFiniteError
+from loscar_core.errors import DivergedError, MalformedError, NonFiniteError
 
 Floats = NDArray[np.float32]
 
@@ -62,29 +62,30 @@ def from_bytes(payload: bytes | memoryview) -> Floats:
 
 
 def require_told(values: Floats) -> None:
-    """Check what a worker says. Raises NonFiniteError or MalformedError if a value is too large."""
+    """Check what a worker says. Raises DivergedError if a value is too large."""
     largest = np.nanmax(np.abs(values), initial=0.0)
     if not np.isfinite(largest):
         raise NonFiniteError("received statistics hold infinity")
     if largest > MAX_MAGNITUDE:
-        raise MalformedError(f"statistics beyond ±{MAX_MAGNITUDE:g}")
+        raise DivergedError(f"statistics beyond ±{MAX_MAGNITUDE:g}")
 
 
-def mean_of(told: Sequence[Floats], silent: int, known: Floats) -> Floats:
-    """The mean over workers, summed in this order.
+def mean_of(changes: Sequence[Floats], weights: Sequence[float], total_weight: float, known: Floats) -> Floats:
+    """Return the weighted mean of the workers' buffers, summed in the given order.
 
     Args:
-        told: by those that have news: see `news_of`.
-        silent: the number of workers without news.
-        known: the values until now. Where one is no number, only those who say one count.
+        changes: Result of `news_of` for each worker that has changed a value.
+        weights: Positive weight of each entry of `changes`.
+        total_weight: Sum of the weights of all workers, including those without changes.
+        known: The current values. Where a value is not finite, only the workers that report a number count.
     """
-    total, count = np.zeros_like(known), np.zeros_like(known)
-    for values in told:
-        new = ~np.isnan(values)
-        np.add(total, values, out=total, where=new)
-        count += new
-    old = np.abs(known) <= MAX_MAGNITUDE
-    rest = np.where(old, np.float32(len(told) + silent) - count, np.float32(0))
-    total += rest * np.where(old, known, np.float32(0))
+    total, changed_weight = np.zeros_like(known), np.zeros_like(known)
+    for values, weight in zip(changes, weights, strict=True):
+        is_new = ~np.isnan(values)
+        np.add(total, np.float32(weight) * values, out=total, where=is_new)
+        np.add(changed_weight, np.float32(weight), out=changed_weight, where=is_new)
+    is_finite = np.abs(known) <= MAX_MAGNITUDE
+    rest = np.where(is_finite, np.maximum(np.float32(total_weight) - changed_weight, 0), np.float32(0))
+    total += rest * np.where(is_finite, known, np.float32(0))
     mean: Floats = known.copy()
-    return np.divide(total, count + rest, out=mean, where=count > 0)
+    return np.divide(total, changed_weight + rest, out=mean, where=changed_weight > 0)

@@ -1,9 +1,10 @@
 """A member whose link is so slow that the rounds do not wait for it: it exchanges its progress beside them.
 
 It has rounds of its own, as large and as frequent as its link allows, and a consensus of its own, c'. Let c be the
-others' consensus, e what their answers still lack, and n the number of all members. Of each of its contributions δ̂
+others' consensus, e what their answers still lack, and w the member's weight, which is 1/n among n equally
+fast members (see `aggregation`). Of each of its contributions δ̂
 
-    e ← e + δ̂/n             the next rounds carry it to the others
+    e ← e + w δ̂             the next rounds carry it to the others
     Δ̂ = (c + e) − c'        is the answer, in the round's value type
     c' ← c' + Δ̂
 
@@ -21,7 +22,7 @@ from loscar_core.protocol.history import Included
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.plan import RoundKind, RoundPlan, carry_everything, ordinary_plan
 from loscar_core.protocol.replica import Floats, Replica, part_of
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.select import EXPLICIT, SelectionKind
 from loscar_core.server.lane import Lane
 from loscar_core.server.members import Member
 from loscar_core.server.robust import Aggregate
@@ -48,14 +49,16 @@ MOST_LAST = 8
 """Most rounds that carry everything it has at the run's end."""
 
 
-def possible(rounds: Rounds) -> bool:
-    """Whether the run allows members aside.
-
-    It does if the server chooses what rounds carry: then it may also choose that for one member. Other combinations
-    than the mean need all contributions at once, and a norm bound needs some of the same size.
-    """
-    limits = rounds.limits
-    return rounds.config.density is None and limits.aggregate is Aggregate.MEAN and limits.norm_bound is None
+def why_no_stragglers(rounds: Rounds) -> str | None:
+    """Return the setting that makes asynchronous rounds impossible in this run, or None if they are possible."""
+    config = rounds.config
+    if config.fixed_pace:
+        return "fixed local or overlap steps ask for rounds in which all workers take part"
+    if config.selection in EXPLICIT:
+        return "top-k rounds carry only the coordinates that their own workers select"
+    if rounds.limits.aggregate is not Aggregate.MEAN:
+        return "a median or trimmed mean needs all contributions in the same round"
+    return None
 
 
 def held_up_by(rounds: Rounds) -> Member | None:
@@ -79,7 +82,7 @@ def _is_costly(rounds: Rounds, cycle_s: float, usual_s: float) -> bool:
     """Whether rounds should not wait for a member with such a cycle."""
     speeds = (m.speed.step_s for m in rounds.members.active())
     step_s = min((s for s in speeds if s is not None), default=0.0)
-    cost_s = (cycle_s - usual_s) * rounds.tuning.length
+    cost_s = (cycle_s - usual_s) * rounds.replica.vector.size / rounds.tuning.count
     return cycle_s >= SLOWER * usual_s and cost_s >= max(HELD_UP_S, HELD_UP_STEPS * step_s)
 
 
@@ -90,10 +93,12 @@ class Aside(Lane):
         rounds: the others'.
         member: it holds the others' consensus, or is about to be sent it.
         now: server clock.
+        storage: for the parameters of its replica, d float32.
     """
 
-    def __init__(self, rounds: Rounds, member: Member, now: float) -> None:
-        super().__init__(rounds.replica.copy(), rounds.config, rounds.limits)
+    def __init__(self, rounds: Rounds, member: Member, now: float, storage: Floats) -> None:
+        storage[:] = rounds.replica.vector
+        super().__init__(rounds.replica.copy(storage), rounds.config, rounds.limits)
         self._rounds = rounds
         self.member = member
         self._began = rounds.replica.position.round
@@ -175,18 +180,17 @@ class _AsideRound(ServerRound):
 
     def __init__(self, plan: RoundPlan, rounds: Rounds, replica: Replica, member: Member) -> None:
         slots = {member.slot: member.incarnation}
-        super().__init__(plan, rounds.config.seed, replica, None, slots, rounds.limits, divisor=rounds.everybody)
+        super().__init__(plan, rounds.config.seed, replica, None, slots, rounds.limits, rounds.weigher(plan, [member]))
         self.progress = np.zeros_like(self.new_values)
         """The contribution's share of the average, where parts are answered."""
         self._rounds = rounds
 
-    def _mean(self, state: PartSum, divisor: int) -> Floats | None:
+    def _aggregate(self, state: PartSum) -> Floats:
         """What the member lacks of the others' consensus, with its own progress in it."""
         part, rounds = state.part, self._rounds
         here = slice(part.start, part.stop)
-        where, own = part_of(self.where, here), super()._mean(state, divisor)
-        if own is not None:
-            self.progress[here] = own
+        where = part_of(self.where, here)
+        self.progress[here] = super()._aggregate(state)
         return rounds.with_remainder(where) + self.progress[here] - self._replica.vector[where]
 
     def _changed(self, state: PartSum, known: Floats) -> Floats | None:

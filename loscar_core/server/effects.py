@@ -9,6 +9,7 @@ from loscar_core.errors import LoscarError
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Goodbye, ServerMessage
 from loscar_core.protocol.plan import RoundPlan
+from loscar_core.server.aggregation import BucketWeights
 from loscar_core.server.members import Departure
 
 
@@ -72,14 +73,14 @@ class TakenIn:
     Attributes:
         position: of the consensus.
         plan: of its round, which was of this member alone.
-        divisor: n.
+        weights: of the contribution, per part.
         incarnation: the member's.
         previous_digest: of the member's state before that round.
     """
 
     position: Position
     plan: RoundPlan
-    divisor: int
+    weights: tuple[BucketWeights, ...]
     incarnation: bytes
     previous_digest: int
 
@@ -91,8 +92,7 @@ class RoundCommitted:
     Attributes:
         seconds: from its opening to its commit.
         members: the number of members that it was opened for.
-        divisor: n, which also counts those aside and those that are missing for a while.
-        lengthened: whether means are longer where contributions differ, see `agreement`.
+        weights: of the contributions, per part.
         included: slots whose whole contribution is in.
         digest, previous_digest: of the consensus after the round and before it.
         bitmaps: per part, the slots in its sum.
@@ -103,8 +103,7 @@ class RoundCommitted:
     plan: RoundPlan
     seconds: float
     members: int
-    divisor: int
-    lengthened: bool
+    weights: tuple[BucketWeights, ...]
     included: tuple[int, ...]
     digest: int
     previous_digest: int

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import numpy as np
+
 from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.plan import RoundKind
-from loscar_core.server.aside import Aside, possible
+from loscar_core.server.aside import Aside
 from loscar_core.server.members import Member, MemberState
 from loscar_core.server.rounds import Rounds
 
@@ -36,11 +38,14 @@ class Lanes:
     # --- members change lanes -------------------------------------------------------------------------------
 
     def set_aside(self, member: Member, now: float) -> bool:
-        """Let the others go on without a member. False if the run does not allow it, or there is no memory for that."""
-        common, sizes = self._common, self._common.limits.sizes
-        if not possible(common) or (len(self._aside) + 1) * common.replica.vector.size > sizes.aside:
+        """Let the others go on without a member. Returns False if neither memory nor a file can hold its replica."""
+        common = self._common
+        dimension, limits = common.replica.vector.size, common.limits
+        fits_in_memory = (len(self._aside) + 1) * dimension <= limits.sizes.aside
+        storage = np.empty(dimension, np.float32) if fits_in_memory else limits.spill(dimension)
+        if storage is None:
             return False
-        aside = self._aside[member.worker] = Aside(common, member, now)
+        aside = self._aside[member.worker] = Aside(common, member, now, storage)
         member.become_aside(aside)
         member.times_aside += 1
         common.missing.remove(member)
@@ -90,7 +95,8 @@ class Lanes:
     def unfinished(self) -> list[Aside]:
         """The lanes of members that are here, and that have not sent all that they have learned at the end."""
         # Who has just been put aside may have missed the last round, and has not contributed since.
-        return [a for a in self.here if (a.member.contributes or a.member.contributed) and not a.ended]
+        working = [aside for aside in self.here if not self._common.is_idle(aside.member)]
+        return [a for a in working if (a.member.contributes or a.member.contributed) and not a.ended]
 
     def awaited(self, now: float) -> bool:
         """Whether the first final round still waits for what members aside have learned; not for longer than one member

@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from loscar_core.errors import ConfigError
 from loscar_core.option import check_bounds, option
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position, parse_position
+from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import EXPLICIT
-from loscar_core.server.robust import Aggregate, NormBound
+from loscar_core.server.robust import Aggregate
+
+
+def _factor(text: str) -> float:
+    """Parse a number, or `off` for infinity. Raises ConfigError for other text."""
+    try:
+        return math.inf if text == "off" else float(text)
+    except ValueError:
+        raise ConfigError(f"norm bound must be a number above 1 or 'off', got {text!r}") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +38,7 @@ class ServerLimits:
             (R5). If the run also goes on elsewhere, the progress of one of the two is lost.
         consolidation_share: largest share of the values sent that dense rounds may have; 0 for no such rounds. At a low
             density the consensus lags behind the workers, and a dense round makes it a model worth saving.
+        spill: allocates a float32 array of the given size in a file, or returns None if there is no space.
         sizes: how models are cut; workers must have the same.
     """
 
@@ -35,7 +47,9 @@ class ServerLimits:
     lease_s: float = option(15.0, "silence after which a member is gone", "TIME", above=0)
     round_cap_s: float = option(120.0, "longest time one member can hold up a round", "TIME", above=0)
     recover_after_s: float = option(60.0, "longest wait for lost workers, at a restart and at the end", "TIME", least=0)
-    norm_bound: float | None = option(None, "scale contributions down to F times the usual size", "F")
+    norm_bound: float = option(
+        6.0, "discard updates that are F times as large as usual; off disables this guard", "F", above=1, parse=_factor
+    )
     minority: Position | None = option(
         None,
         "continue from this state without a majority; may split the run",
@@ -52,6 +66,7 @@ class ServerLimits:
     trim: float = 0.1
     max_backlog_rounds: int = 8
     consolidation_share: float = 0.0
+    spill: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
     sizes: Sizes = Sizes()
 
     def __post_init__(self) -> None:
@@ -63,8 +78,6 @@ class ServerLimits:
                 raise ConfigError(f"{name} {getattr(self, name)} is not positive")
         if not 0 <= self.consolidation_share < 1:
             raise ConfigError(f"consolidation_share {self.consolidation_share} is outside 0..1")
-        if self.norm_bound is not None:
-            NormBound(self.norm_bound)
         if self.heartbeat_s * 2 > self.lease_s:
             raise ConfigError(f"a lease of {self.lease_s} s needs heartbeats at least every {self.lease_s / 2} s")
 

@@ -291,6 +291,7 @@ class ServerMachine(Server):
                 member.merged_round, member.report = message.round, message.report
                 member.speed.hear(message.report, self.now)
                 if self.rounds is not None:
+                    self.rounds.weighting.work.on_heartbeat(member.name, message.report.steps, message.report.loss)
                     followed = self.rounds.followed_by(member).replica
                     member.stale = max(0, followed.position.round - message.round)
                 self._hear_steps(member.speed.steps)

@@ -97,7 +97,7 @@ class Member:
         speed: from all of them.
         stale: rounds that it had not merged at its last heartbeat.
         local_steps, overlap_steps: from its last contribution.
-        scaled: one of its contributions exceeded the norm bound.
+        reported_as_slow, reported_as_delaying: the log has said that it takes few steps, or that rounds wait for it.
         knows_end: it has asked for the run's end, or repeated that it was asked for (R16).
         answer_bytes: the largest message that suits its link.
         times_aside: how often it was put aside.
@@ -134,7 +134,8 @@ class Member:
     speed: Speed = field(default_factory=Speed)
     local_steps: int = 0
     overlap_steps: int = 0
-    scaled: bool = False
+    reported_as_slow: bool = False
+    reported_as_delaying: bool = False
     knows_end: bool = False
     answer_bytes: int = Sizes().message_bytes
     times_aside: int = 0

@@ -7,7 +7,6 @@ without it. And the final round waits for it, since none follows that could take
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -82,10 +81,15 @@ class MissingWorkers:
         absence = self._absences.get(worker)
         return "a worker of the last server" if absence is None or not absence.name else absence.name
 
-    def counted(self, state: Replica) -> int:
-        """How many of them count among n in the round after this state's."""
-        lost = Counter(absence.round for absence in self._absences.values())
-        return sum(count for round_, count in lost.items() if not _has_carried_everything(state, round_))
+    def counted(self, state: Replica) -> list[str]:
+        """Return the names of the missing workers that count among n in the round after this state's."""
+        rounds = {absence.round for absence in self._absences.values()}
+        recent = {round_ for round_ in rounds if not _has_carried_everything(state, round_)}
+        return [absence.name for absence in self._absences.values() if absence.round in recent]
+
+    def names(self) -> list[str]:
+        """Return the names of all missing workers whose names are known."""
+        return list(self._by_name)
 
 
 def _has_carried_everything(state: Replica, round_: int) -> bool:

@@ -1,12 +1,11 @@
-"""Protects the average against harmful contributions: a norm bound, and robust means.
+"""Robust alternatives to the mean: the coordinate-wise median and trimmed mean.
 
-All of them lose progress: what a bound cuts off, and what a median or a trimmed mean leaves out, is not in the
-consensus, although its worker has subtracted it. They are off by default.
+Both lose progress: what they leave out is not in the global model, although its worker has subtracted it. They are off
+by default.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from enum import StrEnum
 
@@ -16,9 +15,6 @@ from numpy.typing import NDArray
 from loscar_core.errors import ConfigError
 
 Floats = NDArray[np.float32]
-
-NORM_SAMPLES = 256
-NORM_SAMPLES_NEEDED = 8
 
 
 class Aggregate(StrEnum):
@@ -61,31 +57,3 @@ def combine(kind: Aggregate, trim: float, contributions: Sequence[Floats]) -> Fl
     kept = stacked[cut : len(contributions) - cut]
     mean: Floats = kept.mean(axis=0, dtype=np.float32)
     return mean
-
-
-class NormBound:
-    """Scales down contributions whose root mean square is far above the usual one.
-
-    The usual size is the largest one in the lower half of the last contributions, so half of the members cannot raise
-    it. Sizes are recorded before scaling, so the bound follows growing steps within some rounds.
-
-    Args:
-        factor: the bound, in units of the usual size.
-    """
-
-    def __init__(self, factor: float) -> None:
-        if not factor > 1:
-            raise ConfigError(f"norm bound {factor:g}: it is a multiple of the usual size, above 1")
-        self.factor = factor
-        self._recent: deque[float] = deque(maxlen=NORM_SAMPLES)
-
-    def limit(self, values: Floats) -> Floats:
-        """Scale a contribution down to the bound; returns the same array if it is within it."""
-        # In float64, since squares may overflow or underflow float32.
-        size = float(np.sqrt(np.square(values, dtype=np.float64).mean()))
-        usual = sorted(self._recent)[(len(self._recent) - 1) // 2] if len(self._recent) >= NORM_SAMPLES_NEEDED else 0.0
-        self._recent.append(size)
-        # If the usual size is 0, nothing can be said about other sizes.
-        if not 0 < self.factor * usual < size:
-            return values
-        return values * np.float32(self.factor * usual / size)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection, Generator
+from collections.abc import Collection, Generator, Mapping
 from dataclasses import replace
 from enum import Enum
 
@@ -16,11 +16,12 @@ import numpy as np
 
 from loscar_core.codec.values import ValueType, payload_size
 from loscar_core.errors import WrongRoundError
-from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.config import Averaging, RunConfig
 from loscar_core.protocol.history import Included, worker_of
 from loscar_core.protocol.messages import RECENT_SENT, Answer, Contribution
 from loscar_core.protocol.plan import (
     MOST_RANGES,
+    Part,
     RoundKind,
     RoundPlan,
     carry_everything,
@@ -30,14 +31,19 @@ from loscar_core.protocol.plan import (
 )
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.selection.select import SelectionKind, Where
+from loscar_core.server.aggregation import BucketWeights
 from loscar_core.server.attendance import Attendance
 from loscar_core.server.lane import Lane
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.members import CYCLE_SAMPLES, Member, MemberState, MemberTable
 from loscar_core.server.missing import MissingWorkers
-from loscar_core.server.robust import Aggregate, NormBound
-from loscar_core.server.sums import ServerRound
+from loscar_core.server.robust import Aggregate
+from loscar_core.server.sums import ServerRound, Weigh
 from loscar_core.server.sums_explicit import ExplicitRound
+from loscar_core.server.weighting import Weighting
+
+IDLE_GRACE_S = 2.0
+"""How long the final round waits for an idle worker, whose contribution would have no weight."""
 
 
 class Standing(Enum):
@@ -74,6 +80,7 @@ class Rounds(Lane):
         missing: workers that are not in the rounds for now.
         awaited: those for which the final round waits before it goes on (see `worker_of`), and until when at most.
         late: the members without a whole contribution to the last round, which waited for them.
+        weighting: chooses the weights of all contributions, including those of stragglers.
     """
 
     def __init__(
@@ -98,7 +105,8 @@ class Rounds(Lane):
         self.members = members
         self._attendance = attendance
         self._first_opened_s = 0.0  # server clock when the open round was opened for the first time
-        self._norm_bound = None if limits.norm_bound is None else NormBound(limits.norm_bound)
+        averaging = config.averaging_rule if limits.aggregate is Aggregate.MEAN else Averaging.MEAN
+        self.weighting = Weighting(averaging, limits.norm_bound, replica.vector.size)
         self._spare: Floats | None = None  # memory of the last round, for the next one
         self._stretch = 1.0  # size of the open round in units of those that members' cycles were measured with
         self._bytes: deque[int] = deque(maxlen=CYCLE_SAMPLES)  # sizes of the last rounds
@@ -161,20 +169,32 @@ class Rounds(Lane):
             self.remainder,
             {m.slot: m.incarnation for m in active},
             self.limits,
-            self._norm_bound,
+            self.weigher(plan, active),
             self._spare,
-            self.everybody,
-            self.config.by_agreement and self.limits.aggregate is Aggregate.MEAN,
         )
         current.reopened = again
         if not again:
             self._first_opened_s = now
+            self.weighting.on_round_opened(plan, [*(m.name for m in self.members.workers()), *self.missing.names()])
         self._spare = None
         self._attendance.opened({m.slot: m for m in active})
         self.begin(current, now)
         self._stretch = _size(plan) / min(self._bytes, default=payload_size(self.tuning.value_type, self.tuning.count))
         self._deadline = None
         self._awaited = []
+
+    def weigher(self, plan: RoundPlan, contributors: Collection[Member]) -> Weigh:
+        """Return the function that weighs the parts of a round that is being opened for these members."""
+        names = {member.slot: member.name for member in contributors}
+        workers = self.counted_workers()
+        workers += sorted(set(names.values()) - set(workers))
+        stragglers = {member.name for member in self.members.workers() if member.lane is not None}
+
+        def weigh(part: Part, sizes: Mapping[int, float]) -> BucketWeights:
+            sizes_by_name = {names[slot]: size for slot, size in sizes.items()}
+            return self.weighting.weigh(plan, workers, stragglers, part, sizes_by_name)
+
+        return weigh
 
     def _note_missing(self, now: float) -> None:
         """Another round opens: which workers of the last one are not in it, beside those that are gone?
@@ -217,6 +237,13 @@ class Rounds(Lane):
             return False
         if message.part == 0 and message.offset == 0:
             member.local_steps, member.overlap_steps = message.local_steps, message.overlap_steps
+            self.weighting.work.on_contribution(
+                member.name,
+                member.incarnation,
+                total_steps=message.total_steps,
+                update_steps=message.update_steps,
+                is_straggler=member.lane is not None,
+            )
         if not current.add(member.slot, message):
             return False
         if member.state is not MemberState.ACTIVE:
@@ -282,8 +309,9 @@ class Rounds(Lane):
         if current.plan.kind is RoundKind.FINAL:
             # What these have learned is here, wherever they are now. It would be lost with another round.
             settled = {worker_of(current.slots[slot]) for slot in current.whole()}
-            self.awaited = self._still_awaited(settled, now)
             here = self.members.workers()
+            settled |= {worker for m in here if self.is_idle(m) for worker in (m.worker, *self.missing.of(m))}
+            self.awaited = self._still_awaited(settled, now)
             back = [m for m in here if m.ready and not self._is_counted(m) and self.missing.of(m) - settled]
             if current.answered:  # only its own members can still get the rest in
                 own = set(map(worker_of, current.slots.values()))
@@ -329,14 +357,25 @@ class Rounds(Lane):
         assert self.open is not None
         return self.open.missing + self._awaited_beside
 
+    def is_idle(self, member: Member) -> bool:
+        """Return whether the member has no weight because it has taken no steps recently."""
+        work = self.weighting.work
+        if self.weighting.averaging is not Averaging.ADAPTIVE or not work.is_idle(member.name):
+            return False
+        # A straggler needs much longer than the window to deliver its last steps.
+        return member.lane is None or work.records[member.name].update_steps == 0
+
     def _due(self, member: Member) -> float:
         """The deadline of a member in the open round. What is late for the final one is lost, so that waits longest."""
-        if self.open is not None and self.open.plan.kind is RoundKind.FINAL:
-            return self.asked_s + self.limits.round_cap_s
+        if self.is_last:
+            longest_s = self.limits.round_cap_s
+            return self.asked_s + (min(IDLE_GRACE_S, longest_s) if self.is_idle(member) else longest_s)
         return self.asked_s + member.deadline_s(self.limits, self._stretch)
 
     def _given_up_at(self, member: Member, due: float) -> float:
         """When a member past its deadline stops counting for the quorum, unless it sends something."""
+        if self.is_last and self.is_idle(member):
+            return due
         return max(due, member.contributed_s) + self.limits.round_cap_s
 
     def next_deadline(self, now: float) -> float | None:
@@ -448,11 +487,10 @@ class Rounds(Lane):
         """Until when one worker can hold up the open round, however often that begins again."""
         return self._first_opened_s + self.limits.round_cap_s
 
-    @property
-    def everybody(self) -> int:
-        """The number of members that contribute, in any lane, with those that did so until just now."""
-        beside = sum(m.contributes for m in self.members.workers() if m.lane is not None)
-        return len(self.members.active()) + beside + self.missing.counted(self.replica)
+    def counted_workers(self) -> list[str]:
+        """Return the names of the active members, the contributing stragglers, and the recently missing workers."""
+        stragglers = [m for m in self.members.workers() if m.lane is not None and m.contributes]
+        return [member.name for member in (*self.members.active(), *stragglers)] + self.missing.counted(self.replica)
 
     def with_remainder(self, where: Where) -> Floats:
         """The consensus at these coordinates, with all that the next rounds still have to carry; K float32."""

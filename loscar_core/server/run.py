@@ -10,15 +10,15 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from loscar_core.errors import LoscarError
-from loscar_core.protocol.config import FinalRound, RunConfig
+from loscar_core.errors import DivergedError, LoscarError
+from loscar_core.protocol.config import Averaging, FinalRound, RunConfig
 from loscar_core.protocol.history import Position, worker_of
 from loscar_core.protocol.messages import Contribution, Hello, Ready, Refresh, WorkerMessage
 from loscar_core.protocol.plan import RoundKind, RoundPlan, selection_of
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.aside import Aside, held_up_by, possible
+from loscar_core.server.aside import Aside, held_up_by, why_no_stragglers
 from loscar_core.server.claims import Point
 from loscar_core.server.clock import RunClock
 from loscar_core.server.feeds import Feeds
@@ -31,6 +31,11 @@ from loscar_core.server.sums import ServerRound
 
 LEAST_LATE_S = 10.0
 """Round 1 waits at least so long for the last workers after most are ready."""
+
+SLOW_WORKER_SPEED = 0.15
+"""The log names workers whose speed is below this fraction of the fastest worker's."""
+
+SPEED_CHECK_S = 10.0
 
 
 class Run(Stage):
@@ -73,6 +78,7 @@ class Run(Stage):
         self._provisional = provisional
         self._mostly_ready_s: float | None = None  # server clock when most workers were ready for round 1
         self._said = ""  # what the final round waits for, as the log last said
+        self._speed_check_s = server.now + SPEED_CHECK_S
         server.members.expected_since_s = server.now
 
     def begin(self) -> None:
@@ -219,7 +225,7 @@ class Run(Stage):
         if self.server.holds_run:
             return self.members.expected_since_s + max(self.limits.start_grace_s, self.limits.lease_s)
         latest = self._feeds.last_s + self.limits.round_cap_s
-        if self._mostly_ready_s is None or not possible(self.rounds):
+        if self._mostly_ready_s is None or why_no_stragglers(self.rounds):
             return latest
         took_s = self._mostly_ready_s - self._feeds.since_s
         return min(latest, self._mostly_ready_s + max(LEAST_LATE_S, took_s))
@@ -239,16 +245,22 @@ class Run(Stage):
             if aside.ended:
                 self._close_parts()  # the final round may have waited for it
             return False
-        self._note_scaled(member)
         if not self.rounds.is_held_up(message.part, self.now):
             self._close_parts(message.part)
         return False
 
     def _set_aside(self, member: Member) -> None:
         """Let the rounds go on without a member, if that is possible."""
-        if self.lanes.set_aside(member, self.now):
+        obstacle = why_no_stragglers(self.rounds)
+        if obstacle is None and self.lanes.set_aside(member, self.now):
             self.server.note(
                 f"{member.name}: its link or its process is too slow for the rounds, so it takes part beside them"
+            )
+        elif not member.reported_as_delaying:
+            member.reported_as_delaying = True
+            obstacle = obstacle or "the server has no disk space for its replica (TMPDIR selects the disk)"
+            self.server.note(
+                f"worker {member.name} delays every round, and cannot be switched to asynchronous updates: {obstacle}"
             )
 
     def _bring_back(self, aside: Aside) -> None:
@@ -271,16 +283,35 @@ class Run(Stage):
             server.send(member, message)
         if aside.open is not current:
             after = self.rounds.replica.position
-            server.out.append(fx.TakenIn(after, current.plan, current.divisor, member.incarnation, previous))
+            weights = tuple(current.weights())
+            server.out.append(fx.TakenIn(after, current.plan, weights, member.incarnation, previous))
         if server.stop_reason is None and aside.keeps_up:
             server.note(f"{member.name}: it is quick enough for the rounds again")
             self._bring_back(aside)
 
-    def _note_scaled(self, member: Member) -> None:
-        current = self.rounds.open
-        if current is not None and member.slot in current.scaled and not member.scaled:
-            member.scaled = True
-            self.server.note(f"{member.name}: beyond the norm bound in round {current.plan.round}: scaled down")
+    def _handle_faulty_workers(self) -> None:
+        """Log the decisions of the divergence guard, and disconnect the workers that have diverged."""
+        guard = self.rounds.weighting.guard
+        while guard.notices:
+            self.server.note(guard.notices.pop(0))
+        for name, quarantine in guard.quarantined.items():
+            member = self.members.named(name)
+            if member is not None and quarantine.has_diverged:
+                text = f"worker {name} has diverged: its updates were far too large for {quarantine.steps} steps"
+                self.server.expel(member.peer, DivergedError(text))
+
+    def _report_slow_workers(self) -> None:
+        """Log once for each worker that does so little of the work that it cannot speed up the run."""
+        rates = [(member, member.speed.steps_per_s) for member in self.members.workers() if not member.report.done]
+        fastest = max((rate or 0.0 for _, rate in rates), default=0.0)
+        for member, rate in rates:
+            if rate is not None and rate < SLOW_WORKER_SPEED * fastest and not member.reported_as_slow:
+                member.reported_as_slow = True
+                adaptive = self.rounds.weighting.averaging is Averaging.ADAPTIVE
+                effect = "its updates get little weight" if adaptive else "with equal weights it slows down learning"
+                self.server.note(
+                    f"worker {member.name} takes {rate:.3g} steps/s and the fastest worker {fastest:.3g}; {effect}"
+                )
 
     def _close_parts(self, part: int | None = None) -> None:
         """Answer the parts that need not wait any longer. If all are answered, commit and open the next round.
@@ -363,6 +394,9 @@ class Run(Stage):
         rounds.commit(server.terms.own, self.now)
         self.attendance.committed(set.union(*(current.contributors(part.index) for part in current.parts)))
         slow = held_up_by(rounds) if rounds.late or rounds.tuning.is_due(self.now) else None
+        if plan.kind is RoundKind.FINAL:
+            for member in filter(rounds.is_idle, rounds.late):
+                server.note(f"the final round did not wait for worker {member.name}, which has taken no steps recently")
         if (change := rounds.adapt(self.now)) is not None:
             server.note(change)
         next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)
@@ -379,8 +413,7 @@ class Run(Stage):
                 plan,
                 self.now - rounds.opened_s,
                 current.members,
-                current.divisor,
-                current.lengthens,
+                tuple(current.weights()),
                 tuple(sorted(current.whole())),
                 state.digest,
                 previous_digest,
@@ -388,6 +421,10 @@ class Run(Stage):
                 roster,
             )
         )
+        self._handle_faulty_workers()
+        if self.now >= self._speed_check_s:
+            self._speed_check_s = self.now + SPEED_CHECK_S
+            self._report_slow_workers()
         self._open(next_plan)
         for aside in self.lanes.here:
             self._exchange(aside)

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from enum import StrEnum
 
-from loscar_core.errors import LoscarError
+from loscar_core.errors import DivergedError, LoscarError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.messages import (
@@ -169,21 +169,22 @@ class Server:
         self.out += [fx.Refused(peer, error), fx.Close(peer, error=error)]
         member = self.members.by_peer.get(peer)
         if member is not None:
-            self.remove(member, Reason.REFUSED, str(error))
+            # A diverged worker exits, so the final round must not wait for its return.
+            self.remove(member, Reason.REFUSED, str(error), exits=isinstance(error, DivergedError))
 
     def dismiss(self, member: Member, reason: Reason, detail: str) -> None:
         """End a member's stream with a reason, and remove the member."""
         self.remove(member, reason, detail)
         self.out.append(fx.Close(member.peer, goodbye=Goodbye(reason, detail)))
 
-    def remove(self, member: Member, reason: Reason, detail: str) -> None:
-        """Remove a member. Afterwards the phase may be able to end."""
+    def remove(self, member: Member, reason: Reason, detail: str, *, exits: bool = False) -> None:
+        """Remove a member. Afterwards the phase may be able to end. A member that `exits` is not expected back."""
         self.out.append(fx.MemberGone(self.members.remove(member, reason, detail, self.now)))
         if reason is Reason.STREAM_CLOSED:
             self.shares.cut_off(member.worker, self.now)
         else:
             self.shares.leave(member.worker)
-        for_good = reason not in COMEBACK | {Reason.SUPERSEDED, Reason.REFUSED}
+        for_good = exits or reason not in COMEBACK | {Reason.SUPERSEDED, Reason.REFUSED}
         if for_good:
             self.attendance.left(member)
         self.stage.left(member, for_good=for_good)

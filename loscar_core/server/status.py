@@ -24,6 +24,9 @@ from loscar_core.server.stage import Phase
 from loscar_core.server.sums import ServerRound
 
 T = TypeVar("T")
+QUARANTINED = "quarantined"
+"""Shown in place of the state of a member whose updates the divergence guard discards."""
+
 MOST_PARTS = 64
 """Of a round, looked at to say how much of a contribution is here."""
 
@@ -48,8 +51,18 @@ class MemberStatus:
 
     name: str = figure("", "The member's name, unique in the run.")
     slot: int = figure(-1, "Its place in the sums.")
-    state: str = figure("", "Its state: joining, active, suspended or aside.", "state")
+    state: str = figure(
+        "",
+        "Its state: joining, active, suspended, aside, or quarantined while its updates are discarded as too large.",
+        "state",
+    )
     steps: int = figure(0, "Optimizer steps so far.", "steps")
+    steps_per_second: float | None = figure(
+        None, "Optimizer steps per second during its last heartbeats; null before the second one.", "steps/s"
+    )
+    work_share: float = figure(
+        0.0, "Its share of all workers' recent steps, which determines its weight; 0 while it is quarantined.", "work"
+    )
     loss: float | None = figure(
         None,
         "Mean training loss of the steps since its last heartbeat, 64 at most; null before the first, and when it is "
@@ -220,6 +233,8 @@ def status_of(
     over = phase == Phase.FINISHED.value
     done = 1.0 if over else None if elapsed_s < 0 else machine.config.progress(rounds, elapsed_s, machine.steps)
     here = _parts_here(open_round)
+    members = machine.members.workers()
+    shares = machine.rounds.weighting.work_shares([m.name for m in members]) if machine.rounds else {}
     return RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -245,7 +260,7 @@ def status_of(
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
         config=settings_of(machine.config),
-        members=tuple(_member(m, machine, now, _exchange(m, open_round, here)) for m in machine.members.workers()),
+        members=tuple(_member(m, machine, now, _exchange(m, open_round, here), shares) for m in members),
         departed={reason.value: count for reason, count in machine.members.departure_counts.items()},
         departures=tuple(
             DepartureStatus(name=d.name, slot=d.slot, reason=d.reason.value, detail=d.detail, ago_s=now - d.at_s)
@@ -260,14 +275,17 @@ def status_of(
 _REPORTED = [each.name for each in fields(WorkerReport)]
 
 
-def _member(m: Member, machine: ServerMachine, now: float, exchange: str) -> MemberStatus:
+def _member(m: Member, machine: ServerMachine, now: float, exchange: str, shares: Mapping[str, float]) -> MemberStatus:
+    is_quarantined = machine.rounds is not None and m.name in machine.rounds.weighting.guard.quarantined
     report = m.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
     return MemberStatus(
         name=m.name,
         slot=m.slot,
-        state=m.state.value,
+        state=QUARANTINED if is_quarantined else m.state.value,
+        steps_per_second=m.speed.steps_per_s,
+        work_share=shares.get(m.name, 0.0),
         idle_share=report.idle_s / report.run_s if report.run_s > 0 else 0.0,
         behind=m.stale,
         missed=m.missed,

@@ -1,14 +1,16 @@
 """One open round on the server: collects contributions part by part, sums them by slot, and makes the answers.
 
-Contributions are added in ascending slot order, whatever the order of arrival: each waits until all lower slots that
-are still expected were added. The consensus does not change here; the round's results stay in buffers of size K until
-the whole round is committed.
+The weights of a part depend on all of its contributions, so these wait until the part is closed. They are then added in
+ascending slot order, whatever the order of arrival. The consensus does not change here; the round's results stay in
+buffers of size K until the whole round is committed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 
 import numpy as np
 
@@ -17,16 +19,16 @@ from loscar_core.codec.values import Payload, ValueType, decode, encode_view, va
 from loscar_core.errors import MalformedError, WrongRoundError, WrongSelectionError
 from loscar_core.protocol.history import bitmap
 from loscar_core.protocol.messages import Answer, Contribution
-from loscar_core.protocol.plan import Part, RoundKind, RoundPlan, slices
+from loscar_core.protocol.plan import Part, RoundPlan, slices
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.statistics import MAX_MAGNITUDE, from_bytes, mean_of, require_told, to_bytes
 from loscar_core.selection.select import Where
-from loscar_core.server.agreement import lengthen, norms
+from loscar_core.server.aggregation import BucketWeights, aggregate, block_norms
 from loscar_core.server.limits import ServerLimits
-from loscar_core.server.robust import Aggregate, NormBound, combine
+from loscar_core.server.robust import Aggregate, combine
 
-SAMPLED = 1 << 12
-"""Approximate number of values of a part that are used to estimate the size of a contribution."""
+Weigh = Callable[[Part, Mapping[int, float]], BucketWeights]
+"""Returns the weights of a part's contributions, given the root mean square of each by slot, in slot order."""
 
 WITHOUT_VALUES = -1
 """In place of the CRC of a part that was sent without values: no progress, or statistics that are as they were."""
@@ -44,17 +46,15 @@ class _Incoming:
 
 @dataclass(slots=True)
 class PartSum:
-    """One part: the contributions that have arrived, their sum, and the answer once it is closed."""
+    """One part: the contributions that have arrived, and their weights and the answer once it is closed."""
 
     part: Part
     incoming: dict[int, _Incoming] = field(default_factory=dict)
     waiting: dict[int, Floats] = field(default_factory=dict)
     encoded: dict[int, list[tuple[Payload, int]]] = field(default_factory=dict)  # others that wait, as they were sent
     received: dict[int, int] = field(default_factory=dict)  # slot -> CRC of its bytes, or WITHOUT_VALUES
-    total: Floats | None = None
-    summed: int = 0  # number of the round's slots, in ascending order, that were added or skipped
-    lengths: Floats | None = None  # Σ norms(δ̂ᵢ), see `agreement`
-    moving: int = 0  # number of contributions that are not zero
+    sizes: dict[int, float] = field(default_factory=dict)  # slot -> root mean square of its values
+    weights: BucketWeights | None = None
     answer: list[Answer] | None = None
 
 
@@ -68,10 +68,8 @@ class ServerRound:
         remainder: the quantisation errors of earlier answers, d float32, or None with float32 answers.
         slots: the active members at the round's opening, slot -> incarnation.
         limits: has the rule by which contributions are combined, and the sizes of parts.
-        norm_bound: scales oversized contributions down, or None.
+        weigh: provides the weights of a part's contributions when the part is closed.
         spare: memory of an earlier round; allocating new pages of that size would cost more than the sums.
-        divisor: n, by which sums are divided; None for the number of slots.
-        lengthens: whether means are longer where contributions differ, see `agreement`.
     """
 
     def __init__(
@@ -82,10 +80,8 @@ class ServerRound:
         remainder: Floats | None,
         slots: dict[int, bytes],
         limits: ServerLimits,
-        norm_bound: NormBound | None = None,
+        weigh: Weigh,
         spare: Floats | None = None,
-        divisor: int | None = None,
-        lengthens: bool = False,
     ) -> None:
         dimension = replica.vector.size
         self.plan = plan
@@ -102,22 +98,15 @@ class ServerRound:
         self._changing = 0  # the end of the last such part
         self.reopened = False
         """Whether the round was begun again with other members, which may have been sending already."""
-        self.scaled: set[int] = set()
-        """Slots whose contributions exceeded the norm bound."""
-        self.divisor = divisor or self.members
-        self.lengthens = lengthens and plan.kind is RoundKind.TRAIN  # the others hand over what is left
         self._order = sorted(self.slots)
         self._sums = [PartSum(part) for part in self.parts]
         self._open = len(self._sums)
         self._replica = replica
         self._remainder = remainder
         self._limits = limits
-        self._norm_bound = norm_bound
-        # While a low slot is late, all others wait: decoded, 32 of them would take as much memory as the model.
-        as_sent = limits.aggregate is Aggregate.MEAN and norm_bound is None
-        self._waits_encoded = (
-            as_sent and limits.sizes.is_very_large(dimension) and plan.value_type is not ValueType.FLOAT32
-        )
+        self._weigh = weigh
+        # Decoded, the waiting contributions of 32 workers would take as much memory as the model.
+        self._waits_encoded = limits.sizes.is_very_large(dimension) and plan.value_type is not ValueType.FLOAT32
 
     def carry(self, remainder: Floats) -> None:
         """There is a remainder now, though there was none when the round opened. Nothing is answered yet."""
@@ -176,6 +165,10 @@ class ServerRound:
         """For each part the slots in its sum, for the inclusion table (R2)."""
         size = self._order[-1] + 1 if self._order else 1
         return [bitmap(s.received, size) for s in self._sums]
+
+    def weights(self) -> list[BucketWeights]:
+        """Return the weights of the parts that are closed."""
+        return [state.weights for state in self._sums if state.weights is not None]
 
     def closed_answers(self) -> list[Answer]:
         """The answers so far, for a member that has missed them."""
@@ -249,31 +242,22 @@ class ServerRound:
                     incoming.payloads.append((bytes(message.values), count))  # a view would keep the whole message
                 return False
             whole = incoming.values
-        if not part.statistics:
-            whole = self._limited(slot, whole)
         state.incoming.pop(slot, None)
         self._received(state, slot, crc, whole)
-        if self._waits_encoded and not part.statistics and slot in state.waiting:
+        is_last = len(state.received) == len(self.slots)
+        if self._waits_encoded and not part.statistics and len(state.waiting) > 1 and not is_last:
             payloads = [*(incoming.payloads if incoming else ()), (bytes(message.values), count)]
             if sum(n for _, n in payloads) == part.size:
                 state.encoded[slot] = payloads
                 del state.waiting[slot]
         return True
 
-    def _limited(self, slot: int, values: Floats) -> Floats:
-        """Apply the norm bound to a member's part."""
-        if self._norm_bound is None or not values.size:
-            return values
-        limited = self._norm_bound.limit(values)
-        if limited is not values:
-            self.scaled.add(slot)
-        return limited
-
     def _received(self, state: PartSum, slot: int, crc: int, values: Floats) -> None:
-        """A member's part is complete: add it to the sum."""
+        """Keep a member's complete part until the part is closed."""
         state.received[slot] = crc
         state.waiting[slot] = values
-        self._sum_in_order(state, skip=())
+        if crc != WITHOUT_VALUES and not state.part.statistics:
+            state.sizes[slot] = math.hypot(*block_norms(values).tolist()) / math.sqrt(state.part.size)
 
     def _check_replay(self, state: PartSum, slot: int, message: Contribution) -> None:
         """Check that a repeated part has the same bytes (R6). This is possible only if it arrives as a whole."""
@@ -292,32 +276,13 @@ class ServerRound:
             if replay.crc != state.received[slot]:
                 raise MalformedError(f"part {state.part.index}: sent again with other bytes")
 
-    def _sum_in_order(self, state: PartSum, skip: Iterable[int]) -> None:
-        if self._limits.aggregate is not Aggregate.MEAN or state.part.statistics:
-            return  # a median needs all contributions at once
-        skipped = set(skip)
-        while state.summed < len(self._order):
-            slot = self._order[state.summed]
-            values = state.waiting.pop(slot, None)
+    def _updates(self, state: PartSum) -> Iterator[Floats]:
+        """Yield the values of a part's contributions in slot order, decoding one at a time."""
+        for slot in sorted(state.received):
             if slot in state.encoded:
-                values = np.concatenate([decode(p, self.plan.value_type, n) for p, n in state.encoded.pop(slot)])
-            if values is None:
-                if slot not in skipped:
-                    return
+                yield np.concatenate([decode(p, self.plan.value_type, n) for p, n in state.encoded[slot]])
             else:
-                self._add(state, slot, values)
-            state.summed += 1
-
-    def _add(self, state: PartSum, slot: int, values: Floats) -> None:
-        """Add a contribution to a part's sum."""
-        if self.lengthens and (values[0] or values.any()):
-            own = norms(values)
-            state.lengths = own if state.lengths is None else state.lengths + own
-            state.moving += 1
-        if state.total is None:
-            state.total = values if values.flags.writeable else values.copy()  # new pages take longer than the sum
-        else:
-            state.total += values
+                yield state.waiting[slot]
 
     def close(self, index: int, message_bytes: int) -> list[Answer]:
         """Answer a part with the contributions that have arrived; missing ones count as zero.
@@ -327,13 +292,13 @@ class ServerRound:
         """
         state = self._sums[index]
         part = state.part
-        self._sum_in_order(state, skip=[s for s in self._order if s not in state.received])
+        state.weights = self._weigh(part, {slot: state.sizes.get(slot, 0.0) for slot in sorted(state.received)})
         state.incoming.clear()
         close = self._close_statistics if part.statistics else self._close_values
         included = bitmap(state.received, self._order[-1] + 1 if self._order else 1)
         state.answer = close(state, message_bytes, included)
-        state.total = None
         state.waiting.clear()
+        state.encoded.clear()
         self._open -= 1
         return state.answer
 
@@ -351,24 +316,17 @@ class ServerRound:
             state.changing = max(state.changing, self._changing)
         state.commit(term, self.plan, self.where, values, statistics, digest, bitmaps, roster, self.members)
 
-    def _mean(self, state: PartSum, divisor: int) -> Floats | None:
-        """The mean, or another combination, of the contributions to a part; None without any."""
-        if self._limits.aggregate is not Aggregate.MEAN:
-            if not state.waiting:
-                return None
-            return combine(self._limits.aggregate, self._limits.trim, [v for _, v in sorted(state.waiting.items())])
-        if state.total is None:
-            return None
-        if state.lengths is not None and state.moving > 1:
-            lengthen(state.total, state.lengths, state.moving)
-        state.total /= np.float32(divisor)
-        return state.total
+    def _aggregate(self, state: PartSum) -> Floats:
+        """Combine the contributions to a part into the update of the global model; a new array."""
+        assert state.weights is not None
+        if self._limits.aggregate is not Aggregate.MEAN and any(state.weights.scales):
+            trusted = list(compress(self._updates(state), state.weights.scales))
+            return combine(self._limits.aggregate, self._limits.trim, trusted)
+        return aggregate(state.weights, self._updates(state), state.part.size)
 
     def _close_values(self, state: PartSum, message_bytes: int, included: bytes) -> list[Answer]:
         part = state.part
-        mean = self._mean(state, self.divisor)
-        if mean is None:
-            mean = np.zeros(part.size, np.float32)
+        mean = self._aggregate(state)
         here = slice(part.start, part.stop)
         if self._remainder is not None:
             where = self.where
@@ -407,13 +365,16 @@ class ServerRound:
 
     def _changed(self, state: PartSum, known: Floats) -> Floats | None:
         """A part's new statistics; None if no member has changed them."""
-        told = [v for slot, v in sorted(state.waiting.items()) if state.received[slot] != WITHOUT_VALUES]
-        silent = len(state.received) - len(told)
-        if not told:
+        assert state.weights is not None
+        weighted = [pair for pair in zip(sorted(state.received), state.weights.buffer_weights, strict=True) if pair[1]]
+        weights = {slot: weight for slot, weight in weighted if state.received[slot] != WITHOUT_VALUES}
+        if not weights:
             return None
+        changed = [state.waiting[slot] for slot in weights]
         if self._limits.aggregate is Aggregate.MEAN:
-            return mean_of(told, silent, known)
-        values = [np.where(np.isnan(v), known, v) for v in told] + [known] * silent
+            total_weight = sum(weight for _, weight in weighted)
+            return mean_of(changed, list(weights.values()), total_weight, known)
+        values = [np.where(np.isnan(v), known, v) for v in changed] + [known] * (len(weighted) - len(changed))
         return combine(self._limits.aggregate, self._limits.trim, values)
 
 

@@ -1,17 +1,16 @@
 """One open round on the server with an explicit selection: each worker has chosen its own coordinates.
 
-A part is a range of coordinates. Its sum is dense while it is open: 4 bytes per coordinate, and one byte that marks
-those that any member has sent. Contributions are added in ascending slot order. Answer and commit have the union of
-their coordinates.
+A part is a range of coordinates. Its contributions are aggregated on the union of their coordinates, which the answer
+and the commit cover.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from loscar_core.codec.checksum import crc32
 from loscar_core.codec.values import decode, value_count
@@ -22,6 +21,7 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sparse import SparsePart, sparse_slices
 from loscar_core.protocol.statistics import MAX_MAGNITUDE
 from loscar_core.selection.select import Indices
+from loscar_core.server.aggregation import aggregate
 from loscar_core.server.sums import PartSum, ServerRound
 
 
@@ -53,12 +53,10 @@ class ExplicitRound(ServerRound):
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
         super().__init__(plan, *args)
-        self.lengthens = False  # workers that select for themselves always differ
         self._expected = min(plan.count, self._replica.vector.size)
         self._arriving: dict[tuple[int, int], _Arriving] = {}  # part, slot
         self._indices: dict[tuple[int, int], Indices] = {}
         self._totals: dict[int, dict[int, int]] = {}  # slot -> part -> number of values
-        self._touched: dict[int, NDArray[np.bool_]] = {}
         self._closed: dict[int, _Answered] = {}
 
     @property
@@ -99,7 +97,7 @@ class ExplicitRound(ServerRound):
         indices, values = sparse.joined()
         del self._arriving[key]
         self._indices[key] = indices
-        self._received(state, slot, arriving.crc, self._limited(slot, values))
+        self._received(state, slot, arriving.crc, values)
         return True
 
     def _check_total(self, slot: int, part: Part, total: int) -> None:
@@ -130,14 +128,12 @@ class ExplicitRound(ServerRound):
             if replay.crc != state.received[slot]:
                 raise MalformedError(f"part {part.index}: sent again with other bytes")
 
-    def _add(self, state: PartSum, slot: int, values: Floats) -> None:
-        part = state.part
-        if state.total is None:
-            state.total = np.zeros(part.size, np.float32)
-            self._touched[part.index] = np.zeros(part.size, np.bool_)
-        here = self._indices.pop((part.index, slot)) - part.start
-        state.total[here] += values
-        self._touched[part.index][here] = True
+    def _on_union(self, state: PartSum, union: Indices) -> Iterator[Floats]:
+        """Yield each contribution to a part in slot order, with zeros where only other workers have sent a value."""
+        for slot in sorted(state.received):
+            update = np.zeros(union.size, np.float32)
+            update[np.searchsorted(union, self._indices.pop((state.part.index, slot)))] = state.waiting[slot]
+            yield update
 
     def close(self, index: int, message_bytes: int) -> list[Answer]:
         answer = super().close(index, message_bytes)
@@ -149,14 +145,12 @@ class ExplicitRound(ServerRound):
 
     def _close_values(self, state: PartSum, message_bytes: int, included: bytes) -> list[Answer]:
         part, kind = state.part, self.plan.value_type
-        touched = self._touched.pop(part.index, None)
-        if state.total is None or touched is None:
-            union, mean = np.empty(0, np.int64), np.empty(0, np.float32)
-        else:
-            here = np.flatnonzero(touched)
-            mean = state.total[here]
-            mean /= np.float32(self.divisor)
-            union = here.astype(np.int64, copy=False) + part.start
+        assert state.weights is not None
+        touched = np.zeros(part.size, np.bool_)
+        for slot in state.received:
+            touched[self._indices[part.index, slot] - part.start] = True
+        union = np.flatnonzero(touched).astype(np.int64, copy=False) + part.start
+        mean = aggregate(state.weights, self._on_union(state, union), union.size)
         if self._remainder is not None:
             mean += self._remainder[union]
         sent = np.empty_like(mean)

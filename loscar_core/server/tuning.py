@@ -77,6 +77,8 @@ MOST_GROWTH = 4
 
 WINDOW_STEPS = 8
 ROUND_TRIPS = 16
+RATE_REPORTS = 6
+"""Number of heartbeats over which the step rate is measured: ten seconds by default."""
 APART_S = 1.0
 """Time between two reports that confirm each other."""
 
@@ -98,6 +100,15 @@ class Speed:
         self.service_s = 0.0
         self._since: WorkerReport | None = None
         self._round_trips_s: deque[float] = deque(maxlen=ROUND_TRIPS)
+        self._reports: deque[WorkerReport] = deque(maxlen=RATE_REPORTS)
+
+    @property
+    def steps_per_s(self) -> float | None:
+        """Optimizer steps per second of run time, including pauses; None before the second report of the run."""
+        if len(self._reports) < 2:
+            return None
+        first, last = self._reports[0], self._reports[-1]
+        return max(0, last.steps - first.steps) / (last.run_s - first.run_s)
 
     @property
     def round_trip_s(self) -> float:
@@ -109,6 +120,9 @@ class Speed:
         self._claimed = min(self._claimed, report.steps)
         if now >= self._claimed_s + APART_S:
             self.steps, self._claimed, self._claimed_s = self._claimed, report.steps, now
+        previous_s = self._reports[-1].run_s if self._reports else 0.0
+        if report.run_s > previous_s + 1e-3:
+            self._reports.append(report)
         if report.round_trip_s is not None:
             self._round_trips_s.append(report.round_trip_s)
         since = self._since
@@ -193,8 +207,9 @@ class Tuning:
                 self.pause_s += SHORTEST_S - seconds
 
     def is_due(self, now: float) -> bool:
-        """Whether enough was measured since the last decision."""
-        if not self._is_open or self._looked_s is None:
+        """Whether enough was measured since the last decision. With fixed settings, this paces the search for
+        stragglers."""
+        if self._looked_s is None:
             return False
         waited_s = now - self._looked_s
         return (waited_s >= LOOK_S and self._seen >= LOOK_ROUNDS) or (
@@ -211,6 +226,8 @@ class Tuning:
             What rounds carry from now on and why, if that has changed or was never told; or None.
         """
         self._looked_s, self._seen = now, 0
+        if not self._is_open:
+            return None
         seconds, size = statistics.median(self._rounds_s), self.size
         self._learn(size, seconds)
         round_trip_s = max((s.round_trip_s for s in speeds), default=0.0)

@@ -68,6 +68,7 @@ from loscar_core.worker.open_round import WorkerRound, worker_round
 from loscar_core.worker.roster import NOBODY, Roster
 from loscar_core.worker.settlement import Former, last_included, settle
 from loscar_core.worker.transfer import ArrivingState, Transfer, state_chunks
+from loscar_core.worker.unsent_steps import UnsentSteps
 from loscar_core.worker.updates import (
     Averaged,
     Dismissed,
@@ -114,6 +115,7 @@ class WorkerEngine:
         other_servers: whether the worker knows several addresses, so that the run may be at another server (R9).
         further_address: whether the present server is not at the first of them.
         looked: see `Hello`; a process that `is_new` has to look before each stream.
+        unsent_steps: counts the steps that a contribution contains.
         held_back: whether rounds do not wait for this worker yet, see `let_count`.
         former_at_work: whether the worker was resumed from a saved state, and the process that saved it may have
             contributed to the open round, or to one that was missed.
@@ -156,6 +158,7 @@ class WorkerEngine:
         self.anchor = Anchor.initial(vector, statistics)
         self.open_round: WorkerRound | None = None
         self.ledger = Ledger()
+        self.unsent_steps = UnsentSteps(vector.size)
         self.buffers = buffers or Buffers()
         self.transfer = Transfer(sizes, self.buffers)
         self.initialised = False
@@ -435,6 +438,7 @@ class WorkerEngine:
         statistics: Floats,
         local_steps: int,
         overlap_steps: int,
+        total_steps: int = 0,
     ) -> Sequence[Contribution] | None:
         """Make this worker's contribution to the open round.
 
@@ -444,7 +448,7 @@ class WorkerEngine:
                 keeps and changes the array. Or x − a there as bfloat16, see `anchor_for`. None if there is no progress
                 since the last contribution of these.
             statistics: the model's statistics, float32.
-            local_steps, overlap_steps: see `Contribution`.
+            local_steps, overlap_steps, total_steps: see `Contribution`.
 
         Returns:
             The messages. None if the round was closed meanwhile, or announced again with another state or plan: then
@@ -475,6 +479,8 @@ class WorkerEngine:
                 term=self.term,
                 local_steps=local_steps,
                 overlap_steps=overlap_steps,
+                total_steps=total_steps,
+                update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
                 message_bytes=self.message_bytes,
             )
         except NonFiniteError as error:
@@ -532,6 +538,8 @@ class WorkerEngine:
         if record is not None:
             record.taken_in = number if plan.kind.aside else 0
             ledger.decide(record, mask, self.term)
+            if mask and any(m.values for m in record.messages if m.part < len(current.value_parts)):
+                self.unsent_steps.on_included(plan.count, record.messages[0].total_steps)
         if 2 * current.contributors > commit.members:  # R7: a majority has committed the round before
             size = 0 if self.sizes.is_large(anchor.vector.size) else anchor.vector.size
             ledger.forget(number, anchor.lineage, self.term_began_s, self.elapsed_s, size)

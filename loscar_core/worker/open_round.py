@@ -93,6 +93,8 @@ class WorkerRound:
         term: int = 0,
         local_steps: int = 0,
         overlap_steps: int = 0,
+        total_steps: int = 0,
+        update_steps: int = 0,
         message_bytes: int,
     ) -> Record:
         """Make this worker's contribution.
@@ -100,7 +102,7 @@ class WorkerRound:
         Args:
             delta: its progress x − a on `offered`; overwritten if it is float32.
             statistics: `news_of` the model's, or None.
-            term, local_steps, overlap_steps: see `Contribution`.
+            term, local_steps, overlap_steps, total_steps, update_steps: see `Contribution`.
             message_bytes: approximate size of a message.
 
         Raises:
@@ -119,7 +121,13 @@ class WorkerRound:
             for offset, length in slices(part, message_bytes // 4):
                 values = to_bytes(news[offset : offset + length])
                 messages.append(replace(like, part=part.index, offset=offset, values=values))
-        messages[0] = replace(messages[0], local_steps=local_steps, overlap_steps=overlap_steps)
+        messages[0] = replace(
+            messages[0],
+            local_steps=local_steps,
+            overlap_steps=overlap_steps,
+            total_steps=total_steps,
+            update_steps=update_steps,
+        )
         record.messages, record.terms = tuple(messages), {term}
         return record
 

@@ -53,6 +53,8 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 indices=message.indices,
                 base=message.base,
                 total=message.total,
+                total_steps=message.total_steps,
+                update_steps=message.update_steps,
             )
             return _bulk(pb.WorkerMessage, "contribution", contribution, message.values)
         case m.VectorChunk():
@@ -79,6 +81,8 @@ def _contribution(c: pb.Contribution) -> m.Contribution:
         c.indices,
         c.base,
         c.total,
+        c.total_steps,
+        c.update_steps,
     )
 
 

@@ -35,12 +35,21 @@ def in_file(size: int, folder: Path | str) -> NDArray[np.float32] | None:
     return None
 
 
+def _temporary_directory() -> str:
+    """Return a directory that is probably on a disk: /tmp often is in memory, above all in containers."""
+    return os.environ.get("TMPDIR") or os.environ.get("LOSCAR_STATE_DIR") or "/var/tmp"
+
+
+def in_temporary_file(size: int) -> NDArray[np.float32] | None:
+    """Allocate an array as `in_file` does, in the directory for large temporary files."""
+    return in_file(size, _temporary_directory())
+
+
 def in_workers_file(size: int) -> NDArray[np.float32] | None:
-    """As `in_file`, in a folder that is probably on a disk: /tmp often is in memory, above all in containers."""
-    folder = os.environ.get("TMPDIR") or os.environ.get("LOSCAR_STATE_DIR") or "/var/tmp"
-    found = in_file(size, folder)
+    """Allocate an array as `in_temporary_file` does, and warn once if there is no space."""
+    found = in_temporary_file(size)
     if found is None and hasattr(os, "posix_fallocate"):
-        _say_once(folder)
+        _say_once(_temporary_directory())
     return found
 
 

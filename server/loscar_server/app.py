@@ -42,6 +42,7 @@ from loscar_server.options import ServerOptions
 from loscar_server.service import ParameterService
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.end_signals import EndSignals
+from loscar_wire.memory import in_temporary_file
 from loscar_wire.transport import (
     SERVER_OPTIONS,
     SERVICE,
@@ -99,7 +100,8 @@ class ServerProcess:
         self._checkpoints = None if options.checkpoints is None else Checkpoints(options.checkpoints, options.keep)
         saved, name = self._saved_state()
         run_id = run_id_bytes(name) if name else os.urandom(16)
-        machine = ServerMachine(replace(options.config, name=name), options.limits, run_id, time.monotonic(), saved)
+        limits = replace(options.limits, spill=in_temporary_file)
+        machine = ServerMachine(replace(options.config, name=name), limits, run_id, time.monotonic(), saved)
         self._claim_folder(machine.run_name)
         own = machine, options.security.token, self._note, options.guard
         if self._checkpoints is None:

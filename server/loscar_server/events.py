@@ -9,10 +9,10 @@ worker knows. Successive server processes of a run append to one file.
     running     rounds are open: position, members, elapsed_s; recovered when the position is not the run's beginning;
                 remainder when the state came with what its rounds still had to carry, and aside: what that holds since
                 its last round (incarnation: its last round aside)
-    round       committed: PLAN, n, lengthened (whether means are longer where contributions differ), digest, previous
-                (digest before it), parts (per part, who is in)
-    aside       the next rounds will carry a contribution that a member made aside: PLAN (of its own round), n, member,
-                previous (digest of its state before), and position of the run's last round
+    round       committed: PLAN, n (members that it was opened for), weights (per part, the fields of `BucketWeights`),
+                digest, previous (digest before it), parts (per part, who is in)
+    aside       the next rounds will carry a contribution that a member made aside: PLAN (of its own round), weights,
+                member, previous (digest of its state before), and position of the run's last round
     finished    why
     stepped-down, notice   text
 
@@ -25,8 +25,11 @@ import json
 import os
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from loscar_core.codec.values import ValueType
 from loscar_core.errors import ConfigError
@@ -34,6 +37,7 @@ from loscar_core.protocol.history import bits
 from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server import effects as fx
+from loscar_core.server.aggregation import BucketWeights
 from loscar_wire.files import Expendable, append, open_to_append
 
 
@@ -102,15 +106,15 @@ def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "remainder": remainder,
                 "aside": {incarnation.hex(): number for incarnation, number in taken_in.items()},
             }
-        case fx.TakenIn(position, plan, divisor, incarnation, previous):
+        case fx.TakenIn(position, plan, weights, incarnation, previous):
             whose = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
-            return {"event": "aside", **written_plan(plan), "n": divisor, **whose}
+            return {"event": "aside", **written_plan(plan), "weights": list(map(asdict, weights)), **whose}
         case fx.RoundCommitted() as r:
             return {
                 "event": "round",
                 **written_plan(r.plan),
-                "n": r.divisor,
-                "lengthened": r.lengthened,
+                "n": r.members,
+                "weights": list(map(asdict, r.weights)),
                 "digest": r.digest,
                 "previous": r.previous_digest,
                 "seconds": round(r.seconds, 6),
@@ -136,6 +140,11 @@ def read_plan(line: Mapping[str, Any]) -> RoundPlan:
     """The reverse of `written_plan`."""
     kind, selection, values = line["kind"].upper(), line["selection"], line["values"]
     return RoundPlan(line["round"], RoundKind[kind], SelectionKind(selection), line["count"], ValueType(values))
+
+
+def read_weights(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
+    """Return the weights of each part of a `round` or `aside` line."""
+    return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
 
 
 def read_events(path: Path) -> list[dict[str, Any]]:

@@ -28,7 +28,7 @@ from loscar_core.protocol.plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.members import MemberState
 from loscar_core.server.stage import Phase
-from loscar_core.server.status import MemberStatus, RunStatus, numbers
+from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, numbers
 from loscar_core.server.sums import ServerRound
 from loscar_server.service import ParameterService
 
@@ -52,6 +52,7 @@ _ERRORS: tuple[type[errors.LoscarError], ...] = (
     errors.WrongRoundError,
     errors.WrongSelectionError,
     errors.MalformedError,
+    errors.DivergedError,
     errors.NonFiniteError,
     errors.RefusedError,
     errors.SupersededError,
@@ -229,8 +230,8 @@ def _unit(name: str) -> str:
 def _about_members(status: RunStatus) -> Iterator[Metric]:
     """The mean and the largest value of each figure over the members."""
     states = GaugeMetricFamily("loscar_server_members", "Workers of the run by state.", labels=["state"])
-    for state in STATES:
-        states.add_metric([state.value], sum(m.state == state for m in status.members))
+    for state in (*(state.value for state in STATES), QUARANTINED):
+        states.add_metric([state], sum(m.state == state for m in status.members))
     yield states
     for name in numbers(MemberStatus()):
         known = [value for m in status.members if (value := getattr(m, name)) is not None]

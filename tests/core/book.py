@@ -174,9 +174,9 @@ class Book:
             return
         for effect in effects:
             match effect:
-                case fx.TakenIn(position, plan, divisor, incarnation, base):
+                case fx.TakenIn(position, plan, weights, incarnation, base):
                     held = self.hold(machine)
-                    aside = FromAside(incarnation, plan, machine.term, divisor, base)
+                    aside = FromAside(incarnation, plan, machine.term, weights, base)
                     held.came_in.add(self._account.take_in(held.content, aside))
                     parts = len(plan.parts(*self._cut))
                     held.table[incarnation] = Included(position.round, (1 << parts) - 1, plan.round)
@@ -192,16 +192,18 @@ class Book:
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
         parts = tuple(tuple(r.roster[slot] or b"" for slot in bits(part)) for part in r.bitmaps)
-        self._account.close(content, Closed(r.plan, machine.term, r.divisor, parts, r.lengthened))
+        self._account.close(content, Closed(r.plan, machine.term, r.weights, parts))
         assert state.vector.tobytes() == content.vector.tobytes(), f"c of {r.position}"
-        for part, members in zip(r.plan.parts(*self._cut), parts, strict=True):
+        for part, members, weights in zip(r.plan.parts(*self._cut), parts, r.weights, strict=True):
             if part.statistics:
                 at = slice(part.start, part.stop)
                 taken = [self._account.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
                 known = parent.statistics[at]
                 told = [each.statistics[at] for each in taken if isinstance(each, Taken)]
                 values = [np.where(np.isnan(each), known, each) for each in told]
-                mean = np.mean(values, axis=0, dtype=np.float64) if values else known
+                mean = (
+                    np.average(values, axis=0, weights=weights.buffer_weights) if any(weights.buffer_weights) else known
+                )
                 np.testing.assert_allclose(state.statistics[at], mean, rtol=0, atol=1e-4)
         for incarnation in {incarnation for members in parts for incarnation in members}:
             mask = sum(1 << index for index, members in enumerate(parts) if incarnation in members)

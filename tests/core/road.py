@@ -42,20 +42,23 @@ class Road(Cluster):
         identical: bool = True,
         seed: int = 0,
         sizes: Sizes = Sizes(),
+        limits: dict[str, Any] | None = None,
+        booked: bool = True,
         **config: object,
     ) -> None:
-        limits = ServerLimits(
+        patient = ServerLimits(
             workers=workers,
             lease_s=LEASE_S,
             round_cap_s=1e6,
             recover_after_s=60.0,
             start_grace_s=0.5,
             slot_reserve_s=30.0,
+            **(limits or {}),
         )
         settings: Any = {"seed": 5} | config
         made = RunConfig(**settings)
-        given: Any = {"limits": limits, "sizes": sizes, "identical": identical, "seed": seed}
-        super().__init__(workers, made, dimension=dimension, **given)
+        given: Any = {"limits": patient, "sizes": sizes, "identical": identical, "seed": seed}
+        super().__init__(workers, made, dimension=dimension, booked=booked, **given)
         self.watchful = False  # these runs are long
         self.connect_all()
         for worker in self.workers:

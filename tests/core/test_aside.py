@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -18,9 +20,11 @@ from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
 from loscar_core.protocol.plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
-from loscar_core.server.effects import TakenIn
+from loscar_core.server.effects import Notice, TakenIn
 from loscar_core.server.members import MemberState
+from loscar_core.server.robust import Aggregate
 from loscar_core.server.stage import Phase
+from loscar_wire.memory import in_file
 
 
 def test_rounds_go_on_without_a_slow_link_and_lose_nothing() -> None:
@@ -219,7 +223,7 @@ def test_if_only_it_is_left_the_run_begins_again_with_its_model() -> None:
 )
 def test_a_new_server_counts_nothing_twice(later_s: float) -> None:
     """Of what it contributed aside, no inclusion table tells. Each step adds 1 to every coordinate."""
-    road = Road(value_type=ValueType.FLOAT32)
+    road = Road(averaging=Averaging.MEAN, value_type=ValueType.FLOAT32)
     first = road.workers[0].live.copy()
     for worker in road.workers:
         worker.rng = Steady(1.0)
@@ -342,12 +346,49 @@ def test_without_the_others_it_takes_part_in_the_rounds_again() -> None:
     assert road.thin.live.tobytes() == road.replica.vector.tobytes()
 
 
-@pytest.mark.parametrize("config", [{"density": 0.25}, {"selection": SelectionKind.ALL}])
-def test_a_run_with_fixed_rounds_waits_for_everybody(config: dict[str, object]) -> None:
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"density": 0.25},
+        {"density": 0.25, "value_type": ValueType.INT8, "sync_interval_s": 0.01},
+        {"selection": SelectionKind.ALL},
+    ],
+    ids=str,
+)
+def test_a_slow_link_does_not_stall_rounds_of_a_fixed_size(config: dict[str, object]) -> None:
     road = Road(**config)
+    road.until_aside()
+    before = road.replica.position.round
+    road.go(5 * SLOW_S)
+    assert road.replica.position.round - before > 20
+    road.end_with_one_model()
+
+
+def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_for_memory(tmp_path: Path) -> None:
+    road = Road(sizes=Sizes(aside=39), limits={"spill": lambda size: in_file(size, tmp_path)})
+    road.until_aside()
+    lane = road.member(road.thin).lane
+    assert lane is not None
+    assert isinstance(lane.replica.vector.base, np.memmap)
+    road.end_with_one_model()
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"selection": SelectionKind.TOPK}, "top-k"),
+        ({"overlap_steps": 1}, "fixed local or overlap steps"),
+        ({"limits": {"aggregate": Aggregate.MEDIAN}, "booked": False}, "median"),
+        ({"sizes": Sizes(aside=39)}, "no disk space"),
+    ],
+)
+def test_the_log_says_once_why_rounds_keep_waiting_for_a_slow_link(settings: dict[str, Any], reason: str) -> None:
+    road = Road(**settings)
     road.go(60 * SLOW_S)
     assert road.member(road.thin).state is MemberState.ACTIVE
-    assert road.replica.position.round < 100
+    [line] = [e.text for e in road.events if isinstance(e, Notice) and "delays every round" in e.text]
+    assert line.startswith("worker w2 ")
+    assert reason in line
 
 
 def test_a_newcomer_that_cannot_follow_the_rounds_gets_the_model_aside() -> None:

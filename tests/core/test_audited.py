@@ -181,7 +181,8 @@ def test_a_replica_that_differs_in_one_bit_is_noticed(records: Records) -> None:
 
 
 def test_a_model_that_is_not_the_runs_is_noticed(records: Records) -> None:
-    records.evidence.endings[0].live[3] += 1e-6
+    live = records.evidence.endings[0].live
+    live[3] = np.nextafter(np.float32(live[3]), np.float32(np.inf))
     assert records.audited().failures[0] == "w0: its model is not the run's"
 
 

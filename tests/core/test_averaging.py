@@ -10,11 +10,11 @@ from desk import Desk
 
 from loscar_core.codec.values import ValueType, encode
 from loscar_core.protocol.config import Averaging
-from loscar_core.server.agreement import EXPONENT
+from loscar_core.server.aggregation import EXTRAPOLATION_EXPONENT
 from loscar_core.server.robust import Aggregate
 
 EAST, NORTH, NOWHERE = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
-DIFFERENT = 2 ** (EXPONENT / 2)
+DIFFERENT = 2 ** (EXTRAPOLATION_EXPONENT / 2)
 """Two unrelated vectors have a mean that is shorter by √2."""
 
 
@@ -47,8 +47,14 @@ def test_where_they_differ_the_mean_is_longer() -> None:
     np.testing.assert_allclose(moved(EAST, NORTH), DIFFERENT * (EAST + NORTH) / 2, rtol=1e-6)
 
 
-def test_opposite_ones_do_not_blow_up_what_is_left() -> None:
-    np.testing.assert_allclose(moved(EAST, -0.99 * EAST), DIFFERENT * 0.005 * EAST, rtol=1e-4)
+def test_opposing_updates_are_not_extrapolated() -> None:
+    np.testing.assert_allclose(moved(EAST, -0.99 * EAST), 0.005 * EAST, rtol=1e-4)
+
+
+@pytest.mark.parametrize("workers", [9, 32, 128])
+def test_the_aggregate_of_many_unrelated_updates_is_no_longer_than_one_of_them(workers: int) -> None:
+    desk = Desk(dimension=workers).start(*range(workers))
+    assert np.linalg.norm(change(desk, *np.eye(workers, dtype=np.float32))) == pytest.approx(1, rel=1e-3)
 
 
 def test_who_has_nothing_to_say_does_not_differ() -> None:

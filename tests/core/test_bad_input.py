@@ -13,6 +13,7 @@ from small import SMALL
 
 from loscar_core.errors import (
     ConfigError,
+    DivergedError,
     LoscarError,
     MalformedError,
     NonFiniteError,
@@ -93,7 +94,7 @@ CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
     "half a value": ({"values": bytes(30)}, MalformedError),
     "NaN": ({"values": bad_values(np.nan)}, NonFiniteError),
     "infinity": ({"values": bad_values(-np.inf)}, NonFiniteError),
-    "huge": ({"values": bad_values(-1e31)}, MalformedError),
+    "huge": ({"values": bad_values(-1e31)}, DivergedError),
 }
 
 
@@ -238,7 +239,7 @@ def test_no_other_message_goes_with_one_without_values(before: bytes | None, wro
 def test_statistics_that_would_spoil_the_mean_are_refused(value: float) -> None:
     desk = Desk(statistics=2).start(1, 2)
     desk.send(1, replace(desk.contribution(part=1), values=np.array([0, value], np.float32).tobytes()))
-    assert isinstance(desk.error(1), NonFiniteError | MalformedError)
+    assert isinstance(desk.error(1), DivergedError)
 
 
 def test_an_unfinished_part_is_forgotten_with_its_stream() -> None:

@@ -18,6 +18,7 @@ from loscar_core.codec.indices import encode_indices
 from loscar_core.codec.values import ValueType, decode, encode
 from loscar_core.errors import (
     ConfigError,
+    DivergedError,
     LoscarError,
     MalformedError,
     NonFiniteError,
@@ -26,7 +27,7 @@ from loscar_core.errors import (
 )
 from loscar_core.methods import METHODS, parse_method, settle
 from loscar_core.methods.merge import MergeKind
-from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.config import Averaging, RunConfig
 from loscar_core.protocol.history import Included, bits
 from loscar_core.protocol.messages import Answer, CatchUp, Commit, Contribution, Purpose, SendState, StateOffer
 from loscar_core.protocol.plan import Part, RoundKind, RoundPlan, missed_coordinates, plan_round
@@ -73,7 +74,7 @@ def test_a_round_is_what_a_plain_implementation_makes_of_it(kind: ValueType) -> 
     """Bit for bit: each worker's largest, summed by slot whatever order they come in, and what is lost to quantisation
     stays on the server where it was lost."""
     rng = np.random.default_rng(3)
-    desk = desk_of(1, 2, 3, value_type=kind)
+    desk = desk_of(1, 2, 3, value_type=kind, averaging=Averaging.MEAN)
     consensus, remainder = desk.vector.copy(), np.zeros(D, np.float32)
     for _ in range(6):
         deltas = {slot: rng.normal(size=D).astype(np.float32) for slot in range(3)}
@@ -202,7 +203,7 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], type[LoscarError],
         NonFiniteError,
         "not finite",
     ),
-    "absurd": (lambda m: replace(m, values=np.full(m.total, 2e30, np.float32).tobytes()), MalformedError, "beyond"),
+    "absurd": (lambda m: replace(m, values=np.full(m.total, 2e30, np.float32).tobytes()), DivergedError, "beyond"),
 }
 
 

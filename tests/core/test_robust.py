@@ -1,4 +1,4 @@
-"""Medians, trimmed means and the norm bound: what one bad contribution can do, and what it cannot."""
+"""Medians and trimmed means: what one bad contribution can do, and what it cannot."""
 
 from __future__ import annotations
 
@@ -6,18 +6,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster
 from desk import Desk
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError, NonFiniteError
-from loscar_core.protocol.config import RunConfig
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.effects import Notice
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.robust import NORM_SAMPLES, NORM_SAMPLES_NEEDED, Aggregate, NormBound, combine, parse_aggregate
+from loscar_core.server.robust import Aggregate, combine, parse_aggregate
 
 Floats = NDArray[np.float32]
 
@@ -113,59 +108,6 @@ def test_with_few_members_a_small_share_trims_nobody() -> None:
     assert combine(Aggregate.MEDIAN, 0.1, rows[-3:])[0] == 1
 
 
-# --- the norm bound -----------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("factor", [1.0, 0.0, -3.0, float("nan")])
-def test_a_bound_below_the_usual_size_makes_no_sense(factor: float) -> None:
-    with pytest.raises(ConfigError, match="norm bound"):
-        NormBound(factor)
-
-
-def size(values: Floats) -> float:
-    return float(np.abs(values).max())
-
-
-@A_LITTLE
-@given(st.floats(2.0**-20, 2.0**20, width=32), st.floats(1.5, 100.0), st.integers(1, 40))
-def test_the_bound_is_a_multiple_of_the_median_size(scale: float, factor: float, count: int) -> None:
-    bound = NormBound(factor)
-    usual = np.resize(np.array([scale, -scale], np.float32), count)
-    for _ in range(NORM_SAMPLES_NEEDED):
-        bound.limit(usual)
-    within = usual * np.float32(factor * 0.99)
-    np.testing.assert_array_equal(bound.limit(within), within)
-    for beyond in (factor * 1.02, 1e6 * factor):
-        np.testing.assert_allclose(bound.limit(usual * np.float32(beyond)), usual * np.float32(factor), rtol=1e-5)
-
-
-def test_what_half_of_the_members_send_does_not_become_usual() -> None:
-    bound = NormBound(10)
-    for i in range(1000):
-        assert size(bound.limit(np.ones(4, np.float32))) == 1
-        assert size(bound.limit(np.full(4, 1e6, np.float32))) == (1e6 if i < NORM_SAMPLES_NEEDED // 2 else 10)
-
-
-def test_the_usual_size_follows_the_run() -> None:
-    bound = NormBound(2)
-    for usual in (1.0, 100.0, 0.01):
-        for _ in range(NORM_SAMPLES):
-            bound.limit(np.full(4, usual, np.float32))
-        assert size(bound.limit(np.full(4, 1.9 * usual, np.float32))) == pytest.approx(1.9 * usual)
-        assert size(bound.limit(np.full(4, 1e6, np.float32))) == pytest.approx(2 * usual)
-
-
-def test_sizes_at_the_ends_of_float32_and_a_run_that_stands_still() -> None:
-    bound = NormBound(10)
-    for _ in range(NORM_SAMPLES_NEEDED):
-        bound.limit(np.zeros(4, np.float32))
-    assert size(bound.limit(np.ones(4, np.float32))) == 1
-    for _ in range(2 * NORM_SAMPLES_NEEDED):
-        bound.limit(np.ones(4, np.float32))
-    for value in (1e30, -1e30):  # its square is no float32
-        assert size(bound.limit(np.full(4, value, np.float32))) == pytest.approx(10)
-
-
 # --- on a server --------------------------------------------------------------------------------------------
 
 
@@ -221,34 +163,3 @@ def test_what_is_no_number_does_not_get_as_far_as_the_median(value: float) -> No
     assert isinstance(desk.error(2), NonFiniteError)
     desk.contribute(3, 3.0)
     np.testing.assert_array_equal(moved(desk), 2)
-
-
-@pytest.mark.parametrize("selection", [SelectionKind.ALL, SelectionKind.TOPK])
-def test_beyond_the_bound_a_contribution_is_scaled_down_and_its_worker_stays(selection: SelectionKind) -> None:
-    limits = ServerLimits(workers=3, norm_bound=10)
-    run = Cluster(3, RunConfig(density=0.9, selection=selection, local_steps=1), limits=limits, booked=False)
-    run.connect_all()
-    run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round == 4)
-    giant = run.workers[0]
-    giant.live = giant.live + np.float32(1e6)
-    run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round == 9)
-    assert run.machine.replica is not None
-    assert np.abs(run.machine.replica.vector).max() < 200
-    assert all(worker.stream is not None for worker in run.workers)
-    [said] = [e.text for e in run.events if isinstance(e, Notice) and "norm bound" in e.text]
-    assert said.startswith("w0: ")
-
-
-def test_honest_workers_live_with_a_tight_bound() -> None:
-    """What a round carries grows until every coordinate has had its turn: no size is usual before."""
-    desk = Desk(limits={"norm_bound": 1.5}).start(1, 2, 3)
-    for step in range(1, 60):
-        for peer in (1, 2, 3):
-            desk.contribute(peer, float(min(step, 20)))
-            desk.drained(peer)
-        assert desk.round == step
-    before = moved(desk)
-    for peer in (1, 2, 3):
-        desk.contribute(peer, 20.0)
-    np.testing.assert_array_equal(moved(desk), before + 20)
-    assert not desk.closed

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from loscar_core.codec.indices import encode_indices
 from loscar_core.codec.values import ValueType, decode, encode
-from loscar_core.errors import LoscarError, MalformedError, NonFiniteError
+from loscar_core.errors import DivergedError, LoscarError, MalformedError
 from loscar_core.protocol.messages import Answer
 from loscar_core.protocol.plan import Part
 from loscar_core.protocol.sizes import Sizes
@@ -126,7 +126,7 @@ def test_values_beyond_all_bounds_are_refused(bad: float) -> None:
     values = VALUES[:512].copy()
     values[3] = bad
     found = SparsePart(PART, ValueType.FLOAT32, 1024, 1e30)
-    with pytest.raises((NonFiniteError, MalformedError)):
+    with pytest.raises(DivergedError):
         found.add(replace(message(FIRST), values=values.tobytes()))
     assert found.filled == 0
 

@@ -48,10 +48,10 @@ def test_a_mean_leaves_what_nobody_has_changed(workers: int) -> None:
     known = np.concatenate([ODD, floats(1, 1)])
     told = np.full(known.size, np.nan, np.float32)
     told[7] = 4
-    assert mean_of([told] * workers, 0, known)[:7].tobytes() == ODD.tobytes()
-    new = mean_of([told], workers - 1, known)
+    assert mean_of([told] * workers, [1.0] * workers, workers, known)[:7].tobytes() == ODD.tobytes()
+    new = mean_of([told], [1.0], workers, known)
     assert new[7] == pytest.approx((4 + workers - 1) / workers)
-    assert mean_of([floats(5), floats(7)], 3, floats(np.inf)) == 6, "only those who have a number count"
+    assert mean_of([floats(5), floats(7)], [1.0, 1.0], 5, floats(np.inf)) == 6, "only those who have a number count"
 
 
 def test_parts_of_statistics_grow() -> None:

@@ -108,7 +108,7 @@ def test_the_table_is_made_of_the_lines_of_the_csv(compared: Compared) -> None:
 
     for title, rows in shown.items():
         density = title.split()[1]
-        assert list(rows) == ["overlapped", "overwrite", "blocking"]
+        assert list(rows) == ["overlapped", "overwrite", "blocking", "alone"]
         for variant, cells in rows.items():
             own = compared.of(density, variant)
             assert [r["seed"] for r in sorted(own, key=lambda r: r["seed"])] == [0, 1]
@@ -122,6 +122,26 @@ def test_the_table_is_made_of_the_lines_of_the_csv(compared: Compared) -> None:
             assert cells["accuracy"] == f"{fmean(r['accuracy'] for r in own):.1%}"
             assert cells["kB"] == f"{fmean(r['bytes_up'] + r['bytes_down'] for r in own) / 1e3:.1f}"
             assert cells["idle"] == f"{fmean(r['idle_max'] for r in own):.1%}"
+
+
+def test_the_speedup_is_over_the_fastest_machine_alone(compared: Compared, tmp_path: Path) -> None:
+    folders = [Path(row["folder"]) for variant in ("overlapped", "alone") for row in compared.of("1", variant)[:1]]
+    alone = json.loads((folders[1] / "summary.json").read_text())
+    assert alone["step_seconds_median"] == [0.01]
+    speedups = {e["variant"]: e["speedup"]["values"] for e in compared.told["results"] if e["density"] == "1"}
+    assert speedups["alone"] == [1, 1]
+    assert max(speedups["blocking"]) < 0.5 < min(speedups["overlapped"])
+    assert f"LOSCAR is {fmean(speedups['overlapped']):.2f}× as fast as the fastest machine alone" in compared.printed
+
+    assert main(["report", *map(str, folders), "--out", str(tmp_path)]) == 0
+    assert f">{speedups['overlapped'][0]:.2f}×<" in (tmp_path / "report.html").read_text(encoding="utf-8")
+
+
+def test_the_machine_that_trains_alone_is_the_fastest_one() -> None:
+    common = Namespace(workers="3", slowdown="4,2,3", device="cpu,cuda,cpu", batch_size="8,16,32")
+    [case] = c.cases_of(common, ["1"], [f"none;{SLOW};none"], [c.ALONE], [0], 1, Path("o"))
+    args = case.args
+    assert (args.workers, args.slowdown, args.device, args.batch_size, args.link) == ("1", "2", "cuda", "16", SLOW)
 
 
 def test_what_is_not_reached_says_so_everywhere(compared: Compared) -> None:
@@ -146,8 +166,8 @@ def test_what_is_not_reached_says_so_everywhere(compared: Compared) -> None:
 
 def test_json_and_csv_hold_the_same_runs(compared: Compared) -> None:
     told = compared.told
-    assert [r["variant"] for r in told["runs"][:6]] == ["overlapped", "overwrite", "blocking"] * 2
-    assert [r["variant"] for r in told["runs"][6:]] == ["overwrite", "blocking", "overlapped"] * 2, "in turn"
+    assert [r["variant"] for r in told["runs"][:8]] == ["overlapped", "overwrite", "blocking", "alone"] * 2
+    assert [r["variant"] for r in told["runs"][8:]] == ["overwrite", "blocking", "alone", "overlapped"] * 2, "in turn"
     assert [{k: v for k, v in r.items() if k in NUMBERS} for r in told["runs"]] == [
         {k: v for k, v in r.items() if k in NUMBERS} for r in compared.rows
     ]
@@ -281,7 +301,7 @@ def test_real_processes(tmp_path: Path, processes: Processes) -> None:
     [
         (
             ["--variants", "overlapped,fast"],
-            "--variants 'fast' is not one of overlapped, overwrite, blocking, nor a method: loscar, dppf,",
+            "--variants 'fast' is not one of overlapped, overwrite, blocking, alone, nor a method: loscar, dppf,",
         ),
         (["--variants", "dppf:beta=1"], "method dppf: 'beta=1' is not one of its options"),
         (["--method", "dppf:beta=2"], "method dppf: 'beta=2' is not one of its options"),
@@ -381,7 +401,7 @@ def test_a_diverging_run_may_leave_only_its_options(tmp_path: Path) -> None:
 
 
 def test_every_variant_comes_first_in_turn() -> None:
-    cases = c.cases_of(Namespace(task="t"), ["0.1", "1"], ["none", SLOW], c.VARIANTS, range(4, 7), 7, Path("o"))
+    cases = c.cases_of(Namespace(task="t"), ["0.1", "1"], ["none", SLOW], c.VARIANTS[:3], range(4, 7), 7, Path("o"))
     assert len(cases) == len({case.name for case in cases}) == 2 * 2 * 3 * 3
     assert [case.seed for case in cases] == [4] * 12 + [5] * 12 + [6] * 12
     assert [case.variant for case in cases[::12]] == ["overlapped", "overwrite", "blocking"]

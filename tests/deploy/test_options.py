@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import tomli_w
 from loscar_core.codec.values import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
-from loscar_core.option import options_of
+from loscar_core.option import check_bounds, option, options_of
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Shard
@@ -127,5 +127,9 @@ def test_bounds_hold_without_a_command_line(number: float) -> None:
 
 
 def test_what_is_no_number_is_refused_without_bounds_too() -> None:
-    with pytest.raises(ConfigError, match=r"norm bound nan is outside \(-∞, ∞\)"):
-        ServerLimits(norm_bound=float("nan"))
+    @dataclass
+    class Unbounded:
+        factor: float = option(1.0, "any number")
+
+    with pytest.raises(ConfigError, match=r"factor nan is outside \(-∞, ∞\)"):
+        check_bounds(Unbounded(float("nan")))

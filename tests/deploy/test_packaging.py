@@ -36,7 +36,7 @@ DATA = (
     "loscar_deploy/schemas/summary.schema.json",
 )
 ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError LoscarError ModelChangedError
-NonFiniteError ProtocolError RefusedError ReplicaDivergedError RunOverError ServerLostError
+NonFiniteError DivergedError ProtocolError RefusedError ReplicaDivergedError RunOverError ServerLostError
 SessionFailedError SupersededError VersionMismatchError WrongModelError WrongRunError"""
 EXPORTED = {
     "loscar": {"RoundRecord", "Session", "attach", "join", "schedule", *ERRORS.split()},

@@ -19,6 +19,7 @@ from loscar_core.protocol.plan import RoundKind, RoundPlan, parts_of, slices
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
+from loscar_core.server.aggregation import BucketWeights
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.sums import ServerRound
 from loscar_deploy.cli.commands.plan import question_of
@@ -100,7 +101,8 @@ def test_the_servers_memory_is_what_a_round_allocates(value_type: ValueType) -> 
         fetched = replica.vector.copy()  # as for `FetchModel`
         remainder = None if value_type is ValueType.FLOAT32 else np.zeros(dimension, np.float32)
         slots = {i: bytes([i]) * 16 for i in range(workers)}
-        opened = ServerRound(plan, 0, replica, remainder, slots, ServerLimits())
+        weights = BucketWeights((1.0,) * workers, workers, (1.0,) * workers, extrapolates=True)
+        opened = ServerRound(plan, 0, replica, remainder, slots, ServerLimits(), lambda *_: weights)
         for slot in reversed(range(workers)):
             for part in opened.parts:
                 for offset, size in slices(part, int(Sizes().message_bytes / value_type.itemsize)):

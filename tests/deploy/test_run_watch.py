@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from loscar_core.errors import ConnectError, DataMissingError, LoscarError, NonFiniteError, WorkerFailedError
+from loscar_core.errors import ConnectError, DataMissingError, DivergedError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_deploy.run.folder import RunFolder
 from loscar_deploy.run.run import LocalRun
@@ -57,7 +57,7 @@ def test_one_that_dies_while_the_others_go_on(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("codes", "kind"),
-    [([13, 13], NonFiniteError), ([13, -9], WorkerFailedError), ([0, 0], WorkerFailedError)],
+    [([13, 13], DivergedError), ([13, -9], WorkerFailedError), ([0, 0], WorkerFailedError)],
 )
 def test_nobody_is_left(tmp_path: Path, codes: list[int], kind: type[LoscarError]) -> None:
     with pytest.raises(kind, match="no worker is left: w1 "):

@@ -170,7 +170,7 @@ def test_every_part_of_the_page_is_there(history: History) -> None:
     assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution awaited" in text
     assert re.sub(r"\s+", " ", LEGEND) in text
     assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
-    assert "w0 active 90 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
+    assert "w0 active 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
     assert re.search(r"traffic 2\.0 MB/s in [▁-█]+, 1\.0 MB/s out [▁-█]+", text)
     assert f"1.5 s ago: [w1] left: stream-closed, {REASONS[Reason.STREAM_CLOSED]} (reset by peer)" in text
     assert "9 s ago: w0 joined at slot 0" in text

@@ -24,11 +24,11 @@ from loscar_core.selection.top_k import top_k
 from loscar_wire._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "8eb44ddd",
+    "messages": "f05fca3c",
     "values": "3fa97871",
     "indices": "fb9d4a83",
     "selections": "b22a5e71",
-    "conversation": "913fb9eb",
+    "conversation": "4d84a4b4",
 }
 
 CHANGED = """what workers and servers must agree on has changed: {}

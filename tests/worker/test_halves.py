@@ -108,6 +108,8 @@ class Bench:
             **({"seed": 5, "local_steps": 1, "selection": SelectionKind.SWEEP, "averaging": Averaging.MEAN} | config)
         )
         self.limits = ServerLimits(workers=workers, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e6, sizes=sizes)
+        # In some tests only one worker moves, while the others send rounding errors and nobody reports a loss.
+        self.limits = replace(self.limits, norm_bound=np.inf)
         self.up: deque[tuple[int, WorkerMessage]] = deque()
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.halves = [

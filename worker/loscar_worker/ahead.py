@@ -163,10 +163,10 @@ class Ahead:
             return
         self._waiting, copies = None, self._copies
         if copies is None:
-            self._contribute(Snapshot(opened, None, None, 0, 0))
+            self._contribute(Snapshot(opened, None, None, 0, 0, 0))
             return
         self.taken[opened.plan.round] = replace(copies, values={})
-        self._contribute(Snapshot(opened, None, copies.statistics, 0, copies.overlap_steps))
+        self._contribute(Snapshot(opened, None, copies.statistics, 0, copies.overlap_steps, copies.steps))
 
     def _use_copies(self) -> None:
         """Contribute to the round that waits, if its coordinates are copied."""
@@ -182,7 +182,9 @@ class Ahead:
         copy, copies.values[plan] = copies.values[plan], None  # its memory becomes the contribution's
         # If these coordinates had their turn since the copies were made, these hold nothing new.
         values = None if plan in newer else copy
-        self._contribute(Snapshot(opened, values, copies.statistics, copies.steps - before, copies.overlap_steps))
+        self._contribute(
+            Snapshot(opened, values, copies.statistics, copies.steps - before, copies.overlap_steps, copies.steps)
+        )
 
     def _want(self, plan: RoundPlan) -> None:
         """Choose what to copy at the next boundary: for the open round, if it still waits, and for those that will open

@@ -56,6 +56,7 @@ class Snapshot:
     statistics: HostCopy | None
     local_steps: int
     overlap_steps: int
+    total_steps: int
 
     @property
     def copies(self) -> list[HostCopy]:
@@ -66,7 +67,7 @@ class Snapshot:
         """Returns the same as `WorkerEngine.snapshot`."""
         values = None if self.values is None else self.values.taken()
         statistics = engine.anchor.statistics if self.statistics is None else self.statistics.values()
-        return engine.snapshot(self.opened, values, statistics, self.local_steps, self.overlap_steps)
+        return engine.snapshot(self.opened, values, statistics, self.local_steps, self.overlap_steps, self.total_steps)
 
 
 @dataclass(frozen=True, slots=True)

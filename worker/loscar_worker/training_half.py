@@ -123,6 +123,8 @@ class TrainingHalf:
         self._merging: Iterator[None] | None = None  # the rest of a merge
         self._copying: Iterator[None] | None = None  # the rest of a copy
         self._copied_at = 0  # boundaries at which that was made so far
+        self._has_fresh_buffers = False  # whether a step has changed the buffers since they were last copied
+        self._overwritten_buffers: HostCopy | None = None  # see `_take_buffers`
         self._left_at = math.inf  # when the present step began
         self._until_s = math.inf  # when the present merge or copy has to pause
 
@@ -153,6 +155,7 @@ class TrainingHalf:
         require_pace(self.method, self._pace)
         now = self._training.clock()
         self._cycle = cycle_of(self._pace, config.local_steps, config.sync_interval_s, config.overlap_steps, now)
+        self.engine.unsent_steps.restart(self._training.steps)  # A resumed worker does not start at step 0.
         self.joined_at_start = self.engine.anchor.position.round == 0
         if self._cycle.prompt:
             self.loop.answer_at_once(self._pace.sync_interval_s)
@@ -160,6 +163,8 @@ class TrainingHalf:
     def note_step(self) -> None:
         """One optimizer step was taken."""
         self._cycle.stepped()
+        self._has_fresh_buffers = True
+        self._overwritten_buffers = None
 
     def hurry(self) -> None:
         """There are no more steps: take part in every round at once."""
@@ -298,13 +303,28 @@ class TrainingHalf:
         if plan.kind.ends and self.keep_last is not None and self.last is None:
             self.last = self.keep_last()
         copy = self._view.gather(opened.selected, self.engine.buffers, self.engine.anchor_for(plan))
-        statistics = self._view.copy_statistics()
-        self.loop.snapshot(Snapshot(opened.announced, copy, statistics, cycle.steps_since_merge, cycle.last_overlap))
+        statistics = self._take_buffers()
+        self.loop.snapshot(
+            Snapshot(
+                opened.announced, copy, statistics, cycle.steps_since_merge, cycle.last_overlap, self._training.steps
+            )
+        )
         self._snapshot_steps = cycle.steps_since_merge
         cycle.took_snapshot(plan)
         if self._unsent is not None:
             self._going_out = opened.announced.where
         self._snapshot_s = self._training.run_s
+
+    def _take_buffers(self) -> HostCopy:
+        """Return a copy of the buffers as the last step left them.
+
+        A merge replaces the buffers by their mean, and it comes before the next copy. If rounds are as frequent as
+        steps, BatchNorm statistics would never leave the worker, so the merge keeps the values that it overwrites.
+        """
+        buffers = self._overwritten_buffers or self._view.copy_statistics()
+        self._overwritten_buffers = None
+        self._has_fresh_buffers = False
+        return buffers
 
     def _copy_ahead(self, slice_s: float) -> None:
         """Copy the coordinates of the rounds that will be answered before the next boundary, or go on with that."""
@@ -325,7 +345,7 @@ class TrainingHalf:
             copies[plan] = copy = HostCopy(selected.size, self.engine.buffers, self.engine.anchor_for(plan))
             yield from self._view.gathering(selected, copy, lambda: len(wanted) == 1 and self._is_time())
         if wanted:
-            steps, overlap, statistics = self._training.steps, self._cycle.last_overlap, self._view.copy_statistics()
+            steps, overlap, statistics = self._training.steps, self._cycle.last_overlap, self._take_buffers()
             copied = Copies(copies, statistics, merged, steps, overlap, self._training.run_s, self._copied_at)
             self.loop.copied(copied)
 
@@ -366,6 +386,8 @@ class TrainingHalf:
             case Settled(round_):
                 self._settle(round_)
         if isinstance(update, Averaged | Moved) and update.statistics is not None:
+            if self._has_fresh_buffers:
+                self._overwritten_buffers = self._take_buffers()
             self._view.load_statistics(update.statistics, only_changed=True)
         if observer is not None:
             observer.merged(update)

@@ -23,7 +23,7 @@ from loscar_core.protocol.plan import Part, RoundPlan, slices
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import Indices, as_indices
-from loscar_core.server.agreement import lengthen, norms
+from loscar_core.server.aggregation import BucketWeights, aggregate
 
 Doubles = NDArray[np.float64]
 
@@ -63,14 +63,14 @@ class FromAside:
         incarnation: the member's.
         plan: of that round.
         term: the server's.
-        divisor: n.
+        weights: of the contributions, per part.
         base: digest of the member's state before that round.
     """
 
     incarnation: bytes
     plan: RoundPlan
     term: int
-    divisor: int
+    weights: tuple[BucketWeights, ...]
     base: int
 
 
@@ -81,18 +81,16 @@ class Closed:
     Attributes:
         plan: of the round.
         term: the server's.
-        divisor: n.
+        weights: of the contributions, per part.
         parts: for each part who is in its sum, by slot.
-        lengthened: means are longer where contributions differ.
         aside: what came from aside since the round before, in order.
         remainder_lost: the server went on from a worker's copy of the state before, which has no remainder.
     """
 
     plan: RoundPlan
     term: int
-    divisor: int
+    weights: tuple[BucketWeights, ...]
     parts: tuple[tuple[bytes, ...], ...]
-    lengthened: bool = False
     aside: tuple[FromAside, ...] = ()
     remainder_lost: bool = False
 
@@ -197,7 +195,10 @@ class Account:
         where = self.where(taken)
         content.count(taken, -1)
         content.add(content.waiting, taken, where, taken.sent)
-        content.remainder[where] += taken.sent / np.float32(aside.divisor)
+        parts = aside.plan.parts(self._seed, self._dimension, sizes=self._sizes)
+        for part, weights in zip(parts, aside.weights, strict=False):  # The last weights are those of the buffers.
+            positions = slice(part.start, part.stop)
+            content.remainder[where[positions]] += aggregate(weights, [taken.sent[positions]], part.size)
         content.keeps = True
         return taken
 
@@ -225,14 +226,11 @@ class Account:
             where = selected[part.start : part.stop]
             if plan.explicit:
                 where = np.unique(np.concatenate([changed[0], *(chosen for chosen, _ in pieces if chosen is not None)]))
-            total = np.zeros(where.size, np.float32)
-            for each, (chosen, values) in zip(taken, pieces, strict=True):
-                total[slice(None) if chosen is None else np.searchsorted(where, chosen)] += values
+            updates = np.zeros((len(taken), where.size), np.float32)
+            for each, update, (chosen, values) in zip(taken, updates, pieces, strict=True):
+                update[slice(None) if chosen is None else np.searchsorted(where, chosen)] = values
                 content.add(content.carried, each, where if chosen is None else chosen, values)
-            moving = [values for _, values in pieces if values.any()] if closed.lengthened else []
-            if len(moving) > 1:
-                lengthen(total, sum(map(norms, moving[1:]), start=norms(moving[0])), len(moving))
-            mean = total / np.float32(closed.divisor) + content.remainder[where]
+            mean = aggregate(closed.weights[index], updates, where.size) + content.remainder[where]
             answer = self._rounded(mean, part, plan.value_type)
             content.vector[where] += answer
             content.remainder[where] = mean - answer if content.keeps else 0

@@ -31,7 +31,7 @@ from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.sizes import Sizes
 from loscar_deploy.lab.account import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
 from loscar_deploy.lab.books import read_sent
-from loscar_server.events import read_events, read_plan
+from loscar_server.events import read_events, read_plan, read_weights
 
 Event = dict[str, Any]
 
@@ -141,11 +141,12 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
                 before = taken_in[tuple(e["position"])] if e["remainder"] else []
                 aside = [each for each in before if each.plan.round <= known.get(each.incarnation.hex(), 0)]
             case "aside":
-                aside.append(FromAside(bytes.fromhex(e["member"]), read_plan(e), e["term"], e["n"], e["previous"]))
+                weights = read_weights(e)
+                aside.append(FromAside(bytes.fromhex(e["member"]), read_plan(e), e["term"], weights, e["previous"]))
                 taken_in[tuple(e["position"])].append(aside[-1])
             case "round":
                 parts = tuple(tuple(map(bytes.fromhex, part)) for part in e["parts"])
-                closed = Closed(read_plan(e), e["term"], e["n"], parts, e["lengthened"], tuple(aside), lost)
+                closed = Closed(read_plan(e), e["term"], read_weights(e), parts, tuple(aside), lost)
                 committed[e["round"], e["digest"]] = e, closed
                 aside, lost = [], False
     found: list[tuple[Event, Closed]] = []

@@ -17,16 +17,19 @@ from pathlib import Path
 from statistics import fmean, median, stdev
 from typing import Any
 
-from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, NonFiniteError
+from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError, LoscarError
 from loscar_core.option import options_of
 from loscar_core.protocol.config import RunConfig
+from loscar_deploy.common import options as o
+from loscar_deploy.lab.speedup import measured_speedup
 from loscar_deploy.lab.timeline import write_trace
 from loscar_deploy.run.data import RunData, load_run
 from loscar_wire.files import write_whole
 from loscar_wire.own_code import load_method
 
-VARIANTS = ("overlapped", "overwrite", "blocking")
-"""Of LOSCAR-SGD; any other variant is a method's text."""
+ALONE = "alone"
+VARIANTS = ("overlapped", "overwrite", "blocking", ALONE)
+"""Three variants of LOSCAR-SGD, and the fastest machine by itself. Any other variant is a method's text."""
 
 _SPECIAL = re.compile(r"[^=.\w]+")
 
@@ -148,9 +151,30 @@ def cases_of(
                 for variant in (*variants[turn:], *variants[:turn]):
                     name = f"link{place}-density{density}-seed{seed}-{_SPECIAL.sub('-', variant)}"
                     own = {"density": density, "link": link, "seed": str(seed), "out": out / "runs" / name}
-                    own |= settings[variant]
+                    own |= _fastest_machine(common, link) if variant == ALONE else settings[variant]
                     cases.append(Case(variant, density, link, seed, name, Namespace(**{**vars(common), **own})))
     return cases
+
+
+def _fastest_machine(common: Namespace, link: str) -> dict[str, Any]:
+    """Return the options of a run in which the fastest machine trains on all data and never waits.
+
+    The machine keeps its link, so that it is evaluated as often as the other variants are.
+    """
+    count = o.whole("--workers", common.workers, 1)
+    slowdowns = o.slowdowns(common.slowdown or "1", count)
+    fastest = slowdowns.index(min(slowdowns))
+    links = link.split(";")
+    return {
+        "workers": "1",
+        "slowdown": f"{slowdowns[fastest]:g}",
+        "link": links[fastest] if len(links) == count else link,
+        "device": o.each("--device", common.device, count)[fastest],
+        "batch_size": common.batch_size and o.each("--batch-size", common.batch_size, count)[fastest],
+        "partition": "iid",
+        "merge": "delay-corrected",
+        "overlap_steps": None,
+    }
 
 
 def _settings(variant: str, blocking_steps: int, own_density: bool) -> dict[str, Any]:
@@ -178,7 +202,7 @@ def run_all(
     for case in cases:
         try:
             stopped = execute(case)["stopped"]
-        except NonFiniteError:
+        except DivergedError:
             stopped = DIVERGED
         except InterruptedRunError:
             raise
@@ -249,11 +273,23 @@ def ratios(rows: Sequence[Row], base: Sequence[Row], figure: str) -> Spread:
     return spread(values)
 
 
+def speedups(rows: Sequence[Row], alone: Sequence[Row], target_loss: float | None) -> Spread:
+    """Return a variant's speedup over the fastest machine alone, seed by seed."""
+    baselines = {row.seed: load_run(Path(row.folder)) for row in alone}
+    values: list[float | None] = []
+    for row in rows:
+        comparable = row.seed in baselines and row.stopped != DIVERGED
+        run = load_run(Path(row.folder))
+        values.append(measured_speedup(run, baselines[row.seed], target_loss) if comparable else None)
+    return spread(values)
+
+
 def results_of(rows: Sequence[Row], target_loss: float | None) -> list[dict[str, Any]]:
     """One entry for each link, density and variant, in the order of the rows: every figure with its spread.
 
     `time_ratio` is the time to the target over the blocking runs', `loss_ratio` the loss over the overlapped runs',
-    both from pairs with the same seed. Without a target the figures to it are null.
+    and `speedup` is over the runs of the fastest machine alone; all from pairs with the same seed. Without a target the
+    figures to it are null.
     """
     groups: dict[tuple[str, str, str], list[Row]] = {}
     for row in rows:
@@ -279,6 +315,8 @@ def results_of(rows: Sequence[Row], target_loss: float | None) -> list[dict[str,
             timed = target_loss is not None and bool(blocking)
             entry["time_ratio"] = asdict(ratios(own, blocking, "seconds_to_target")) if timed else None
             entry["loss_ratio"] = asdict(ratios(own, overlapped, "loss")) if overlapped else None
+            alone = groups.get((link, density, ALONE), [])
+            entry["speedup"] = asdict(speedups(own, alone, target_loss)) if alone else None
             found.append(entry)
     return found
 

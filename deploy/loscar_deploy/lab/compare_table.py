@@ -12,6 +12,7 @@ from rich.status import Status
 from rich.table import Table
 
 from loscar_deploy.lab.compare import DIVERGED, Case, Row
+from loscar_deploy.lab.speedup import MIN_USEFUL_SPEEDUP
 from loscar_deploy.watch.table import console_for
 
 NOT_REACHED = "not reached"
@@ -20,6 +21,7 @@ SPREAD = ("seconds_to_target", "loss")
 
 LEGEND = """
 Mean ± standard deviation; (2/3): of the 2 of 3 runs that have a value.
+speedup: time of the fastest machine alone to the same loss, over the variant's.
 loss, accuracy: on the test data, median over the last tenth of each run.
 idle: share of the time in which the worker that waited most did so."""
 
@@ -85,6 +87,12 @@ def print_tables(console: Console, results: Sequence[dict[str, Any]], target_los
         own = [r for r in results if (r["link"], r["density"]) == (link, density)]
         console.print(f"\ndensity {density} · link {link} · {own[0]['runs']} × each", highlight=False, soft_wrap=True)
         console.print(_table(own, target_loss))
+        for entry in own:
+            if entry["variant"] == "overlapped" and entry["speedup"] and (speedup := entry["speedup"]["mean"]):
+                advice = "; more machines do not help here" if speedup < MIN_USEFUL_SPEEDUP else ""
+                console.print(
+                    f"\nLOSCAR is {speedup:.2f}× as fast as the fastest machine alone{advice}", highlight=False
+                )
     if target_loss is not None:
         console.print(
             f"\ns to {target_loss:g}: run time to the first evaluation at or below it.", end="", soft_wrap=True
@@ -108,7 +116,9 @@ def _table(entries: Sequence[dict[str, Any]], target_loss: float | None) -> Tabl
         columns.insert(1, ("× overlapped", "loss_ratio", 1, ".2f", "–"))
     else:
         columns.insert(0, (f"s to {target_loss:g}", "seconds_to_target", 1, ".2f", "never"))
-        columns.insert(1, ("× blocking", "time_ratio", 1, ".2f", "–"))
+        if not any(entry["speedup"] for entry in entries):  # A terminal of 80 columns has room for one ratio.
+            columns.insert(1, ("× blocking", "time_ratio", 1, ".2f", "–"))
+    columns.insert(1, ("speedup", "speedup", 1, ".2f", "–"))
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("variant", overflow="fold", min_width=10)
     kept = [c for c in columns if c[1] in SPREAD or any(e[c[1]] and e[c[1]]["mean"] is not None for e in entries)]

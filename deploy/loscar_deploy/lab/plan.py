@@ -20,6 +20,7 @@ from loscar_core.protocol.plan import RoundKind, usual_count
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import EXPLICIT, SelectionKind
 from loscar_core.server.limits import ServerLimits
+from loscar_deploy.lab.speedup import expected_speedup
 from loscar_deploy.links.spec import DirectionSpec, LinkSpec
 from loscar_deploy.simulate.command import Simulation
 from loscar_deploy.simulate.simulation import SimulationPlan, SimulationResult
@@ -165,6 +166,21 @@ class Plan:
         return self.rounds_per_coordinate * max(c.steps for c in self.together)
 
     @property
+    def speedup(self) -> tuple[float, float]:
+        """Lowest and highest expected speedup over the fastest machine. Stragglers count only for the highest."""
+        everybody, synchronous = [], []
+        for seat, course in zip(self.question.seats, self.courses, strict=True):
+            speeds = [(1 - course.idle) / seat.step_s] * seat.count
+            everybody += speeds
+            synchronous += [] if course.aside else speeds
+        fastest = max(everybody)
+        # Waiting for the link, as blocking rounds do, is a loss against a machine that trains alone.
+        busy = fastest * min(seat.step_s for seat in self.question.seats)
+        low, _ = expected_speedup(synchronous if fastest in synchronous else [fastest], self.steps_per_coordinate)
+        _, high = expected_speedup(everybody, self.steps_per_coordinate)
+        return busy * low, busy * high
+
+    @property
     def bytes_per_day(self) -> tuple[float, float]:
         """Bytes on the wire of one worker, up and down, with heartbeats; for the group with the most traffic."""
         up, down = (
@@ -188,7 +204,8 @@ class Plan:
             arriving = min(arriving, MOST_WAITING * d) / 2
         worker = (8 if small else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
         server = (12 if narrow and small else 8) * d + (16 if narrow else 12) * k + 2 * self.payload + making
-        return worker, server + 4 * k * self.question.workers + 4 * d * self.workers_aside
+        replicas = min(self.workers_aside, Sizes().aside // d)  # Further ones are kept in files.
+        return worker, server + 4 * k * self.question.workers + 4 * d * replicas
 
 
 class _SmallModel(Task):

@@ -19,6 +19,7 @@ from loscar_core.server.limits import ServerLimits
 from loscar_deploy.common.options import flags, written
 from loscar_deploy.common.units import size, span, speed
 from loscar_deploy.lab.plan import DAY_S, Plan
+from loscar_deploy.lab.speedup import describe_expected
 
 TICKET = "TICKET"
 _LISTED_WORKERS = 3
@@ -84,6 +85,8 @@ def as_json(plan: Plan, place: Place) -> dict[str, Any]:
     return {
         "params": question.dimension,
         "workers": question.workers,
+        "speedup_low": plan.speedup[0],
+        "speedup_high": plan.speedup[1],
         "coordinates": plan.count,
         "density": plan.count / question.dimension,
         "wire_dtype": plan.value_type.value,
@@ -162,6 +165,7 @@ def _table(plan: Plan) -> Table:
     table.add_column()
     row = table.add_row
 
+    row("expected speedup", describe_expected(*plan.speedup))
     share = plan.count / plan.question.dimension
     selection = selection_of(config, plan.question.dimension, Sizes())
     row("density", f"{share:.4g} by {selection.value}: {plan.count:,} coordinates a round")

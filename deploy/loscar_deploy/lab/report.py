@@ -13,6 +13,7 @@ from loscar_core.errors import ConfigError
 from loscar_deploy.common.extras import require
 from loscar_deploy.common.units import size
 from loscar_deploy.lab import plots
+from loscar_deploy.lab.speedup import describe_expected, expected_speedup, measured_speedup
 from loscar_deploy.lab.timeline import write_trace
 from loscar_deploy.run.data import RunData, WorkerFigures
 from loscar_wire.files import write_whole
@@ -102,7 +103,7 @@ def write_report(runs: Sequence[RunData], folder: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"--out {folder} cannot be written: {error.strerror or error}") from None
     written = {"page": str(page), "timeline": str(timeline), "figures": [str(p) for p in files.values()]}
-    return {**written, "runs": [_told(run) for run in runs]}
+    return {**written, "runs": [_told(run, runs) for run in runs]}
 
 
 def draw(runs: Sequence[RunData]) -> dict[str, Figure]:
@@ -123,7 +124,8 @@ def draw(runs: Sequence[RunData]) -> dict[str, Figure]:
 def page_of(runs: Sequence[RunData], pictures: dict[str, Path]) -> str:
     """The page as HTML, with the plots embedded."""
     pieces = [
-        _table([_result(run, _told(run)) for run in runs]),
+        _table([_result(run, _told(run, runs)) for run in runs]),
+        f"<p>{escape(_speedup_note(runs))}</p>",
         "<p>Loss and accuracy are of the saved model on the task's test data; steps and payload up and down are sums "
         "over the workers. What each worker did when is in timeline.json beside this page: open it at ui.perfetto.dev."
         "</p>",
@@ -150,6 +152,28 @@ def page_of(runs: Sequence[RunData], pictures: dict[str, Path]) -> str:
     pieces.append(_options(runs))
     title = f"Report of {len(runs)} runs" if len(runs) > 1 else f"Report of the run {runs[0].label}"
     return _PAGE.format(title=escape(title), body="\n".join(pieces))
+
+
+def _baseline_of(run: RunData, runs: Sequence[RunData]) -> RunData | None:
+    """Return the run of a single machine to compare with: of the same task, and of the same seed if possible."""
+    alone = [other for other in runs if len(other.rounds) == 1 and other.config.get("task") == run.config.get("task")]
+    return min(alone, key=lambda other: other.config.get("seed") != run.config.get("seed"), default=None)
+
+
+def _speedup_note(runs: Sequence[RunData]) -> str:
+    """Explain the speedup column, or give the expected speedup if no run of a single machine is in the report."""
+    if any(_baseline_of(run, runs) for run in runs):
+        return (
+            "Speedup: the time that the run of one machine needed to reach the same loss, divided by this run's time."
+        )
+    steps = [worker.steps for worker in runs[0].workers()]
+    expected = ""
+    if any(steps):
+        expected = f" The benchmark suggests for {runs[0].label}: {describe_expected(*expected_speedup(steps))}."
+    return (
+        f"The speedup was not measured.{expected} To measure it, add the folder of a run of the fastest machine alone "
+        "to the report; loscar compare makes such a run."
+    )
 
 
 def _table(rows: Sequence[dict[str, str]], bold: Sequence[bool] = ()) -> str:
@@ -179,6 +203,7 @@ def _result(run: RunData, told: dict[str, Any]) -> dict[str, str]:
         else f"{reached:.1f} s to {target:g}"
         if reached
         else f"{target:g} not reached",
+        "speedup": "–" if told["speedup"] is None else f"{told['speedup']:.2f}×",
         "rounds": _number(told["rounds"], ",d"),
         "steps": f"{sum(w.steps for w in workers):,d}",
         "test loss": _number(told["loss"], ".4f"),
@@ -230,8 +255,9 @@ def _number(value: float | None, how: str) -> str:
     return "–" if value is None else format(value, how)
 
 
-def _told(run: RunData) -> dict[str, Any]:
-    """A run's result in the form of `--json`."""
+def _told(run: RunData, runs: Sequence[RunData]) -> dict[str, Any]:
+    """A run's result in the form of `--json`; `runs` are all runs of the report."""
+    baseline = _baseline_of(run, runs)
     summary = run.summary or {}
     reached = None if run.target_loss is None else run.reached(run.target_loss)
     return {
@@ -242,5 +268,6 @@ def _told(run: RunData) -> dict[str, Any]:
         **{key: summary.get(key) for key in ("rounds", "loss", "accuracy", "stopped")},
         "target_loss": run.target_loss,
         "seconds_to_target": None if reached is None else reached["elapsed_s"],
+        "speedup": None if baseline is None else measured_speedup(run, baseline, run.target_loss),
         "workers": [asdict(w) for w in run.workers()],
     }

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "f9160e85388e9fa23f690a4fad10e7a69c0e085c080b4f71d1020f1ef901da60"
+SHA256 = "0d771a97fda16889c14c216565257ef359bf3ff21dfcda1e5963b3ee87041edc"

@@ -266,7 +266,7 @@ class Partial(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "part", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total")
+    __slots__ = ("term", "round", "part", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
@@ -278,6 +278,8 @@ class Contribution(_message.Message):
     INDICES_FIELD_NUMBER: _ClassVar[int]
     BASE_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_STEPS_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     part: int
@@ -289,7 +291,9 @@ class Contribution(_message.Message):
     indices: bytes
     base: int
     total: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., part: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
+    total_steps: int
+    update_steps: int
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., part: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "run_s", "sent", "included", "returned", "bytes_up", "bytes_down", "round_trip_s", "done", "service_s")

@@ -49,8 +49,8 @@ def declare(compare: ArgumentParser) -> None:
     compare.add_argument(
         "--variants",
         metavar="V[,V…]",
-        default="overlapped,overwrite,blocking",
-        help="what to compare: these, and methods as --method has them",
+        default="overlapped,overwrite,blocking,alone",
+        help="what to compare: these (alone is the fastest machine), and methods as --method has them",
     )
     compare.add_argument(
         "--blocking-steps", metavar="N", help="local steps of the blocking runs (default: as the overlapped ones)"

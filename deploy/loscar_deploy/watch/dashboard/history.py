@@ -17,7 +17,7 @@ from operator import itemgetter
 from typing import Any
 
 from loscar_core.protocol.messages import Reason
-from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
 from loscar_deploy.common.units import size, span
 from loscar_deploy.watch.words import COLUMNS, DOING, REASONS, cells, exchange, mean_loss, tiles, written
 
@@ -147,6 +147,9 @@ class History:
             self._event(m.joined_ago_s, "joined", m.name, f"{m.name} {how} at slot {m.slot}")
             trace = self._traces.setdefault(m.name, _Trace())
             trace.seen = MemberStatus()
+        elif trace.seen.state != m.state and QUARANTINED in (trace.seen.state, m.state):
+            how = "is quarantined: its updates are far too large" if m.state == QUARANTINED else "has recovered"
+            self._event(0.0, "suspended", m.name, f"{m.name} {how}")
         elif trace.seen.state != m.state and "suspended" in (trace.seen.state, m.state):
             how = "is suspended: a round was closed without it" if m.state == "suspended" else "takes part again"
             self._event(0.0, "suspended", m.name, f"{m.name} {how}")

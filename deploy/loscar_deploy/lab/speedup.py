@@ -1,0 +1,82 @@
+"""Speedup over the fastest machine alone: measured from two runs, or expected from the benchmark."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from loscar_deploy.run.data import Curve, RunData
+
+BENCHMARK_RANGES = (
+    (1.0, 1.0, 1.0),
+    (1.1, 0.9, 1.05),
+    (1.5, 1.0, 1.25),
+    (2.0, 1.0, 1.6),
+    (4.0, 1.5, 2.5),
+    (8.0, 1.5, 3.5),
+)
+"""Total speed of a fleet in units of its fastest machine, with the lowest and the highest speedup that
+benchmarks/races/speedup.py has measured near it. A test compares these ranges with the recorded results."""
+
+BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 1000.0
+"""Steps between two averages of a coordinate: up to the first number the ranges apply, and at the second number
+benchmarks/races/real_sizes.py found no gain."""
+
+MIN_USEFUL_SPEEDUP = 1.1
+
+
+def expected_speedup(speeds: Sequence[float], sync_steps: float = 0.0) -> tuple[float, float]:
+    """Return the lowest and the highest speedup that the benchmark suggests for a fleet with equal data.
+
+    Args:
+        speeds: Steps per second of each machine, or any multiple of them.
+        sync_steps: Steps of the fastest machine between two averages of a coordinate.
+
+    Example:
+        >>> expected_speedup([5.0])
+        (1.0, 1.0)
+    """
+    totals, lows, highs = zip(*BENCHMARK_RANGES, strict=True)
+    total = sum(speeds) / max(speeds)
+    # The gain falls linearly with the logarithm of the time between averages.
+    limits = np.log([BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS])
+    kept = np.interp(np.log(max(1.0, sync_steps)), limits, [1.0, 0.0])
+    low, high = (float(1 + kept * (np.interp(total, totals, ends) - 1)) for ends in (lows, highs))
+    return low, high
+
+
+def describe_expected(low: float, high: float) -> str:
+    """Return an expected speedup as a phrase for the user."""
+    if high < MIN_USEFUL_SPEEDUP:
+        return "none: the fastest machine alone would be about as fast"
+    return f"{low:.1f}× to {high:.1f}× over the fastest machine alone"
+
+
+def measured_speedup(run: RunData, alone: RunData, target_loss: float | None = None) -> float | None:
+    """Return the time that `alone` needs to reach a loss, divided by the time that `run` needs.
+
+    The loss is `target_loss` if both runs reach it, and otherwise the lowest loss that both reach.
+
+    Returns:
+        None if the runs have no comparable loss curves, or if one of them starts below that loss.
+    """
+    curves = run.curve(), alone.curve()
+    if curves[0] is None or curves[1] is None or curves[0].what != curves[1].what:
+        return None
+    level = max(min(curves[0].loss), min(curves[1].loss))
+    if target_loss is not None:
+        level = max(level, target_loss)
+    run_s, alone_s = _seconds_to(curves[0], level), _seconds_to(curves[1], level)
+    return alone_s / run_s if run_s and alone_s else None
+
+
+def _seconds_to(curve: Curve, level: float) -> float | None:
+    """Return when the curve first falls to `level`, interpolated linearly; None if it starts there."""
+    if curve.loss[0] <= level:
+        return None
+    for (before_s, before), (after_s, after) in pairwise(zip(curve.seconds, curve.loss, strict=True)):
+        if after <= level:
+            return before_s + (after_s - before_s) * (before - level) / (before - after)
+    return None

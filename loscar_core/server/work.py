@@ -1,0 +1,153 @@
+"""Measures how much work each worker has done recently, from the step counts in its contributions.
+
+Time is measured in sweeps: a round that covers a tenth of the model advances the clock by 0.1. The weights therefore
+depend only on the messages and not on their arrival times, and runs with a fixed pace stay reproducible.
+
+All workers are compared over a window of the same length. It spans one sweep, which is the work that a contribution
+contains. If rounds are so frequent that a sweep has few steps, the window is longer, because otherwise a worker that
+happened to finish a step would appear to be much faster than one that did not.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from operator import itemgetter
+
+MIN_WINDOW_STEPS = 16
+"""The window contains at least this many steps of the fastest worker."""
+
+RESERVED_SWEEPS = 2.0
+"""After a missed round, a worker's weight stays reserved for one sweep, and again for the sweep in which it returns."""
+
+_CLOCK, _STEPS = itemgetter(0), itemgetter(1)
+
+
+@dataclass(slots=True)
+class WorkRecord:
+    """Recent step counts of one worker process.
+
+    Attributes:
+        incarnation: Identity of the process.
+        history: (clock, total steps) at its contributions, oldest first.
+        update_steps: Steps in its last contribution.
+        max_steps: Highest step count in any of its contributions and heartbeats.
+        stepped_at: Clock at which `max_steps` last grew.
+        seen_at: Clock at its last contribution or heartbeat.
+        loss: Training loss in its last heartbeat, if it reports one.
+        late_scale: Factor for its updates until the clock reaches `late_until`.
+    """
+
+    incarnation: bytes
+    history: list[tuple[float, int]] = field(default_factory=list)
+    update_steps: int = 0
+    max_steps: int = 0
+    stepped_at: float = 0.0
+    seen_at: float = 0.0
+    loss: float | None = None
+    late_scale: float = 1.0
+    late_until: float = 0.0
+
+    @property
+    def total_steps(self) -> int:
+        """Step count in the last contribution."""
+        return self.history[-1][1]
+
+    def observe(self, total_steps: int, clock: float) -> None:
+        """Record that the worker has reported this step count."""
+        self.seen_at = clock
+        if total_steps > self.max_steps:
+            self.max_steps = total_steps
+            self.stepped_at = clock
+
+    def sweeps_for(self, steps: int) -> float:
+        """Return how many sweeps the last `steps` steps took, or infinity if the history has fewer steps."""
+        start = self.total_steps - steps
+        index = bisect_right(self.history, start, key=_STEPS)
+        if index == 0:
+            return math.inf
+        (before, steps_before), (after, steps_after) = self.history[index - 1 : index + 1]
+        return self.history[-1][0] - before - (after - before) * (start - steps_before) / (steps_after - steps_before)
+
+    def steps_within(self, window: float) -> float:
+        """Return the number of steps in the `window` sweeps before the last contribution."""
+        start = self.history[-1][0] - window
+        index = bisect_right(self.history, start, key=_CLOCK)
+        if index == 0:
+            return self.total_steps - self.history[0][1]
+        (before, steps_before), (after, steps_after) = self.history[index - 1 : index + 1]
+        return self.total_steps - steps_before - (steps_after - steps_before) * (start - before) / (after - before)
+
+
+class WorkTracker:
+    """Recent work of all workers, by name. A new server starts empty and learns from the first contributions."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, WorkRecord] = {}
+        self._clock = 0.0  # At the end of the open round.
+        self._round_fraction = 0.0
+        self._window_start = -1.0
+        self._fastest_rate = 0.0  # Steps per sweep, as of the previous round.
+
+    @property
+    def _window(self) -> float:
+        return self._clock - self._window_start
+
+    def on_round_opened(self, fraction: float, names: Collection[str]) -> None:
+        """Advance the clock by the `fraction` of the model that a new round covers, and forget all other workers."""
+        self._clock += fraction
+        self._round_fraction = fraction
+        self.records = {name: self.records[name] for name in names if name in self.records}
+        shortest = min((record.sweeps_for(MIN_WINDOW_STEPS) for record in self.records.values()), default=math.inf)
+        self._window_start = max(self._window_start, self._clock - max(1.0, shortest))
+        fastest = max((record.steps_within(self._window) for record in self.records.values()), default=0.0)
+        self._fastest_rate = fastest / self._window
+
+    def on_contribution(
+        self, name: str, incarnation: bytes, *, total_steps: int, update_steps: int, is_straggler: bool
+    ) -> None:
+        """Record the step counts in the first message of a contribution."""
+        record = self.records.get(name)
+        if record is None or record.incarnation != incarnation:
+            # The contribution normally spans one sweep. If it has more steps than that allows, the worker was away.
+            sweeps = max(1.0, update_steps / self._fastest_rate) if self._fastest_rate else 1.0
+            first = self._clock - sweeps, max(0, total_steps - update_steps)
+            record = self.records[name] = WorkRecord(incarnation, [first], stepped_at=self._clock)
+        history = record.history
+        gap = self._clock - history[-1][0]
+        reserved = self._round_fraction + RESERVED_SWEEPS
+        if gap > reserved and not is_straggler:
+            # The other workers' updates had the full weight meanwhile, so most of this progress is already applied.
+            record.late_scale = reserved / gap
+            record.late_until = self._clock + 1
+        total_steps = max(total_steps, record.total_steps)
+        if gap == 0 or (len(history) > 1 and history[-2][1] == total_steps):
+            history.pop()
+        history.append((self._clock, total_steps))
+        del history[: max(0, bisect_right(history, self._clock - 2 * self._window, key=_CLOCK) - 1)]
+        record.update_steps = update_steps
+        record.observe(total_steps, self._clock)
+
+    def on_heartbeat(self, name: str, total_steps: int, loss: float | None) -> None:
+        """Record a heartbeat. Heartbeats show that a worker is idle, but they never affect its speed."""
+        record = self.records.get(name)
+        if record is not None:
+            record.observe(total_steps, self._clock)
+            record.loss = loss
+
+    def recent_steps(self, name: str) -> float | None:
+        """Return the worker's steps in the window, or None if it has not contributed to this server yet."""
+        record = self.records.get(name)
+        return None if record is None else record.steps_within(self._window)
+
+    def late_scale(self, name: str) -> float:
+        """Return the factor in (0, 1] by which the worker's update is reduced because it has missed rounds."""
+        record = self.records.get(name)
+        return record.late_scale if record is not None and self._clock < record.late_until else 1.0
+
+    def is_idle(self, name: str) -> bool:
+        """Return whether the worker has reported that it took no step during a whole window."""
+        record = self.records.get(name)
+        return record is not None and record.seen_at - record.stepped_at >= self._window

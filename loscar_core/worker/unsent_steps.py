@@ -1,0 +1,48 @@
+"""Counts the optimizer steps that a contribution contains."""
+
+from __future__ import annotations
+
+from collections import deque
+
+
+class UnsentSteps:
+    """Remembers at which step count each portion of the model was last included in a round.
+
+    Rounds visit the coordinates in turn, so a round covers the coordinates that have waited longest. A queue of
+    (number of coordinates, step count) therefore replaces a count per coordinate. The result is exact for regular
+    sweeps, and correct on average for other selections.
+
+    Args:
+        dimension: Number of parameters of the model.
+    """
+
+    def __init__(self, dimension: int) -> None:
+        self._dimension = dimension
+        self.restart(0)
+
+    def steps_in(self, count: int, total_steps: int) -> int:
+        """Return the mean number of unsent steps of the next `count` coordinates, at step count `total_steps`."""
+        remaining, included_steps = count, 0
+        for size, steps in self._queue:
+            taken = min(size, remaining)
+            included_steps += taken * steps
+            remaining -= taken
+            if remaining == 0:
+                break
+        return max(0, total_steps - included_steps // count)
+
+    def restart(self, total_steps: int) -> None:
+        """Treat all steps up to `total_steps` as sent."""
+        self._queue: deque[tuple[int, int]] = deque([(self._dimension, total_steps)])
+
+    def on_included(self, count: int, total_steps: int) -> None:
+        """Record that a round has included `count` coordinates as of step count `total_steps`."""
+        remaining = count
+        while remaining > 0:
+            size, steps = self._queue.popleft()
+            if size > remaining:
+                self._queue.appendleft((size - remaining, steps))
+            remaining -= size
+        if self._queue and self._queue[-1][1] == total_steps:
+            count += self._queue.pop()[0]
+        self._queue.append((count, total_steps))

@@ -1,0 +1,103 @@
+"""Simulated training runs with default settings, in which single workers may fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from benchmarks._fleet import Fleet, FleetSimulation
+from loscar_core.errors import LoscarError, NonFiniteError
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.messages import Leave, Reason
+from loscar_core.server import effects as fx
+from loscar_worker.tasks.base import ArrayDataset, Task
+
+STEP_S = 0.1
+LINK = "rtt=300ms,rate=20mbit"
+THIN_LINK = "rtt=3s,rate=100kbit"
+LEARNING_RATES = {"sgd": 0.03, "adam": 3e-3}
+
+
+class Imitation(Task):
+    """A perceptron imitates a fixed random one. There is so much data that more steps always lower the test loss."""
+
+    def __init__(self, optimizer: str = "sgd", *, batch_norm: bool = False) -> None:
+        generator = torch.Generator().manual_seed(0)
+        inputs, hidden, output = (torch.randn(size, generator=generator) for size in ((42_000, 32), (32, 24), (24, 10)))
+        labels = ((inputs @ hidden / 4).tanh() @ output).argmax(1)
+        train, test = ArrayDataset(inputs[2000:], labels[2000:]), ArrayDataset(inputs[:2000], labels[:2000])
+        super().__init__("imitation", train, test, batch_size=16, lr=LEARNING_RATES[optimizer])
+        self.momentum = 0.9
+        self._optimizer = optimizer
+        self._batch_norm = batch_norm
+
+    def build_model(self) -> nn.Module:
+        norm = nn.BatchNorm1d(64) if self._batch_norm else nn.Identity()
+        return nn.Sequential(nn.Linear(32, 64), norm, nn.ReLU(), nn.Linear(64, 10))
+
+    def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        if self._optimizer == "adam":
+            return torch.optim.AdamW(model.parameters(), lr=self.lr, fused=True)
+        return super().make_optimizer(model)
+
+
+class Run(FleetSimulation):
+    """A run whose learning rate decays linearly. A worker that fails leaves, as a real process does.
+
+    Args:
+        lr_factor: Multiplies the learning rate, given the worker's index and the fraction of the run that is over.
+
+    Attributes:
+        errors: The error of each worker that has failed, by index.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        fleet: Fleet | Sequence[float],
+        *,
+        steps: int = 300,
+        link: str = LINK,
+        lr_factor: Callable[[int, float], float] = lambda *_: 1.0,
+        config: dict[str, Any] | None = None,
+        **plan: Any,
+    ) -> None:
+        self.errors: dict[int, LoscarError] = {}
+
+        def schedule(index: int, progress: float) -> float:
+            return task.lr * (1 - 0.9 * progress) * lr_factor(index, progress)
+
+        fleet = fleet if isinstance(fleet, Fleet) else Fleet(tuple(fleet))
+        settings = RunConfig(duration_s=steps * STEP_S, **(config or {}))
+        super().__init__(task, fleet, settings, STEP_S, link, schedule, **plan)
+
+    def loss(self) -> float:
+        """Run to the end, and return the test loss of the global model."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return self.evaluate().loss
+
+    def _at(self, when_s: float, what: Callable[[], None]) -> None:
+        def guarded() -> None:
+            try:
+                what()
+            except NonFiniteError as error:
+                worker = next(w for w in self._workers if w.alive and not np.isfinite(w.session.live_values()).all())
+                self._send_up(worker, Leave(Reason.FAILED, str(error)))
+                self._fail(worker, error)
+
+        super()._at(when_s, guarded)
+
+    def _carry_out(self, effects: Sequence[fx.ServerEffect]) -> None:
+        for effect in effects:
+            if isinstance(effect, fx.Close) and effect.error is not None and effect.peer in self._streams:
+                self._fail(self._streams[effect.peer], effect.error)
+        super()._carry_out(effects)
+
+    def _fail(self, worker: Any, error: LoscarError) -> None:
+        self.errors.setdefault(worker.index, error)
+        worker.alive = False
+        worker.peer = None

@@ -1,0 +1,205 @@
+"""Simulated training with default settings: a slow, idle or diverging worker does not make a run worse."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+import pytest
+from fleets import LINK, STEP_S, THIN_LINK, Imitation, Run
+
+from benchmarks._fleet import Fleet
+from loscar_core.errors import DivergedError
+from loscar_core.protocol.config import Averaging
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.selection.select import SelectionKind
+from loscar_core.server.limits import ServerLimits
+from loscar_deploy.simulate import command
+
+LrFactor = Callable[[int, float], float]
+ALARM = "may be diverging"
+task = cache(Imitation)
+
+
+@pytest.fixture(autouse=True)
+def _equal_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each worker the whole data set, so that worker 0 draws the same batches in every fleet."""
+    partitioned = command.shares
+
+    def shares(labels: Any, partition: str, workers: int, seed: int) -> Any:
+        if partition == "iid":
+            return partitioned(labels, partition, 1, seed) * workers
+        return partitioned(labels, partition, workers, seed)
+
+    monkeypatch.setattr(command, "shares", shares)
+
+
+@cache
+def loss_alone(optimizer: str = "sgd", *, batch_norm: bool = False) -> float:
+    return Run(task(optimizer, batch_norm=batch_norm), [1]).loss()
+
+
+# --- slow and idle workers ----------------------------------------------------------------------------------
+
+FLEETS = {
+    "one slow": Fleet((1, 0.1)),
+    "three slow": Fleet((1, 0.25, 0.1, 0.1)),
+    "ten slow": Fleet((1, *[0.1] * 10)),
+    "half speed": Fleet((1, 0.5)),
+    "pauses": Fleet((1, 1), pause=(0.1, 0.8)),
+    "leaves": Fleet((1, 1), leaves_at=0.2),
+}
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+@pytest.mark.parametrize("fleet", FLEETS)
+def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: str, optimizer: str) -> None:
+    run = Run(task(optimizer), FLEETS[fleet])
+    assert run.loss() <= 1.01 * loss_alone(optimizer)
+    assert not run.logged(ALARM)
+
+
+def test_the_plain_mean_is_diluted_by_a_slow_worker_and_the_log_says_so() -> None:
+    run = Run(task(), [1, 0.1], config={"averaging": Averaging.MEAN})
+    assert run.loss() > 1.2 * loss_alone()
+    [line] = run.logged("worker w1 takes")
+    assert "slows down learning" in line
+
+
+def test_top_k_updates_are_weighted_by_work_too() -> None:
+    config = {"selection": SelectionKind.TOPK}
+    assert Run(task(), [1, 0.1], config=config).loss() <= 1.03 * Run(task(), [1], config=config).loss()
+
+
+def test_batch_norm_statistics_follow_the_model_when_every_step_ends_with_a_merge() -> None:
+    run = Run(task(batch_norm=True), [1, 0.1], link="rtt=60ms", limits=ServerLimits(2, sizes=Sizes(large=100)))
+    assert run.loss() <= 1.01 * loss_alone(batch_norm=True)
+
+
+def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
+    run = Run(task(), [1, 0.1], link=f"{LINK};{THIN_LINK}")
+    assert run.loss() <= 1.01 * loss_alone()
+    assert run.logged("w1: its link or its process is too slow")
+
+
+def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None:
+    run = Run(task(), Fleet((1, 1), pause=(0.3, 10.0)))
+    result = run.run()
+    assert result.virtual_seconds < 300 * STEP_S + 3
+    assert run.logged("the final round did not wait for worker w1")
+    assert result.vectors[1].tobytes() == result.vectors[0].tobytes()
+
+
+def test_equal_weights_are_better_when_the_slow_worker_has_other_classes() -> None:
+    adaptive, equal = (
+        Run(task("adam"), [1, 0.25], partition="by-label", config={"averaging": averaging}).loss()
+        for averaging in (Averaging.ADAPTIVE, Averaging.EQUAL)
+    )
+    assert equal < adaptive
+
+
+def test_many_workers_with_momentum_and_different_data_are_not_worse_than_the_mean() -> None:
+    aggressive = Imitation()
+    aggressive.configure(lr=0.1)
+    adaptive, mean = (
+        Run(aggressive, [1] * 32, steps=150, partition="by-label", separate=False, config={"averaging": rule}).loss()
+        for rule in (None, Averaging.MEAN)
+    )
+    assert adaptive <= 1.03 * mean
+
+
+# --- diverging workers --------------------------------------------------------------------------------------
+
+
+def burst(index: int, progress: float) -> float:
+    """Worker 0 has 100 times the learning rate for ten steps."""
+    return 100.0 if index == 0 and 0.6 < progress < 0.633 else 1.0
+
+
+def lasting(index: int, progress: float) -> float:
+    return 100.0 if index == 0 and progress > 0.6 else 1.0
+
+
+def from_the_start(index: int, _: float) -> float:
+    return 100.0 if index == 0 else 1.0
+
+
+def creeping(index: int, progress: float) -> float:
+    """The learning rate of worker 0 grows by 10 % in every step."""
+    return 300 ** min(1.0, 5 * max(0.0, progress - 0.5)) if index == 0 else 1.0
+
+
+@pytest.mark.parametrize(
+    ("fault", "speeds", "link"),
+    [
+        (burst, [1, 1], LINK),
+        (burst, [1, 0.25], LINK),
+        (burst, [1, 1], f"{THIN_LINK};{LINK}"),
+        (lasting, [1, 0.25], LINK),
+        (lasting, [0.25, 1], LINK),
+        (from_the_start, [1, 1], LINK),
+        (creeping, [1, 1, 1], LINK),
+    ],
+    ids=["two workers", "the fastest", "a straggler", "lasting, fastest", "lasting, slow", "always", "creeping"],
+)
+def test_a_diverging_worker_is_named_and_does_not_ruin_the_model(
+    fault: LrFactor, speeds: list[float], link: str
+) -> None:
+    """The bound leaves room for the steps that the faulty worker no longer contributes."""
+    run = Run(task(), speeds, link=link, lr_factor=fault)
+    assert run.loss() <= 1.15 * loss_alone()
+    assert {line.split()[1] for line in run.logged(ALARM)} == {"w0"}
+    assert set(run.errors) <= {0}
+
+
+def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
+    run = Run(task(), [1, 1], lr_factor=burst, limits=ServerLimits(2, norm_bound=float("inf")))
+    assert run.loss() > 1.5 * loss_alone()
+
+
+@pytest.mark.parametrize("config", [{}, {"averaging": Averaging.MEAN}, {"selection": SelectionKind.TOPK}], ids=str)
+def test_a_worker_recovers_after_a_burst_and_counts_again(config: dict[str, Any]) -> None:
+    run = Run(task(), [1, 1], lr_factor=burst, config=config)
+    assert run.loss() <= 1.1 * loss_alone()
+    assert run.logged("worker w0 has recovered")
+    assert not run.errors
+
+
+def test_a_worker_that_does_not_recover_ends_with_an_error_and_is_not_awaited() -> None:
+    run = Run(task("adam"), [1, 1], steps=500, lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.2 else 1)
+    assert run.run().virtual_seconds < 500 * STEP_S + 3
+    assert type(run.errors[0]) is DivergedError
+    assert "worker w0 has diverged" in str(run.errors[0])
+
+
+def test_the_buffers_of_a_diverging_worker_are_left_out() -> None:
+    run = Run(task(batch_norm=True), [1, 1], lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.9 else 1)
+    assert run.loss() <= 1.05 * loss_alone(batch_norm=True)
+
+
+def test_a_worker_with_a_tiny_learning_rate_does_not_get_the_healthy_one_expelled() -> None:
+    run = Run(task(), [1, 1], steps=400, lr_factor=lambda index, _: 1e-4 if index else 1)
+    assert run.loss() < 1.0
+    assert not run.errors
+
+
+HEALTHY: dict[str, tuple[list[float], dict[str, Any]]] = {
+    "warm-up by own steps": ([1, 0.05], {"lr_factor": lambda i, done: min(1, 5 * done * (0.05 if i else 1) + 1 / 60)}),
+    "restarts of the schedule": ([1, 0.1], {"lr_factor": lambda _, done: (1 - 3 * done % 1) ** 3 + 1e-3}),
+    "all raise the rate": ([1, 1], {"lr_factor": lambda _, done: 1 if done > 0.3 else 0.01}),
+    "different classes": ([1, 0.3, 1], {"partition": "by-label"}),
+    "different batch sizes": ([1, 1], {"batch_sizes": (2, 256)}),
+    "ranges during a warm-up": (
+        [1, 0.1],
+        {"lr_factor": lambda _, done: done + 1e-3, "limits": ServerLimits(2, sizes=Sizes(large=100))},
+    ),
+}
+
+
+@pytest.mark.parametrize("case", HEALTHY)
+def test_healthy_runs_do_not_trigger_the_guard(case: str) -> None:
+    speeds, settings = HEALTHY[case]
+    run = Run(task(), speeds, **settings)
+    run.run()
+    assert not run.logged(ALARM)
