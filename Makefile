@@ -22,7 +22,7 @@ COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose 
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: release run test test-integrations test-deployment test-slow test-all test-long test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
+.PHONY: speedup release run test test-integrations test-deployment test-slow test-all test-long test-gpu up down compose-test docs bench convergence chaos fuzz schedules soak load loadtest claims lint types proto clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
@@ -90,6 +90,10 @@ bench: $(VENV)/bench.stamp
 		links/topk.py server/shards.py memory/large_model.py commands/main_job.py "learning/a9a.py --download" \
 		races/gain.py; do \
 		$(BIN)/python benchmarks/$$script || status=1; done; $(BIN)/python benchmarks/summary.py; exit $$status
+
+# The speedup over the fastest machine; about three CPU hours without recorded runs. ARGS="--data-dir DIR" finds CIFAR-10.
+speedup: $(VENV)/dev.stamp
+	$(BIN)/python benchmarks/races/speedup.py $(ARGS)
 
 # Loss per byte for all value types and selections: a quarter of an hour. Needs CIFAR-10 in the data folder.
 convergence: $(VENV)/dev.stamp

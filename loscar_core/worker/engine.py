@@ -158,7 +158,7 @@ class WorkerEngine:
         self.anchor = Anchor.initial(vector, statistics)
         self.open_round: WorkerRound | None = None
         self.ledger = Ledger()
-        self.unsent_steps = UnsentSteps(vector.size)
+        self.unsent_steps = UnsentSteps(layout.dimension)
         self.buffers = buffers or Buffers()
         self.transfer = Transfer(sizes, self.buffers)
         self.initialised = False

@@ -75,6 +75,11 @@ class Run(FleetSimulation):
         settings = RunConfig(duration_s=steps * STEP_S, **(config or {}))
         super().__init__(task, fleet, settings, STEP_S, link, schedule, **plan)
 
+    @property
+    def final_model(self) -> nn.Module:
+        """The global model, after `loss` has been called."""
+        return self._evaluation_model
+
     def loss(self) -> float:
         """Run to the end, and return the test loss of the global model."""
         with np.errstate(over="ignore", invalid="ignore"):

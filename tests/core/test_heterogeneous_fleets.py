@@ -72,9 +72,11 @@ def test_top_k_updates_are_weighted_by_work_too() -> None:
     assert Run(task(), [1, 0.1], config=config).loss() <= 1.03 * Run(task(), [1], config=config).loss()
 
 
-def test_batch_norm_statistics_follow_the_model_when_every_step_ends_with_a_merge() -> None:
+def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_a_merge() -> None:
+    """Only 51 of the 300 batches arrived when a merge overwrote the buffers before they were sent."""
     run = Run(task(batch_norm=True), [1, 0.1], link="rtt=60ms", limits=ServerLimits(2, sizes=Sizes(large=100)))
     assert run.loss() <= 1.01 * loss_alone(batch_norm=True)
+    assert run.final_model.state_dict()["1.num_batches_tracked"] > 90
 
 
 def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:

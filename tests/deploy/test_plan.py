@@ -11,6 +11,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from benchmarks import figures
+from benchmarks.races import speedup
+from loscar_deploy.lab.speedup import expected_speedup
 
 from loscar_core.codec.values import ValueType, encode
 from loscar_core.protocol.config import FinalRound, RunConfig
@@ -65,6 +68,29 @@ def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> N
     alike = json.loads(capsys.readouterr().out)
     assert shared | {"commands": None} == alike | {"commands": None}
     assert 20 < shared["server_bytes_in_per_day"] * 8e-6 / 86_400 < 50
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--workers 4 --link rtt=50ms,rate=100mbit", r"\d\.\d× to \d\.\d× over the fastest machine alone"),
+        ("--workers 2 --slowdown 1,10 --link rtt=50ms,rate=100mbit", "none"),
+        ("--workers 4 --link rtt=50ms,rate=1mbit", "none"),
+    ],
+    ids=["equal machines", "a slow second machine", "slow links"],
+)
+def test_the_expected_speedup_is_a_range_or_none(flags: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", "--params", "124M", "--step-time", "200ms", *flags.split()]) == 0
+    assert re.match(f"expected speedup +{expected}", capsys.readouterr().out)
+
+
+def test_the_expected_speedups_contain_the_measured_ones() -> None:
+    for task, fleets in figures.load("speedup")["speedups"].items():
+        for name, measured in fleets.items():
+            fleet = speedup.FLEETS[name]
+            if fleet.pause is None and fleet.leaves_at is None:
+                low, high = expected_speedup(fleet.speeds)
+                assert all(low <= value <= high for value in measured), (task, name)
 
 
 def test_what_is_decided_is_kept() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
 
 import numpy as np
 
@@ -20,7 +19,7 @@ BENCHMARK_RANGES = (
 """Total speed of a fleet in units of its fastest machine, with the lowest and the highest speedup that
 benchmarks/races/speedup.py has measured near it. A test compares these ranges with the recorded results."""
 
-BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 1000.0
+BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 350.0
 """Steps between two averages of a coordinate: up to the first number the ranges apply, and at the second number
 benchmarks/races/real_sizes.py found no gain."""
 
@@ -60,23 +59,23 @@ def measured_speedup(run: RunData, alone: RunData, target_loss: float | None = N
     The loss is `target_loss` if both runs reach it, and otherwise the lowest loss that both reach.
 
     Returns:
-        None if the runs have no comparable loss curves, or if one of them starts below that loss.
+        None if the runs have no comparable loss curves.
     """
-    curves = run.curve(), alone.curve()
-    if curves[0] is None or curves[1] is None or curves[0].what != curves[1].what:
+    curve, baseline = run.curve(), alone.curve()
+    if curve is None or baseline is None or curve.what != baseline.what:
         return None
-    level = max(min(curves[0].loss), min(curves[1].loss))
+    level = max(min(curve.loss), min(baseline.loss))
     if target_loss is not None:
         level = max(level, target_loss)
-    run_s, alone_s = _seconds_to(curves[0], level), _seconds_to(curves[1], level)
-    return alone_s / run_s if run_s and alone_s else None
+    run_s, alone_s = _seconds_to(curve, level), _seconds_to(baseline, level)
+    return alone_s / run_s if run_s > 0 else None
 
 
-def _seconds_to(curve: Curve, level: float) -> float | None:
-    """Return when the curve first falls to `level`, interpolated linearly; None if it starts there."""
-    if curve.loss[0] <= level:
-        return None
-    for (before_s, before), (after_s, after) in pairwise(zip(curve.seconds, curve.loss, strict=True)):
-        if after <= level:
-            return before_s + (after_s - before_s) * (before - level) / (before - after)
-    return None
+def _seconds_to(curve: Curve, level: float) -> float:
+    """Return when the curve first falls to `level`, interpolated linearly. The curve must reach it."""
+    index = next(i for i, loss in enumerate(curve.loss) if loss <= level)
+    if index == 0:
+        return curve.seconds[0]
+    return float(
+        np.interp(level, [curve.loss[index], curve.loss[index - 1]], [curve.seconds[index], curve.seconds[index - 1]])
+    )
