@@ -12,6 +12,7 @@ from loscar_core.server.effects import Notice, ServerEffect
 from loscar_deploy.links.spec import parse_links
 from loscar_deploy.simulate.command import Simulation, SimulationPlan
 from loscar_worker.tasks.base import Evaluation, Task
+from loscar_worker.tasks.partition import Batches, partition
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,8 @@ class FleetSimulation(Simulation):
         link: Link specification, as for `loscar run --link`.
         schedule: Returns the learning rate, given a machine's index and the fraction of the run that is over. None
             keeps the task's rate.
+        shared_data: Whether every machine samples from the whole training set instead of its own partition. Machine 0
+            then draws the same batches in every fleet, which removes most of the noise from comparisons.
         plan: Further fields of `SimulationPlan`.
 
     Attributes:
@@ -62,11 +65,14 @@ class FleetSimulation(Simulation):
         step_s: float,
         link: str,
         schedule: Callable[[int, float], float] | None = None,
+        *,
+        shared_data: bool = False,
         **plan: Any,
     ) -> None:
         assert config.duration_s is not None
         self.log: list[str] = []
         self._fleet = fleet
+        self._shared_data = shared_data
         self._duration_s = config.duration_s
         self._schedule = schedule
         count = len(fleet.speeds)
@@ -83,6 +89,11 @@ class FleetSimulation(Simulation):
     def logged(self, text: str) -> list[str]:
         """Return the server's log lines that contain `text`."""
         return [line for line in self.log if text in line]
+
+    def _make_batches(self, index: int, incarnation: int) -> Batches:
+        if self._shared_data:
+            self._shares[index] = partition(self._plan.task.labels(), "iid", 1, 0, self._plan.config.seed)
+        return super()._make_batches(index, incarnation)
 
     def _carry_out(self, effects: Sequence[ServerEffect]) -> None:
         self.log += [effect.text for effect in effects if isinstance(effect, Notice)]

@@ -29,6 +29,10 @@ os.environ["LOSCAR_LOG_FORMAT"] = "text"
 os.environ["PYTHONPATH"] = os.pathsep.join(
     [str(Path(__file__).parent / "support" / "start"), *filter(None, [os.environ.get("PYTHONPATH")])]
 )
+# The test processes of pytest-xdist inherit that path. Its stand-in for torch's compiler would make tests of
+# torch.compile depend on whether an earlier test has stepped an optimizer.
+with contextlib.suppress(KeyError, AttributeError, ValueError):
+    sys.meta_path.remove(sys.modules["sitecustomize"].FINDER)
 # A shell starts background jobs with some signals ignored, as nohup does, and so would be every command of a test.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 for _ignored in (signal.SIGHUP, signal.SIGQUIT):

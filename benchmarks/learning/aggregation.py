@@ -4,7 +4,7 @@ The first table compares the default with the plain mean on the task `digits`, f
 with momentum and AdamW, equal data and data split by label, and automatic rounds as well as a blocking round at every
 step. The second table compares all three rules on two workers of different speeds, with three seeds.
 
-    python benchmarks/learning/aggregation.py            about ten minutes on two cores
+    python benchmarks/learning/aggregation.py            about half an hour of CPU time
 """
 
 from __future__ import annotations

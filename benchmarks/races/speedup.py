@@ -143,18 +143,25 @@ class Lora(Task):
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A task, the steps that its fastest machine takes in a run, and the model size whose traffic is simulated."""
+    """A task and the size of its runs.
+
+    Attributes:
+        steps: Steps of the fastest machine in a run.
+        traffic_parameters: Size of the model whose traffic is simulated; None for the task's own model.
+        shared_data: Whether all machines sample from the whole training set. Otherwise it is split equally.
+    """
 
     make_task: Callable[[Path | None], Task]
     steps: int
     traffic_parameters: float | None
     seeds: tuple[int, ...]
+    shared_data: bool = False
 
 
 WORKLOADS = {
     "gpt": Workload(Gpt, 1000, 124e6, (0, 1, 2)),
-    "cifar10": Workload(SmallResNet, 600, 25e6, (0,)),
-    "lora": Workload(Lora, 150, None, (0,)),
+    "cifar10": Workload(SmallResNet, 600, 25e6, (0,), shared_data=True),
+    "lora": Workload(Lora, 150, None, (0,), shared_data=True),
 }
 
 
@@ -181,12 +188,16 @@ def load_task(name: str, data_dir: Path | None) -> Task:
     return WORKLOADS[name].make_task(data_dir)
 
 
-def train_synchronously(task: Task, fleet: Fleet, steps: int, lr: float, seed: int) -> float:
+def train_synchronously(
+    task: Task, fleet: Fleet, steps: int, lr: float, seed: int, *, shared_data: bool = False
+) -> float:
     """Train one model on the batches that all machines finish in each step of the fastest one; return the test loss."""
     model = task.make_model(seed)
     optimizer = task.make_optimizer(model)
     count = len(fleet.speeds)
     shares = [partition(task.labels(), "iid", count, slot, seed) for slot in range(count)]
+    if shared_data:
+        shares = [partition(task.labels(), "iid", 1, 0, seed)] * count
     loaders = [Batches(task.train, shares[slot], task.batch_size, seed=seed, slot=slot) for slot in range(count)]
     for step in range(steps):
         finishing = [i for i, speed in enumerate(fleet.speeds) if int((step + 1) * speed) > int(step * speed)]
@@ -207,14 +218,23 @@ def run_job(job: Job, data_dir: Path | None) -> float:
         return train_synchronously(task, Fleet((1,)), round(length * workload.steps), lr_factor * task.lr, job.seed)
     fleet = FLEETS[job.setup]
     if job.system == "ideal":  # Larger batches tolerate a higher learning rate.
-        return train_synchronously(task, fleet, workload.steps, task.lr * math.sqrt(sum(fleet.speeds)), job.seed)
+        lr = task.lr * math.sqrt(sum(fleet.speeds))
+        return train_synchronously(task, fleet, workload.steps, lr, job.seed, shared_data=workload.shared_data)
     weight = 1.0
     if workload.traffic_parameters is not None:
         weight = workload.traffic_parameters / sum(parameter.numel() for parameter in task.make_model(0).parameters())
     config = RunConfig(seed=job.seed, duration_s=workload.steps * STEP_S)
     limits = ServerLimits(len(fleet.speeds), sizes=sizes_of(weight))
     simulation = FleetSimulation(
-        task, fleet, config, STEP_S, LINK, lambda _, done: rate_at(done, task.lr), limits=limits, value_weight=weight
+        task,
+        fleet,
+        config,
+        STEP_S,
+        LINK,
+        lambda _, done: rate_at(done, task.lr),
+        shared_data=workload.shared_data,
+        limits=limits,
+        value_weight=weight,
     )
     loss = simulation.evaluate().loss
     if alarms := simulation.logged("may be diverging"):

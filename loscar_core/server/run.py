@@ -78,6 +78,7 @@ class Run(Stage):
         self._provisional = provisional
         self._mostly_ready_s: float | None = None  # server clock when most workers were ready for round 1
         self._said = ""  # what the final round waits for, as the log last said
+        self._skipped_workers: set[str] = set()
         self._speed_check_s = server.now + SPEED_CHECK_S
         server.members.expected_since_s = server.now
 
@@ -313,6 +314,17 @@ class Run(Stage):
                     f"worker {member.name} takes {rate:.3g} steps/s and the fastest worker {fastest:.3g}; {effect}"
                 )
 
+    def _report_skipped_workers(self, final_round: ServerRound) -> None:
+        """Log once for each idle worker whose last progress a final round does not contain."""
+        included = {final_round.slots[slot] for slot in final_round.whole()}
+        for member in filter(self.rounds.is_idle, self.members.workers()):
+            has_delivered = member.incarnation in included if member.lane is None else member.lane.ended
+            if not has_delivered and member.name not in self._skipped_workers:
+                self._skipped_workers.add(member.name)
+                self.server.note(
+                    f"the final round did not wait for worker {member.name}, which has taken no steps recently"
+                )
+
     def _close_parts(self, part: int | None = None) -> None:
         """Answer the parts that need not wait any longer. If all are answered, commit and open the next round.
 
@@ -395,8 +407,7 @@ class Run(Stage):
         self.attendance.committed(set.union(*(current.contributors(part.index) for part in current.parts)))
         slow = held_up_by(rounds) if rounds.late or rounds.tuning.is_due(self.now) else None
         if plan.kind is RoundKind.FINAL:
-            for member in filter(rounds.is_idle, rounds.late):
-                server.note(f"the final round did not wait for worker {member.name}, which has taken no steps recently")
+            self._report_skipped_workers(current)
         if (change := rounds.adapt(self.now)) is not None:
             server.note(change)
         next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)

@@ -50,6 +50,7 @@ class Audit:
     server: ServerMachine | None
     workers: list[SimWorker]
     streams: dict[int, Stream]
+    events: list[fx.ServerEffect]
     book: Book | None
     now: float
     twin: ModelView
@@ -146,6 +147,9 @@ class Audit:
             own = last.own.get(worker.engine.incarnation)  # none if it came at the very end
             if worker.began and not all(worker.engine.incarnation in end for end in ends):
                 continue  # it came when the end had begun
+            skipped = f"the final round did not wait for worker {worker.name},"
+            if any(isinstance(event, fx.Notice) and event.text.startswith(skipped) for event in self.events):
+                continue  # An idle worker has no weight, and the log has said so.
             if self.complete and worker.finished and own is not None:
                 lost, most = (float(np.abs(values).max()) for values in (worker.progress - own, worker.progress))
                 rounded = most / (13 if last.plan.value_type is ValueType.INT4 else 100)

@@ -73,7 +73,7 @@ class Run(FleetSimulation):
 
         fleet = fleet if isinstance(fleet, Fleet) else Fleet(tuple(fleet))
         settings = RunConfig(duration_s=steps * STEP_S, **(config or {}))
-        super().__init__(task, fleet, settings, STEP_S, link, schedule, **plan)
+        super().__init__(task, fleet, settings, STEP_S, link, schedule, shared_data="partition" not in plan, **plan)
 
     @property
     def final_model(self) -> nn.Module:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from chaos import DEFAULTS, Chaos
@@ -314,8 +315,8 @@ def aside_with_the_others_table(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: who is put aside is told what the others have taken in. Its copy of the inclusion table lacks that."""
     begin = Aside.__init__
 
-    def forget(self: Aside, rounds: Rounds, member: Member, now: float) -> None:
-        begin(self, rounds, member, now)
+    def forget(self: Aside, *arguments: Any) -> None:
+        begin(self, *arguments)
         self.taken_in = {}
 
     patch.setattr(Aside, "__init__", forget)

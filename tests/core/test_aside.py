@@ -261,7 +261,8 @@ def test_one_contribution_that_takes_long_is_no_reason() -> None:
     assert road.member(road.thin).state is MemberState.ACTIVE
 
 
-@pytest.mark.parametrize("breaks", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.parametrize("breaks", [False, True])
+@pytest.mark.slow
 def test_a_link_that_becomes_very_thin_holds_up_two_rounds_at_most(breaks: bool) -> None:
     """No contribution gets through within a deadline any more. Often the connection breaks as well."""
     road = Road()

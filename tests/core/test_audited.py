@@ -140,6 +140,7 @@ def not_added_back(patch: pytest.MonkeyPatch) -> None:
     ],
     ids=["aside twice", "remainder dropped", "sent again", "not added back"],
 )
+@pytest.mark.slow
 def test_what_a_machine_does_wrong_is_noticed(
     fault: Callable[[pytest.MonkeyPatch], None], run: Callable[[int], Cluster], text: str
 ) -> None:

@@ -15,24 +15,10 @@ from loscar_core.protocol.config import Averaging
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server.limits import ServerLimits
-from loscar_deploy.simulate import command
 
 LrFactor = Callable[[int, float], float]
 ALARM = "may be diverging"
 task = cache(Imitation)
-
-
-@pytest.fixture(autouse=True)
-def _equal_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give each worker the whole data set, so that worker 0 draws the same batches in every fleet."""
-    partitioned = command.shares
-
-    def shares(labels: Any, partition: str, workers: int, seed: int) -> Any:
-        if partition == "iid":
-            return partitioned(labels, partition, 1, seed) * workers
-        return partitioned(labels, partition, workers, seed)
-
-    monkeypatch.setattr(command, "shares", shares)
 
 
 @cache

@@ -34,7 +34,7 @@ DEATHS = {
     "a worker asks for the end": Chaos(cut=0.003, kill=0.001, crash=0.0005, asks=True),
     "topk": Chaos(cut=0.003, kill=0.001, crash=0.001, zombies=True, replays=0.01, selections=(SelectionKind.TOPK,)),
 }
-SEEDS = (range(3), pytest.param(range(3, 16), marks=pytest.mark.slow))
+SEEDS = (range(1), pytest.param(range(1, 16), marks=pytest.mark.slow))
 MOST_SEEDS = 60
 """A rule that is switched off is noticed within so many schedules; the rarest take some 40."""
 

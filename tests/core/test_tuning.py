@@ -123,6 +123,7 @@ def test_long_steps_of_a_very_large_model_get_small_rounds_and_no_empty_ones() -
 
 @given(st.floats(0.001, 0.5), st.floats(0.0, 1.0), st.floats(1e4, 1e10), st.floats(0.001, 20.0), st.integers(1, 10**9))
 @settings(max_examples=60, deadline=None)
+@pytest.mark.slow
 def test_it_settles_within_its_bounds(
     fixed_s: float, measured: float, rate: float, step_s: float, dimension: int
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from processes import Processes
 
 from loscar_deploy.links.link import LinkFarm
@@ -12,6 +13,7 @@ from loscar_deploy.run.client import Client
 from loscar_wire.transport import ClientSecurity, parse_address
 
 
+@pytest.mark.slow
 def test_a_server_behind_a_satellite_is_reached(processes: Processes) -> None:
     """Connecting takes one and a half round trips: that is no reason to give up and start again."""
     host, port = parse_address(processes.server().address, "server")

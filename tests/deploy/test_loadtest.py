@@ -76,6 +76,7 @@ def test_how_many_workers_a_server_can_have(
     assert [(t["workers"], t["rounds"], t["echo_ms"]) for t in told["tests"]] == [(2, 5, None), (4, 5, None)]
 
 
+@pytest.mark.slow
 def test_a_limit_that_is_clearly_exceeded_ends_the_test(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--out", str(tmp_path)]
     assert main(["loadtest", "--workers", "1,2", "--limit", "20ms", *flags]) == 0

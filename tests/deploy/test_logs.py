@@ -97,6 +97,7 @@ def test_the_last_line_is_the_error(processes: Processes) -> None:
     assert only["role"] == "server"
 
 
+@pytest.mark.slow
 def test_automatic_is_text_on_a_terminal_and_json_elsewhere(processes: Processes) -> None:
     elsewhere = processes.loscar("worker", *NOWHERE, "--log-format", "auto", cwd=SUPPORT)
     master, slave = pty.openpty()

@@ -11,10 +11,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+
 from benchmarks import figures
 from benchmarks.races import speedup
-from loscar_deploy.lab.speedup import expected_speedup
-
 from loscar_core.codec.values import ValueType, encode
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
@@ -30,6 +29,7 @@ from loscar_deploy.cli.main import build_parser, main
 from loscar_deploy.common import options
 from loscar_deploy.lab.plan import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
 from loscar_deploy.lab.plan_report import round_cap_s
+from loscar_deploy.lab.speedup import expected_speedup
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import FRAME_BYTES
 from loscar_wire.mapping import encode_server_message, encode_worker_message
@@ -59,6 +59,7 @@ def test_a_fast_link_carries_more_than_a_slow_one() -> None:
         assert 4 * (plan.flight_s - to_the_boundary_s) <= 1.3 * plan.rounds_per_coordinate * plan.round_s
 
 
+@pytest.mark.slow
 def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> None:
     """Eight workers of 20 Mbit/s behind a server with 50 each way: as if each had 6.25."""
     large = ["plan", "--params", "124M", "--step-time", "2s", "--workers", "8", "--json"]

@@ -327,6 +327,7 @@ def test_a_worker_is_told_that_the_run_was_ended_before_it_began(processes: Proc
 # --- a server that comes back -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes, tmp_path: Path) -> None:
     """No disk: a new process with the same run id and address, and the state that the workers hold."""
     flags = ["--run-id", "phoenix", "--workers", "2", "--rounds", "80"]

@@ -376,6 +376,7 @@ def test_nothing_is_lost_while_a_gpu_is_behind_its_host(
 
 @pytest.mark.parametrize("density", [0.3, None])
 @pytest.mark.parametrize(("local_steps", "rounded"), [(1, SMALL.rounded), (None, SMALL.rounded), (None, 1)])
+@pytest.mark.slow
 def test_a_large_model_learns_what_its_workers_do(
     density: float | None, local_steps: int | None, rounded: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -151,7 +151,7 @@ def compile_it(model: Model) -> None:
         switch_on_and_off,
         follow,
         add_frozen,
-        compile_it,
+        pytest.param(compile_it, marks=pytest.mark.slow),
         move,
         lambda model: model.layers[0].requires_grad_(False),
         lambda model: prune.l1_unstructured(model.layers[0], "weight", 1),
