@@ -27,7 +27,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 import loscar
 from benchmarks import _bench, _simulated
 from loscar_core.codec.values import RUN
-from loscar_core.server.agreement import EXPONENT
+from loscar_core.server.aggregation import EXTRAPOLATION_EXPONENT
 from loscar_worker.tasks import Task, load_task
 from loscar_worker.tasks.charlm import CharLm, WindowDataset
 from loscar_worker.tasks.models import Gpt
@@ -118,7 +118,7 @@ def average(tensors: Sequence[tuple[Tensor, Tensor]], first: int, every: int) ->
     size, workers = sent.shape[-1], sent.shape[1]
     runs = functional.pad(sent, (0, -size % RUN)).view(*sent.shape[:2], -1, RUN)
     ratios = runs.norm(dim=-1).sum(1) / runs.sum(1).norm(dim=-1).clamp(min=1e-30)
-    further = (ratios.clamp(1, workers**0.5) ** EXPONENT).repeat_interleave(RUN, -1)[:, :size]
+    further = (ratios.clamp(1, workers**0.5) ** EXTRAPOLATION_EXPONENT).repeat_interleave(RUN, -1)[:, :size]
     changes = (further * sent.mean(1)).split([anchor.shape[-1] for _, anchor in parts], -1)
     for (values, anchor), change in zip(parts, changes, strict=True):
         anchor += change
