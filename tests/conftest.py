@@ -23,6 +23,9 @@ sys.path.insert(0, str(Path(__file__).parent / "support"))
 
 from processes import Processes
 
+# Tests that call make must not inherit the variables of `make test ARGS=…`.
+for _name in ("MAKEFLAGS", "ARGS"):
+    os.environ.pop(_name, None)
 # What commands say on a pipe is read by these tests, and by people when one of them fails.
 os.environ["LOSCAR_LOG_FORMAT"] = "text"
 # See tests/support/start/sitecustomize.py; for processes, not for this one. What is there may bring the pretend GPU.

@@ -95,7 +95,7 @@ def test_code_that_is_quoted_is_that_of_the_file_that_is_linked_before_it(page: 
 def test_the_first_answers_of_the_results_are_in_the_tables() -> None:
     text = (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
     answers, _, tables = text.partition("## How it was measured")
-    quoted = re.findall(r"\b\d\.\d{3}\b", answers.partition("<!-- end of table -->")[2])
+    quoted = re.findall(r"\b\d\.\d{3}\b", answers.rpartition("<!-- end of table -->")[2])
     assert quoted
     assert [figure for figure in quoted if figure not in tables] == []
 

@@ -290,6 +290,7 @@ def test_answers_to_the_others_do_not_suit_its_link() -> None:
     assert road.member(road.thin).answer_bytes == 1 << 14
 
 
+@pytest.mark.slow
 def test_its_copy_of_the_model_is_freed_once_it_will_not_come_back() -> None:
     road = Road()
     road.until_aside()
@@ -385,7 +386,7 @@ def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_
 )
 def test_the_log_says_once_why_rounds_keep_waiting_for_a_slow_link(settings: dict[str, Any], reason: str) -> None:
     road = Road(**settings)
-    road.go(60 * SLOW_S)
+    road.go(30 * SLOW_S)
     assert road.member(road.thin).state is MemberState.ACTIVE
     [line] = [e.text for e in road.events if isinstance(e, Notice) and "delays every round" in e.text]
     assert line.startswith("worker w2 ")

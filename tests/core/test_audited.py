@@ -69,7 +69,7 @@ def remainder_lost(seed: int) -> Cluster:
     [
         (fixed_settings, range(8)),
         pytest.param(changing_links, (0,), marks=pytest.mark.slow),
-        (default_settings, (0,)),
+        pytest.param(default_settings, (0,), marks=pytest.mark.slow),
         pytest.param(large_model, (0,), marks=pytest.mark.slow),
         (remainder_lost, (0,)),
     ],

@@ -38,7 +38,7 @@ FLEETS = {
 }
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+@pytest.mark.parametrize("optimizer", ["sgd", pytest.param("adam", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("fleet", FLEETS)
 def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: str, optimizer: str) -> None:
     run = Run(task(optimizer), FLEETS[fleet])
@@ -53,6 +53,7 @@ def test_the_plain_mean_is_diluted_by_a_slow_worker_and_the_log_says_so() -> Non
     assert "slows down learning" in line
 
 
+@pytest.mark.slow
 def test_top_k_updates_are_weighted_by_work_too() -> None:
     config = {"selection": SelectionKind.TOPK}
     assert Run(task(), [1, 0.1], config=config).loss() <= 1.03 * Run(task(), [1], config=config).loss()
@@ -79,6 +80,7 @@ def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None
     assert result.vectors[1].tobytes() == result.vectors[0].tobytes()
 
 
+@pytest.mark.slow
 def test_equal_weights_are_better_when_the_slow_worker_has_other_classes() -> None:
     adaptive, equal = (
         Run(task("adam"), [1, 0.25], partition="by-label", config={"averaging": averaging}).loss()
@@ -87,6 +89,7 @@ def test_equal_weights_are_better_when_the_slow_worker_has_other_classes() -> No
     assert equal < adaptive
 
 
+@pytest.mark.slow
 def test_many_workers_with_momentum_and_different_data_are_not_worse_than_the_mean() -> None:
     aggressive = Imitation()
     aggressive.configure(lr=0.1)
@@ -147,6 +150,7 @@ def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
 
 
 @pytest.mark.parametrize("config", [{}, {"averaging": Averaging.MEAN}, {"selection": SelectionKind.TOPK}], ids=str)
+@pytest.mark.slow
 def test_a_worker_recovers_after_a_burst_and_counts_again(config: dict[str, Any]) -> None:
     run = Run(task(), [1, 1], lr_factor=burst, config=config)
     assert run.loss() <= 1.1 * loss_alone()
@@ -166,6 +170,7 @@ def test_the_buffers_of_a_diverging_worker_are_left_out() -> None:
     assert run.loss() <= 1.05 * loss_alone(batch_norm=True)
 
 
+@pytest.mark.slow
 def test_a_worker_with_a_tiny_learning_rate_does_not_get_the_healthy_one_expelled() -> None:
     run = Run(task(), [1, 1], steps=400, lr_factor=lambda index, _: 1e-4 if index else 1)
     assert run.loss() < 1.0

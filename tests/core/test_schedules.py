@@ -43,7 +43,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 12), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 12), marks=pytest.mark.slow)], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_everything_adds_up_whatever_happens(name: str, seeds: range) -> None:
     for seed in seeds:

@@ -456,6 +456,7 @@ def test_a_spike_at_the_end_does_not_decide() -> None:
     assert run(1.0, 1.0, 1.0, final=math.nan) == (None, None)
 
 
+@pytest.mark.slow
 def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """With the same seeds, their own density, and without what they do not allow."""
     flags = ["--variants", "overlapped,dppf:alpha=0.2,lambda=0.1,cocod", "--method", "tiny_method:Still"]

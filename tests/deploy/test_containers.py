@@ -84,6 +84,7 @@ def services() -> dict[str, dict[str, Any]]:
     return read
 
 
+@pytest.mark.slow
 def test_three_machines_have_a_file_each(services: dict[str, dict[str, Any]]) -> None:
     worker, gpu = services["worker"], services["gpu"]
     assert (worker["hostname"], gpu["hostname"]) == ("box", "gpu")

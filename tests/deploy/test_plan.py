@@ -48,6 +48,7 @@ def planned(link: str, **config: Any) -> Plan:
 # --- the choice ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_fast_link_carries_more_than_a_slow_one() -> None:
     fast, slow = planned("rtt=2ms,rate=1gbit"), planned("rtt=60ms,rate=400kbit")
     assert (fast.count, fast.value_type) == (250_000, ValueType.FLOAT32)
@@ -76,7 +77,7 @@ def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> N
     [
         ("--workers 4 --link rtt=50ms,rate=100mbit", r"\d\.\d× to \d\.\d× over the fastest machine alone"),
         ("--workers 2 --slowdown 1,10 --link rtt=50ms,rate=100mbit", "none"),
-        ("--workers 4 --link rtt=50ms,rate=1mbit", "none"),
+        pytest.param("--workers 4 --link rtt=50ms,rate=1mbit", "none", marks=pytest.mark.slow),
     ],
     ids=["equal machines", "a slow second machine", "slow links"],
 )

@@ -154,6 +154,7 @@ def test_who_is_dead_at_the_end_did_not_see_it(tmp_path: Path, capsys: pytest.Ca
     assert 0 < min(f["run_seconds"] for f in dead) < summary["virtual_seconds"] - 1
 
 
+@pytest.mark.slow
 def test_a_worker_behind_a_thin_link_takes_no_steps_after_the_end(capsys: pytest.CaptureFixture[str]) -> None:
     """It gets the run's model then, which may take long."""
     link = "rtt=20ms,rate=1mbit;rtt=20ms,rate=1mbit;rtt=20ms,rate=10kbit"

@@ -155,6 +155,7 @@ def test_workers_die_and_come_back(selection: SelectionKind) -> None:
         (8, {"local_steps": None, "overlap_steps": None, "rounds": None, "max_steps": 50}),
     ],
 )
+@pytest.mark.slow
 def test_steps_computed_together_are_separate_ones_within_rounding(workers: int, pace: dict[str, object]) -> None:
     plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", evaluate_every=2, **pace)
     step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))

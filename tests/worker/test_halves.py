@@ -315,6 +315,7 @@ def test_a_method_cannot_change_what_the_worker_still_needs() -> None:
     assert not np.shares_memory(merged.numpy(), lent), "averages that wait are added up in place"
 
 
+@pytest.mark.slow
 def test_workers_learn_from_copies_and_merges_in_slices() -> None:
     """Many steps lie between the first and the last coordinate of a copy, and of a merge."""
     config = {"density": 0.5, "local_steps": None, "rounds": 100, "value_type": ValueType.FLOAT32}
