@@ -10,14 +10,17 @@ from loscar_deploy.run.data import Curve, RunData
 
 BENCHMARK_RANGES = (
     (1.0, 1.0, 1.0),
-    (1.1, 0.8, 1.05),
-    (1.45, 0.8, 1.25),
-    (2.0, 0.8, 1.9),
-    (4.0, 1.5, 2.5),
-    (8.0, 1.5, 3.5),
+    (1.01, 0.95, 1.09),
+    (1.08, 0.65, 1.25),
+    (1.1, 0.65, 1.3),
+    (1.25, 0.85, 1.5),
+    (2.0, 1.3, 1.9),
+    (4.0, 1.8, 2.6),
+    (8.0, 2.0, 3.3),
 )
-"""Total speed of a fleet in units of its fastest machine, with the lowest and the highest speedup that
-benchmarks/races/speedup.py has measured near it. A test compares these ranges with the recorded results."""
+"""Sum of a fleet's squared relative speeds, with bounds of the speedups that benchmarks/races/speedup.py has measured
+near it. The squares predict the speedup better than the total speed does. A test compares the bounds with the results.
+"""
 
 BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 350.0
 """Steps between two averages of a coordinate: up to the first number the ranges apply, and at the second number
@@ -38,7 +41,7 @@ def expected_speedup(speeds: Sequence[float], sync_steps: float = 0.0) -> tuple[
         (1.0, 1.0)
     """
     totals, lows, highs = zip(*BENCHMARK_RANGES, strict=True)
-    total = sum(speeds) / max(speeds)
+    total = sum(speed**2 for speed in speeds) / max(speeds) ** 2
     # The gain falls linearly with the logarithm of the time between averages.
     limits = np.log([BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS])
     kept = np.interp(np.log(max(1.0, sync_steps)), limits, [1.0, 0.0])
