@@ -7,5 +7,5 @@ clock, and in tests that enumerate bad schedules.
 
 __all__ = ["PROTOCOL_VERSION"]
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 """Raised whenever a worker or a server that people run already would misunderstand the new ones."""

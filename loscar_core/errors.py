@@ -8,11 +8,14 @@
     ├── ConnectError             no server answered in time
     ├── AuthenticationError      missing or wrong token, or certificate
     │   └── TicketError          a ticket that has expired, was withdrawn, or is for another server
+    │       ├── TicketRevokedError  the ticket was withdrawn, so reconnecting is pointless
+    │       └── StopDeniedError     the ticket is valid, but may not stop the run
     ├── ProtocolError            a message breaks the protocol's rules
     │   ├── VersionMismatchError
     │   ├── WrongRunError
     │   │   └── RunOverError     the run has ended
     │   ├── WrongModelError      the peer's model differs; names the first tensor that does
+    │   │   └── MetadataMismatchError  equal tensors, but another configuration, tokenizer or label order
     │   ├── WrongRoundError
     │   ├── WrongSelectionError
     │   ├── MalformedError       counts, indices, sizes, order
@@ -103,6 +106,15 @@ class TicketError(AuthenticationError):
     hint = "ask for another ticket: on the server's machine `loscar invite` prints one"
 
 
+class TicketRevokedError(TicketError):
+    pass
+
+
+class StopDeniedError(TicketError):
+    grpc_status = "PERMISSION_DENIED"
+    hint = "use the server's own ticket, or one that `loscar invite --name NAME --allow-stop` has printed"
+
+
 class ProtocolError(LoscarError):
     summary = "a message broke the protocol"
     exit_code = 12
@@ -148,6 +160,13 @@ class WrongModelError(ProtocolError):
     )
 
 
+class MetadataMismatchError(WrongModelError):
+    hint = (
+        "give all workers the same value, or their equal weights would compute different functions. If the difference "
+        "is harmless, exclude the key with join(metadata={KEY: None}) or `loscar worker --metadata KEY=`"
+    )
+
+
 class WrongRoundError(ProtocolError):
     grpc_status = "FAILED_PRECONDITION"
 
@@ -171,7 +190,10 @@ class DivergedError(ProtocolError):
 
 class NonFiniteError(DivergedError):
     summary = "the model holds NaN or infinity"
-    hint = "the training diverged: lower the learning rate, or clip gradients"
+    hint = (
+        "the training diverged: lower the learning rate, or clip gradients. If some weights must stay in a range, "
+        "restore it after each merge with join(project=…)"
+    )
 
 
 class RefusedError(LoscarError):

@@ -87,6 +87,6 @@ def test_who_comes_back() -> None:
     assert rows["`Goodbye.reason`"] == {reason.value for reason in COMEBACK}
     always, joined = rows["status whose details begin with"], rows["the same, if the worker has been a member"]
     # No server ends a member's stream with these.
-    away = {"ConnectError", "ServerLostError", "NoModelError", "RunOverError"}
+    away = {"ConnectError", "ServerLostError", "NoModelError", "RunOverError", "StopDeniedError"}
     assert {e.__name__ for e in all_errors() if may_retry(e(""))} - away == always
     assert {e.__name__ for e in all_errors() if may_retry(e(""), joined=True)} - away - always == joined

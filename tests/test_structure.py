@@ -213,6 +213,7 @@ def test_it():
 """
 
 
+@pytest.mark.slow
 def test_a_test_process_that_dies_says_where_it_was(tmp_path: Path) -> None:
     """pytest-xdist only says that it is gone, also when a test has taken too long; and nothing stays behind."""
     (tmp_path / "test_it.py").write_text(HANGING, encoding="utf-8")

@@ -97,7 +97,7 @@ def train(address: str, layers: int, lora: bool) -> None:
         tokens = torch.randint(32000, (1, TOKENS))
         model(input_ids=tokens, labels=tokens).loss.backward()
 
-    keep_freed_memory()  # as joining does: what a step has freed counts as the steps' own
+    keep_freed_memory()  # as `loscar worker` does: what a step has freed counts as the steps' own
     step()
     own, started = OwnMemory("self"), time.monotonic()
     for _ in range(BARE_STEPS):

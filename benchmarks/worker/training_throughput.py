@@ -110,7 +110,7 @@ def train(case: str, pairs: int, seconds: float) -> None:
     from loscar_wire.memory import keep_freed_memory
     from loscar_worker.loop import shared_loop
 
-    keep_freed_memory()  # joining does so too; the first segments are to be as quick as the later ones
+    keep_freed_memory()  # as with join(tune_allocator=True); the first segments are to be as quick as the later ones
     torch.set_num_threads(1)
     torch.manual_seed(0)
     on_cores(TRAINING_CORE, *beside)

@@ -10,9 +10,10 @@ from __future__ import annotations
 import typing
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields
-from enum import Enum
-from types import MappingProxyType
+from enum import Enum, EnumType
+from types import MappingProxyType, NoneType, UnionType
 from typing import Any, ClassVar
+from urllib.parse import quote, unquote
 
 from loscar_core.codec.codings import Floats
 from loscar_core.errors import ConfigError
@@ -26,6 +27,8 @@ def having(**values: Any) -> Mapping[str, Any]:
 
 
 NOTHING = having()
+
+_BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +120,7 @@ class Method:
     def text(self) -> str:
         """The method as on the command line, with all options; `parse_method` reads it."""
         return self.name + "".join(
-            f"{',' if i else ':'}{key}={value.value if isinstance(value, Enum) else repr(value)}"
-            for i, (key, value) in enumerate(self.settings().items())
+            f"{',' if i else ':'}{key}={_format_value(value)}" for i, (key, value) in enumerate(self.settings().items())
         )
 
 
@@ -135,13 +137,47 @@ def parse_options(kind: type[Method], text: str) -> Method:
         if field in given:
             raise ConfigError(f"method {kind.name}: {key.strip()} is given twice")
         try:
-            given[field] = type_(value.strip())
-        except ValueError:
-            choices = f" is not one of {', '.join(m.value for m in type_)}" if issubclass(type_, Enum) else ""
-            raise ConfigError(
-                f"method {kind.name}: {key.strip()}={value.strip()}{choices or ' is not a number'}"
-            ) from None
+            given[field] = _parse_value(type_, value.strip())
+        except ValueError as error:
+            raise ConfigError(f"method {kind.name}: {key.strip()}={value.strip()} {error}") from None
     return kind(**given)
+
+
+def _format_value(value: Any) -> str:
+    """Return an option's value as text that `_parse_value` reads back unchanged."""
+    if value is None or isinstance(value, bool):
+        return str(value).lower()
+    text = quote(str(_shown(value)), safe="/:+=@")  # Commas separate options, and spaces are stripped.
+    looks_like_none = isinstance(value, str) and not isinstance(value, Enum) and text.lower() == "none"
+    return f"%{ord(text[0]):X}{text[1:]}" if looks_like_none else text
+
+
+def _parse_value(annotation: Any, text: str) -> Any:
+    """Parse an option of type bool, int, float, str, an enum or a `Literal`, each optionally with `| None`.
+
+    Raises:
+        ValueError: The text is not such a value. The message continues the sentence "KEY=TEXT …".
+    """
+    arguments = typing.get_args(annotation)
+    if typing.get_origin(annotation) in (UnionType, typing.Union) and NoneType in arguments and len(arguments) == 2:
+        [required] = (argument for argument in arguments if argument is not NoneType)
+        return None if text.lower() == "none" else _parse_value(required, text)
+    if annotation is bool:
+        if text.lower() not in _BOOLEANS:
+            raise ValueError("is not true or false")
+        return _BOOLEANS[text.lower()]
+    is_literal = typing.get_origin(annotation) is typing.Literal
+    if is_literal or isinstance(annotation, EnumType):
+        choices = {unquote(_format_value(choice)): choice for choice in (arguments if is_literal else annotation)}
+        if unquote(text) not in choices:
+            raise ValueError(f"is not one of {', '.join(choices)}")
+        return choices[unquote(text)]
+    if annotation not in (int, float, str):
+        raise ValueError(f"has the type {annotation}, but options must be bool, int, float, str, an enum or a Literal")
+    try:
+        return annotation(unquote(text))
+    except ValueError:
+        raise ValueError("is not an integer" if annotation is int else "is not a number") from None
 
 
 def _shown(value: Any) -> Any:

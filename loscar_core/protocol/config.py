@@ -71,6 +71,9 @@ class RunConfig:
         local_steps: N; None contributes as soon as the round's pause is over.
         overlap_steps: Q; 0 blocks; None merges when the answer is there.
         name: the run's, as it was given; empty when it has only a number.
+        generation: grows with each rollback or extension. A state of an earlier generation never replaces this one,
+            however far it has come.
+        generation_round: the round from whose state this generation continued.
     """
 
     density: float | None = option(
@@ -112,6 +115,8 @@ class RunConfig:
     seed: int = option(0, "seeds selections, models and data order", "N", least=0, most=MAX_SEED)
     shard: Shard = option(Shard(), "average only one of N ranges of the model, K from 0 on", "K/N", parse=parse_shard)
     name: str = ""
+    generation: int = 0
+    generation_round: int = 0
 
     def __post_init__(self) -> None:
         check_bounds(self)
@@ -144,6 +149,15 @@ class RunConfig:
     def averaging_rule(self) -> Averaging:
         """The aggregation rule, with `auto` resolved."""
         return self.averaging or (Averaging.ADAPTIVE if self.method.partition(":")[0] == "loscar" else Averaging.MEAN)
+
+    @property
+    def length_limits(self) -> dict[str, float | None]:
+        """The limits that end the run, by their options. Each server of a run sets them anew."""
+        return {"--rounds": self.rounds, "--duration": self.duration_s, "--max-steps": self.max_steps}
+
+    def end_marker(self, run_id: bytes) -> bytes:
+        """Return bytes that identify the run's end. They begin with its id, and grow with each generation."""
+        return run_id + self.generation.to_bytes(8, "big") if self.generation else run_id
 
     def on(self, server: RunConfig) -> RunConfig:
         """The same run on a server process, which has a shard, a name and limits for the run's length of its own."""

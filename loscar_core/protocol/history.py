@@ -226,14 +226,11 @@ class InclusionTable:
         self._fold()
         return {worker_of(i): i for i, entry in self._entries.items() if entry.round == round_ and not entry.aside}
 
-    def since(self, round_: int) -> dict[bytes, int]:
-        """The workers that have contributed to this round or a later one: worker -> the last such round."""
+    def latest_by_worker(self) -> dict[bytes, Included]:
+        """Return the latest entry of each worker (see `worker_of`), whichever of its processes made it."""
         self._fold()
-        found: dict[bytes, int] = {}
-        for incarnation, entry in self._entries.items():
-            if entry.round >= max(1, round_) and incarnation != FORGOTTEN:
-                found[worker_of(incarnation)] = max(entry.round, found.get(worker_of(incarnation), 0))
-        return found
+        by_age = sorted(self._entries.items(), key=lambda item: item[1].order)
+        return {worker_of(incarnation): entry for incarnation, entry in by_age if incarnation != FORGOTTEN}
 
     def entries(self) -> dict[bytes, Included]:
         """A copy of the whole table."""

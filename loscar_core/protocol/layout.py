@@ -18,13 +18,17 @@ from functools import cached_property
 from math import prod
 
 from loscar_core.codec.whole_numbers import DIGITS
-from loscar_core.errors import ConfigError, MalformedError, WrongModelError
+from loscar_core.errors import ConfigError, MalformedError, MetadataMismatchError, WrongModelError
 
 MAX_DIMENSION = 1 << 40
 """Largest supported number of coordinates; the selections are specified up to here."""
 
 
 MAX_SHARDS = 1024
+
+MAX_METADATA_ENTRIES = 4096
+MAX_METADATA_LENGTH = 200
+"""Characters in a key or a value of a layout's metadata."""
 
 SAMPLES = 8
 """Values of a frozen tensor in its sketch, evenly spaced from the first to the last."""
@@ -80,11 +84,14 @@ class Layout:
         parameters: trainable tensors in registration order, at consecutive offsets from 0.
         statistics: tensors that are averaged as they are, at consecutive offsets of a vector of their own.
         frozen: tensors that are compared.
+        metadata: (key, value) of the settings that determine what the weights mean, such as `lora_alpha`. Only keys
+            that both layouts have are compared, since libraries and their versions differ in what they expose.
     """
 
     parameters: tuple[Segment, ...]
     statistics: tuple[Segment, ...] = ()
     frozen: tuple[Segment, ...] = ()
+    metadata: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         if self.dimension < 1:
@@ -170,7 +177,7 @@ class Shard:
             pieces.append(segment if high - low == segment.size else _piece(segment, low, high))
         if first == end:
             raise ConfigError(f"a model of {whole.dimension} coordinates cannot be spread over {self.count} shards")
-        return Layout(tuple(pieces), whole.statistics if self.index == 0 else (), whole.frozen)
+        return Layout(tuple(pieces), whole.statistics if self.index == 0 else (), whole.frozen, whole.metadata)
 
 
 def parse_shard(text: str) -> Shard:
@@ -186,6 +193,15 @@ def _piece(segment: Segment, low: int, high: int) -> Segment:
     return Segment(f"{segment.name}[{low}:{high} of {shape}]", (high - low,), segment.dtype)
 
 
+def whole_tensor(segment: Segment) -> tuple[Segment, int, int]:
+    """Return the tensor that a shard's segment was cut from, or the segment itself, and its range of values there."""
+    match = re.fullmatch(r"(.*)\[(\d+):(\d+) of ([\dx]+)\]", segment.name, re.DOTALL)
+    if match is None:
+        return segment, 0, segment.size
+    shape = tuple(int(side) for side in match[4].split("x"))
+    return Segment(match[1], shape, segment.dtype), int(match[2]), int(match[3])
+
+
 def joined(parts: Sequence[Layout]) -> Layout:
     """The layout of the whole model, from those of all shards in order.
 
@@ -197,14 +213,12 @@ def joined(parts: Sequence[Layout]) -> Layout:
     segments: list[Segment] = []
     filled = 0  # of the tensor whose pieces are being put together
     for segment in (s for part in parts for s in part.parameters):
-        found = re.fullmatch(r"(.*)\[(\d+):(\d+) of ([\dx]+)\]", segment.name, re.DOTALL)
-        if found is None:
+        whole, low, high = whole_tensor(segment)
+        if whole is segment:
             if filled:
                 raise MalformedError(f"the shards do not fit together: {segments[-1].name} ends after {filled} values")
             segments.append(segment)
             continue
-        name, low, high = found[1], int(found[2]), int(found[3])
-        whole = Segment(name, tuple(int(n) for n in found[4].split("x")), segment.dtype)
         if low == 0 and not filled:
             segments.append(whole)
         if low != filled or high - low != segment.size or not segments or segments[-1] != whole or high > whole.size:
@@ -214,7 +228,7 @@ def joined(parts: Sequence[Layout]) -> Layout:
         raise MalformedError(f"the shards do not fit together: {segments[-1].name} ends after {filled} values")
     if len({part.frozen for part in parts}) != 1:
         raise MalformedError("the shards do not fit together: their frozen parameters differ")
-    return Layout(tuple(segments), parts[0].statistics, parts[0].frozen)
+    return Layout(tuple(segments), parts[0].statistics, parts[0].frozen, parts[0].metadata)
 
 
 def offsets(segments: Iterable[Segment]) -> list[int]:
@@ -229,7 +243,7 @@ def require_same(ours: Layout, theirs: Layout) -> None:
     """Check that a worker's model is the run's.
 
     Raises:
-        WrongModelError: naming the first tensor that differs.
+        WrongModelError: naming the first tensor or setting that differs.
     """
     if ours.fingerprint != theirs.fingerprint:
         _require_same_segments(ours, theirs)
@@ -239,6 +253,17 @@ def require_same(ours: Layout, theirs: Layout) -> None:
                 f"wrong model: the frozen {found.describe()} has other values: {_shown(found)} in this worker, "
                 f"{_shown(expected)} in the run"
             )
+    require_same_metadata(ours, theirs)
+
+
+def require_same_metadata(ours: Layout, theirs: Layout) -> None:
+    """Raise MetadataMismatchError, with the key and both values, if a setting differs between two layouts."""
+    if ours.metadata == theirs.metadata:
+        return
+    expected = dict(ours.metadata)
+    for key, value in theirs.metadata:
+        if expected.get(key, value) != value:
+            raise MetadataMismatchError(f"wrong model: {key} is {value} in this worker, but {expected[key]} in the run")
 
 
 def _require_same_segments(ours: Layout, theirs: Layout) -> None:

@@ -166,6 +166,10 @@ class Hello:
         """Whether the worker has a state of the run, if only its initial model."""
         return self.position.term > 0 and self.digest != 0
 
+    def predates(self, config: RunConfig) -> bool:
+        """Return whether the worker's state is from before the run's last rollback or extension."""
+        return self.config is not None and self.config.generation < config.generation
+
     def without_state(self) -> Hello:
         """The same worker if it had met the run, but held no state of it."""
         return replace(self, position=Position(self.position.term), members=0, digest=0, lineage=Lineage(), recent=())
@@ -304,9 +308,15 @@ class Refresh:
 @dataclass(frozen=True, slots=True)
 class StopRun:
     """Ask the server to end the run after the open round (R16). A server that was asked tells its members, which repeat
-    it to this one and to the next ones."""
+    it to this one and to the next ones.
+
+    Attributes:
+        why: the reason, for logs and status.
+        relayed: whether a server has accepted the request already, so that the worker only passes it on.
+    """
 
     why: str
+    relayed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,6 +371,7 @@ class Welcome:
         waiting_for: members that the start still waits for; 0 once the run is on.
         recovering: the server has no state yet and collects claims; another welcome follows.
         steps: as in `HeartbeatReply`.
+        stop_denied: whether the worker's ticket may not stop the run.
     """
 
     run_id: bytes
@@ -374,6 +385,7 @@ class Welcome:
     waiting_for: int = 0
     recovering: bool = False
     steps: int = 0
+    stop_denied: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -473,7 +485,7 @@ class Commit:
 
     Attributes:
         round: the committed round.
-        members: n, the divisor of the sums.
+        members: the number of members that the round was opened for.
         digest: of the consensus after the round.
         plan: the next round's.
         elapsed_ms: run time so far in ms.
@@ -512,6 +524,13 @@ class HeartbeatReply:
 
 
 @dataclass(frozen=True, slots=True)
+class LogMessage:
+    """A warning for the worker's log about something that only the server knows."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class Goodbye:
     """The server ends the stream.
 
@@ -534,6 +553,7 @@ ServerMessage = (
     | Commit
     | HeartbeatReply
     | StopRun
+    | LogMessage
     | Goodbye
     | VectorChunk
 )

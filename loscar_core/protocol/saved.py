@@ -5,7 +5,7 @@ What it is as bytes is the affair of `loscar_wire.saved`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.config import RunConfig
@@ -29,6 +29,8 @@ class SavedState:
         over: why the run has ended; empty if it has not.
         remainder_lost: see `CatchUp`.
         data: what is left of each data set.
+        stop_requested: why the run was asked to stop, if it has not ended yet; otherwise empty.
+        lost_progress: see `Server`.
 
     Raises:
         MalformedError: the arrays do not fit the layout.
@@ -44,6 +46,8 @@ class SavedState:
     over: str = ""
     remainder_lost: int = 0
     data: tuple[DataShare, ...] = ()
+    stop_requested: str = ""
+    lost_progress: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         vector, statistics, layout = self.replica.vector, self.replica.statistics, self.layout
@@ -59,3 +63,22 @@ class SavedState:
     def run_name(self) -> str:
         """For people."""
         return self.config.name or self.run_id.hex()
+
+    def is_extended_by(self, config: RunConfig) -> bool:
+        """Return whether a server with this configuration asks the finished run to continue.
+
+        That is so if it sets other limits for the run's length, and the run has reached none of them.
+        """
+        reached = {
+            "--rounds": self.replica.position.round,
+            "--duration": self.elapsed_s,
+            "--max-steps": self.config.max_steps or 0,
+        }
+        limits = {flag: limit for flag, limit in config.length_limits.items() if limit is not None}
+        has_changed = bool(limits) and config.length_limits != self.config.length_limits
+        return bool(self.over) and has_changed and all(limit > reached[flag] for flag, limit in limits.items())
+
+    def restarted(self, generation: int) -> SavedState:
+        """Return this state as the start of a new generation, which replaces any state that workers hold."""
+        config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
+        return replace(self, config=config, over="", stop_requested="", lost_progress={})

@@ -7,6 +7,7 @@ workers nor the data themselves matter.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -21,7 +22,10 @@ ENDLESS = 1 << 62
 """Where the line ends for a computer."""
 
 MOST_RANGES = 256
-"""In one list of a message."""
+"""Ranges that the server assigns in one reply, and already reported ranges that a worker repeats for a new server."""
+
+MAX_REPORTED_RANGES = 4096
+"""Ranges in one list of a worker's report."""
 
 MOST_WANTED = 1 << 24
 """Numbers that a worker gets at a time."""
@@ -68,11 +72,16 @@ def joined(ranges: Iterable[Range]) -> list[Range]:
 
 def without(ranges: Iterable[Range], taken: Iterable[Range]) -> list[Range]:
     """The ranges, in the same order, without the numbers that are taken."""
-    left = list(ranges)
-    for start, stop in taken:
-        pieces = (piece for a, b in left for piece in ((a, min(b, start)), (max(a, stop), b)))
-        left = [(a, b) for a, b in pieces if a < b]
-    return left
+    gaps = joined((start, stop) for start, stop in taken if start < stop)
+    gap_ends = [stop for _, stop in gaps]
+    remaining = []
+    for first, stop in ranges:
+        start, index = first, bisect_right(gap_ends, first)
+        while index < len(gaps) and gaps[index][0] < stop:
+            remaining.append((start, gaps[index][0]))
+            start, index = gaps[index][1], index + 1
+        remaining.append((start, stop))
+    return [(start, stop) for start, stop in remaining if start < stop]
 
 
 def samples(numbers: Range, length: int, seed: int) -> list[int]:

@@ -10,7 +10,7 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Goodbye, ServerMessage
 from loscar_core.protocol.plan import RoundPlan
 from loscar_core.server.aggregation import BucketWeights
-from loscar_core.server.members import Departure
+from loscar_core.server.members import Caller, Departure
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +42,7 @@ class Refused:
 class MemberJoined:
     name: str
     slot: int
+    caller: Caller = Caller()
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +131,7 @@ class Notice:
     """One line for the log."""
 
     text: str
+    is_warning: bool = False
 
 
 ServerEffect = (

@@ -125,17 +125,19 @@ class DivergenceGuard:
     Args:
         factor: How many times larger than usual an outlier is. Infinity disables the guard.
         work: Provides the workers' step counts.
+        merge_precision: Relative error with which workers merge an average.
 
     Attributes:
         quarantined: State of the quarantined workers, by name.
         notices: Log lines that the server has not emitted yet.
     """
 
-    def __init__(self, factor: float, work: WorkTracker) -> None:
+    def __init__(self, factor: float, work: WorkTracker, merge_precision: float) -> None:
         self.quarantined: dict[str, Quarantine] = {}
         self.notices: list[str] = []
         self._factor = factor
         self._work = work
+        self._merge_precision = merge_precision
         self._histories: dict[str, _SizeHistory] = {}
 
     def retain(self, names: Collection[str]) -> None:
@@ -196,6 +198,8 @@ class DivergenceGuard:
         step_ratio = min(MAX_STEP_RATIO, own.update_steps / other.update_steps)
         comparable = size * math.sqrt(max(0.1, step_ratio))
         is_weak_evidence = not other.is_established and num_values < MIN_COMPARED_VALUES
+        # A peer without progress of its own returns the rounding errors of the accepted updates that it has merged.
+        is_weak_evidence |= size < self._merge_precision * own.expected_size
         if is_weak_evidence or other.total_steps == 0 < own.total_steps or self._learns_as_well(name, peer_name):
             return comparable, math.inf
         # A worker that has taken fewer steps in total may still be warming up its learning rate.

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from loscar_core.errors import ConfigError
 from loscar_core.option import check_bounds, option
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position, parse_position
+from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import EXPLICIT
@@ -22,6 +24,18 @@ def _factor(text: str) -> float:
         return math.inf if text == "off" else float(text)
     except ValueError:
         raise ConfigError(f"norm bound must be a number above 1 or 'off', got {text!r}") from None
+
+
+class InitialModel(Protocol):
+    """A source of the initial model other than a worker."""
+
+    name: str
+
+    def check(self, layout: Layout) -> None:
+        """Raise WrongModelError if it does not fit this layout."""
+
+    def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
+        """Overwrite the flat float32 vectors of a worker's model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +53,12 @@ class ServerLimits:
         consolidation_share: largest share of the values sent that dense rounds may have; 0 for no such rounds. At a low
             density the consensus lags behind the workers, and a dense round makes it a model worth saving.
         spill: allocates a float32 array of the given size in a file, or returns None if there is no space.
+        initial_model: the file with the initial model, or None to take a worker's.
         sizes: how models are cut; workers must have the same.
     """
 
     workers: int | None = option(None, "round 1 waits for this many workers", "N", least=1)
+    init_from_worker: str | None = option(None, "take the initial model from this worker, and wait for it", "NAME")
     start_grace_s: float = option(5.0, "without --workers: the wait after a join", "TIME", least=0)
     lease_s: float = option(15.0, "silence after which a member is gone", "TIME", above=0)
     round_cap_s: float = option(120.0, "longest time one member can hold up a round", "TIME", above=0)
@@ -67,10 +83,13 @@ class ServerLimits:
     max_backlog_rounds: int = 8
     consolidation_share: float = 0.0
     spill: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
+    initial_model: InitialModel | None = field(default=None, compare=False, repr=False)
     sizes: Sizes = Sizes()
 
     def __post_init__(self) -> None:
         check_bounds(self)
+        if self.init_from_worker is not None and self.initial_model is not None:
+            raise ConfigError("--init-from and --init-from-worker both choose the initial model: give one of them")
         if self.workers is not None and self.workers > self.max_members:
             raise ConfigError(f"workers {self.workers} is above the most members, {self.max_members}")
         for name in ("heartbeat_s", "deadline_cycles"):

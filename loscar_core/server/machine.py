@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 from loscar_core.errors import (
     LoscarError,
@@ -29,7 +30,7 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import require_same
+from loscar_core.protocol.layout import require_same, require_same_metadata
 from loscar_core.protocol.messages import (
     ANY_RUN,
     OTHER_SERVERS,
@@ -38,6 +39,7 @@ from loscar_core.protocol.messages import (
     HeartbeatReply,
     Hello,
     Leave,
+    LogMessage,
     Ready,
     Reason,
     Refresh,
@@ -51,10 +53,8 @@ from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
 from loscar_core.server.attendance import Attendance
 from loscar_core.server.limits import ServerLimits, require_fit
-from loscar_core.server.members import Member
-from loscar_core.server.provisional import ProvisionalRun
+from loscar_core.server.members import Caller, Member
 from loscar_core.server.rounds import Rounds
-from loscar_core.server.run import Run
 from loscar_core.server.search import Search
 from loscar_core.server.shares import ShareBook
 from loscar_core.server.stage import Phase, Server, Stage
@@ -102,11 +102,12 @@ class ServerMachine(Server):
         self.shares = ShareBook(self.limits.lease_s, saved.data)
         self.enter(Phase.RECOVERING)
         self.stage = Search(self, recovers=True, checkpoint=saved)
-        if saved.over and _end_of(saved.config) == _end_of(self.config):  # a later end lets it go on
-            found = saved.config, saved.elapsed_s, saved.remainder
-            self.stage = Run(self, saved.replica, ProvisionalRun(self.limits, self.now), *found)
-            self.stop_reason = saved.over
+        self.config = replace(self.config, generation=saved.config.generation)
+        if saved.over:
+            self.config, self.stop_reason, self.lost_progress = saved.config, saved.over, dict(saved.lost_progress)
             self.stage.finish(saved.over)
+        elif saved.stop_requested:
+            self.stop_reason, self.stop_run = saved.stop_requested, StopRun(saved.stop_requested, relayed=True)
 
     # --- the present state ----------------------------------------------------------------------------------
 
@@ -168,22 +169,39 @@ class ServerMachine(Server):
             return
         state, remainder = yield from rounds.copy(room, more)
         if self.rounds is rounds:
-            elapsed_s = max(0.0, self.elapsed_s(self.now))
-            over = (self.stop_reason or "") if self.phase is Phase.FINISHED else ""
-            of, lost = (self.run_id, self.term, self.config, layout), rounds.remainder_lost
-            yield SavedState(*of, state, remainder, elapsed_s, over, lost, self.shares.saved())
+            is_over = self.phase is Phase.FINISHED
+            yield SavedState(
+                run_id=self.run_id,
+                term=self.term,
+                config=self.config,
+                layout=layout,
+                replica=state,
+                remainder=remainder,
+                elapsed_s=max(0.0, self.elapsed_s(self.now)),
+                over=(self.stop_reason or "") if is_over else "",
+                remainder_lost=rounds.remainder_lost,
+                data=self.shares.saved(),
+                stop_requested="" if is_over or self.stop_run is None else self.stop_run.why,
+                lost_progress=dict(self.lost_progress),
+            )
 
     # --- events ---------------------------------------------------------------------------------------------
 
-    def received(self, peer: int, message: WorkerMessage, now: float) -> list[fx.ServerEffect]:
-        """Process a message of a stream. One that breaks a rule ends that stream and changes nothing else."""
+    def received(
+        self, peer: int, message: WorkerMessage, now: float, caller: Caller = Caller()
+    ) -> list[fx.ServerEffect]:
+        """Process a message of a stream. One that breaks a rule ends that stream and changes nothing else.
+
+        Args:
+            caller: the stream's origin; used with its hello.
+        """
         self.now = now
         member = self.members.by_peer.get(peer)
         try:
             if isinstance(message, Hello):
                 if member is not None:
                     raise MalformedError("a second hello on one stream")
-                self._hello(peer, message)
+                self._hello(peer, message, caller)
             elif member is None:
                 raise MalformedError("the first message of a stream must be a hello")
             else:
@@ -302,8 +320,7 @@ class ServerMachine(Server):
                 if message.report.done and self.stage.have_trained():
                     self._stop("all workers have finished training")
             case StopRun():
-                member.knows_end = True
-                self._stop(message.why)
+                self._on_stop_request(member, message)
             case Leave():
                 self.dismiss(member, message.reason, message.detail)
                 self._go_on()
@@ -313,6 +330,27 @@ class ServerMachine(Server):
                     self._go_on()
             case _:
                 raise MalformedError(f"a worker does not send {type(message).__name__}")
+
+    def _on_stop_request(self, member: Member, request: StopRun) -> None:
+        """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""
+        max_steps = self.config.max_steps
+        has_reached_limit = max_steps is not None and member.report.steps >= max_steps
+        if member.caller.may_stop or self.stop_reason is not None or has_reached_limit:
+            member.knows_end = True
+            if self.stop_reason is None and member.caller.address:
+                self.note(f"worker {member.name} ({member.caller}) asked to stop the run")
+            self._stop(request.why)
+        elif request.relayed and (self.term > 1 or self.config.shard.index > 0):
+            # Another server may have accepted the request. One worker's word does not suffice for that.
+            member.knows_end = True
+            workers = self.members.workers()
+            if 2 * sum(worker.knows_end for worker in workers) >= len(workers):
+                self._stop(request.why)
+        elif not member.reported_stop_denied:
+            member.reported_stop_denied = True
+            text = f"worker {member.name} ({member.caller}) asked to stop the run, but its ticket does not allow that"
+            self.warn(text)
+            self.send(member, LogMessage(text))
 
     def _check_term_of(self, message: WorkerMessage) -> None:
         """Refuse what cannot belong to any state of this server."""
@@ -335,10 +373,10 @@ class ServerMachine(Server):
 
     # --- joining --------------------------------------------------------------------------------------------
 
-    def _hello(self, peer: int, hello: Hello) -> None:
+    def _hello(self, peer: int, hello: Hello, caller: Caller) -> None:
         self._check_run(hello)
         hello = self.members.admit(hello, self.now)
-        if hello.run_id and hello.run_id != self.run_id:
+        if (hello.run_id and hello.run_id != self.run_id) or hello.predates(self.config):
             hello = hello.as_newcomer()
         claim = hello
         if self.stage.is_aside(hello):
@@ -357,11 +395,11 @@ class ServerMachine(Server):
             self.terms.open(self.rounds.replica)
             for member in self.members.by_peer.values():
                 self.welcome(member)
-        member = self.members.add(peer, hello, self.now)
+        member = self.members.add(peer, hello, self.now, caller)
         member.contributes = self.replica is not None and self.replica.inclusion.of(member.incarnation).round > 0
         self.attendance.elsewhere |= OTHER_SERVERS in hello.capabilities
         self.count_lost()
-        self.out.append(fx.MemberJoined(member.name, member.slot))
+        self.out.append(fx.MemberJoined(member.name, member.slot, caller))
         recovers = hello.position.round > 0 and not self.holds_run and not self.stage.recovers
         if recovers:
             self._recover()
@@ -385,9 +423,15 @@ class ServerMachine(Server):
             if size > self.limits.max_dimension:
                 raise RefusedError(f"{size} coordinates; this server takes at most {self.limits.max_dimension}")
             self.config.count(hello.layout.dimension)
+            if self.limits.initial_model is not None:
+                self.limits.initial_model.check(hello.layout)
             return
         try:
             require_same(self.layout, hello.layout)
+            if hello.layout.metadata != self.layout.metadata:  # Other members may know keys that the first did not.
+                for member in self.members.workers():
+                    if member.name != hello.name:
+                        require_same_metadata(member.hello.layout, hello.layout)
         except WrongModelError:
             if self.phase is Phase.FINISHED:  # a worker for another run
                 raise WrongRunError(f"run {self.run_id.hex()} is over, and its model was another one") from None
@@ -439,7 +483,7 @@ class ServerMachine(Server):
             self.stop_reason = why
             self.note(f"ending the run: {why}")
         if self.stop_run is None:
-            self.stop_run = StopRun(why)
+            self.stop_run = StopRun(why, relayed=True)
             self.out.append(fx.Send(tuple(self.members.by_peer), self.stop_run))
         self._go_on()
 
@@ -463,8 +507,3 @@ class ServerMachine(Server):
         """Whether the run will end even if this server dies now: most workers know that it was asked for."""
         workers = self.members.workers()
         return 2 * sum(m.knows_end for m in workers) > len(workers)
-
-
-def _end_of(config: RunConfig) -> tuple[int | None, float | None, int | None]:
-    """What ends a run, which each of its servers says anew."""
-    return config.rounds, config.duration_s, config.max_steps

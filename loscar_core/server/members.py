@@ -44,6 +44,24 @@ class MemberState(StrEnum):
     GONE = "gone"
 
 
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The origin of a stream or call, as the transport knows it.
+
+    Attributes:
+        address: The peer's host; empty in a simulation.
+        ticket: The name of its ticket; empty if the server issues none.
+        may_stop: Whether it may stop the run.
+    """
+
+    address: str = ""
+    ticket: str = ""
+    may_stop: bool = True
+
+    def __str__(self) -> str:
+        return f"ticket {self.ticket}, address {self.address}" if self.ticket else f"address {self.address}"
+
+
 @dataclass(slots=True)
 class Stream:
     """Consensus values that are being sent to a member.
@@ -74,6 +92,7 @@ class Member:
         hello: its first message.
         slot: its place in the sums.
         heard_s, joined_s: server clock at its last message, and when it joined.
+        caller: its address, ticket and permissions.
         state: see the module.
         lane: its own, if it is aside; None for the common one.
         following: it is sent the answers of the rounds, or of its own.
@@ -98,6 +117,7 @@ class Member:
         stale: rounds that it had not merged at its last heartbeat.
         local_steps, overlap_steps: from its last contribution.
         reported_as_slow, reported_as_delaying: the log has said that it takes few steps, or that rounds wait for it.
+        reported_stop_denied: the log has said that it may not stop the run.
         knows_end: it has asked for the run's end, or repeated that it was asked for (R16).
         answer_bytes: the largest message that suits its link.
         times_aside: how often it was put aside.
@@ -108,6 +128,7 @@ class Member:
     slot: int
     heard_s: float
     joined_s: float
+    caller: Caller = Caller()
     state: MemberState = MemberState.JOINING
     lane: Lane | None = None
     following: bool = False
@@ -136,6 +157,7 @@ class Member:
     overlap_steps: int = 0
     reported_as_slow: bool = False
     reported_as_delaying: bool = False
+    reported_stop_denied: bool = False
     knows_end: bool = False
     answer_bytes: int = Sizes().message_bytes
     times_aside: int = 0
@@ -395,13 +417,13 @@ class MemberTable:
         reserved = self._reserved.get(slot)
         return reserved[0] if reserved is not None and reserved[0] != name else None
 
-    def add(self, peer: int, hello: Hello, now: float) -> Member:
+    def add(self, peer: int, hello: Hello, now: float, caller: Caller = Caller()) -> Member:
         """Add a member. `admit` must have accepted it, and an older incarnation must have been removed."""
         self._expire(now)
         slot = self._slot_for(hello)
         self._reserved.pop(slot, None)
         self._take_slot(slot, hello.incarnation)
-        member = Member(peer, hello, slot, heard_s=now, joined_s=now, partial=hello.partial)
+        member = Member(peer, hello, slot, heard_s=now, joined_s=now, caller=caller, partial=hello.partial)
         if (before := self._gone.pop(worker_of(member.incarnation), None)) is not None:
             member.go_on_from(before)
         self.by_peer[peer] = self._by_silence[peer] = self._by_name[member.name] = self._by_slot[slot] = member

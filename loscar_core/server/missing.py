@@ -87,6 +87,10 @@ class MissingWorkers:
         recent = {round_ for round_ in rounds if not _has_carried_everything(state, round_)}
         return [absence.name for absence in self._absences.values() if absence.round in recent]
 
+    def named_workers(self) -> dict[bytes, str]:
+        """Return the names of the missing workers that were members of this server, by worker."""
+        return {worker: name for name, worker in self._by_name.items()}
+
     def names(self) -> list[str]:
         """Return the names of all missing workers whose names are known."""
         return list(self._by_name)

@@ -18,6 +18,7 @@ from loscar_core.codec.values import ValueType, payload_size
 from loscar_core.errors import WrongRoundError
 from loscar_core.protocol.config import Averaging, RunConfig
 from loscar_core.protocol.history import Included, worker_of
+from loscar_core.protocol.layout import LAST_BIT
 from loscar_core.protocol.messages import RECENT_SENT, Answer, Contribution
 from loscar_core.protocol.plan import (
     MOST_RANGES,
@@ -44,6 +45,9 @@ from loscar_core.server.weighting import Weighting
 
 IDLE_GRACE_S = 2.0
 """How long the final round waits for an idle worker, whose contribution would have no weight."""
+
+ROUND_RATE_MARGIN = 2.0
+"""How many times as frequent as on average the latest rounds of a run may have been."""
 
 
 class Standing(Enum):
@@ -106,7 +110,8 @@ class Rounds(Lane):
         self._attendance = attendance
         self._first_opened_s = 0.0  # server clock when the open round was opened for the first time
         averaging = config.averaging_rule if limits.aggregate is Aggregate.MEAN else Averaging.MEAN
-        self.weighting = Weighting(averaging, limits.norm_bound, replica.vector.size)
+        merge_precision = LAST_BIT["bfloat16" if limits.sizes.is_very_large(replica.vector.size) else "float32"]
+        self.weighting = Weighting(averaging, limits.norm_bound, replica.vector.size, merge_precision)
         self._spare: Floats | None = None  # memory of the last round, for the next one
         self._stretch = 1.0  # size of the open round in units of those that members' cycles were measured with
         self._bytes: deque[int] = deque(maxlen=CYCLE_SAMPLES)  # sizes of the last rounds
@@ -126,7 +131,9 @@ class Rounds(Lane):
             stopping: whether the run is to end.
         """
         round_, dimension, sizes = self.replica.position.round + 1, self.replica.vector.size, self.limits.sizes
-        plans = [entry.plan for entry in self.replica.history.last(MOST_RANGES)]
+        # The final rounds of an earlier generation do not end a run that was extended.
+        recent = self.replica.history.last(MOST_RANGES)
+        plans = [entry.plan for entry in recent if entry.position.round > self.config.generation_round]
         if plans and not plans[-1].kind.ordinary:
             last, whole = plans[-1], carry_everything(plans, dimension)
             if not whole and (last.kind is RoundKind.FINAL or not stopping):
@@ -196,15 +203,34 @@ class Rounds(Lane):
 
         return weigh
 
+    def expect_former_members(self, elapsed_s: float, now: float) -> None:
+        """Record the likely members of the previous server, so that the final round waits for them.
+
+        The inclusion table has rounds and no times, so the run's mean rate of rounds converts between the two.
+        Stragglers contribute rarely, and are therefore expected for as long as their slots would be reserved.
+
+        Args:
+            elapsed_s: Run time of the recovered state in seconds.
+        """
+        last_round = self.replica.position.round
+        if last_round == self.config.generation_round:
+            return  # No worker has progress that belongs to this generation.
+        rounds_per_s = ROUND_RATE_MARGIN * last_round / elapsed_s if elapsed_s > 0 else 0.0
+        for worker, entry in self.replica.inclusion.latest_by_worker().items():
+            window_s = self.limits.recover_after_s
+            if entry.aside:
+                window_s = max(window_s, self.limits.slot_reserve_s)
+            is_recent = last_round - entry.round <= max(RECENT_SENT, window_s * rounds_per_s)
+            if is_recent and entry.round > 0:
+                self.missing.add(worker, "", entry.round, now)
+
     def _note_missing(self, now: float) -> None:
         """Another round opens: which workers of the last one are not in it, beside those that are gone?
 
         Who has sent nothing to a final round is not waited for again in the next one (R11).
         """
         round_ = self.replica.position.round
-        if self.open is None:  # the run was recovered, or begins
-            for worker, last in self.replica.inclusion.since(round_ - RECENT_SENT).items():
-                self.missing.add(worker, "", last, now)
+        if self.open is None:
             return
         silent_s = self.opened_s if self.open.plan.kind is RoundKind.FINAL else -math.inf
         for member in self.members.workers():

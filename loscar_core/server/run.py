@@ -13,7 +13,7 @@ import numpy as np
 from loscar_core.errors import DivergedError, LoscarError
 from loscar_core.protocol.config import Averaging, FinalRound, RunConfig
 from loscar_core.protocol.history import Position, worker_of
-from loscar_core.protocol.messages import Contribution, Hello, Ready, Refresh, WorkerMessage
+from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, Refresh, WorkerMessage
 from loscar_core.protocol.plan import RoundKind, RoundPlan, selection_of
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.selection.select import SelectionKind
@@ -23,6 +23,7 @@ from loscar_core.server.claims import Point
 from loscar_core.server.clock import RunClock
 from loscar_core.server.feeds import Feeds
 from loscar_core.server.lanes import Lanes
+from loscar_core.server.lost_progress import LostProgress, describe_lost_progress
 from loscar_core.server.members import Member
 from loscar_core.server.provisional import ProvisionalRun
 from loscar_core.server.rounds import Rounds, Standing
@@ -69,6 +70,7 @@ class Run(Stage):
         if config is None:
             state.position = Position(server.terms.own, 0)
         else:
+            self._report_changed_limits(config)
             server.config = config.on(server.config)
         self.clock = RunClock(elapsed_s)
         self.rounds = Rounds(state, server.config, server.limits, server.members, server.attendance, remainder)
@@ -78,17 +80,25 @@ class Run(Stage):
         self._provisional = provisional
         self._mostly_ready_s: float | None = None  # server clock when most workers were ready for round 1
         self._said = ""  # what the final round waits for, as the log last said
-        self._skipped_workers: set[str] = set()
+        self._lost_progress = LostProgress(self.rounds)
         self._speed_check_s = server.now + SPEED_CHECK_S
         server.members.expected_since_s = server.now
+
+    def _report_changed_limits(self, recovered: RunConfig) -> None:
+        """Log the limits of the run's length that this server sets differently from the previous one."""
+        for flag, limit in self.server.config.length_limits.items():
+            if limit != (previous := recovered.length_limits[flag]):
+                old, new = ("unlimited" if value is None else f"{value:.12g}" for value in (previous, limit))
+                self.server.warn(f"{flag} changes from {old} to {new} for the rest of the run")
 
     def begin(self) -> None:
         """Bring the members to the state."""
         for member in list(self.members.by_peer.values()):
             if self._to_welcome:
                 self.server.welcome(member)
+            hello = member.hello.as_newcomer() if member.hello.predates(self.server.config) else member.hello
             try:
-                self.server.out += self._feeds.join(member, member.hello, self.now)
+                self.server.out += self._feeds.join(member, hello, self.now)
             except LoscarError as error:
                 self.server.expel(member.peer, error)
 
@@ -110,6 +120,11 @@ class Run(Stage):
     # --- members --------------------------------------------------------------------------------------------
 
     def joined(self, member: Member, claim: Hello) -> None:
+        if self.server.phase is Phase.FINISHED and self._has_final_round:
+            if member.name in self.server.lost_progress:
+                self._notify_of_lost_progress(member.name)
+            elif self._lost_progress.has_missed_end(member):
+                self._report_lost_progress({member.name: "it returned after the end"})
         hello = claim if self.lanes.take_back(member, claim) else member.hello
         self.server.out += self._feeds.join(member, hello, self.now)
 
@@ -202,6 +217,7 @@ class Run(Stage):
         taken_in = {i: entry.aside for i, entry in entries if entry.aside and entry.round == last}
         remainder, elapsed_s = self.rounds.remainder_lost < last, self.clock.before_s
         self.server.out.append(fx.RunStarted(state.position, len(workers), elapsed_s, remainder, taken_in))
+        self.rounds.expect_former_members(elapsed_s, self.now)
         self._open(plan)
         self._announce()
         self._note_size(state.vector.size)
@@ -286,6 +302,8 @@ class Run(Stage):
             after = self.rounds.replica.position
             weights = tuple(current.weights())
             server.out.append(fx.TakenIn(after, current.plan, weights, member.incarnation, previous))
+            if aside.ended:
+                self._lost_progress.on_straggler_complete(member)
         if server.stop_reason is None and aside.keeps_up:
             server.note(f"{member.name}: it is quick enough for the rounds again")
             self._bring_back(aside)
@@ -314,16 +332,22 @@ class Run(Stage):
                     f"worker {member.name} takes {rate:.3g} steps/s and the fastest worker {fastest:.3g}; {effect}"
                 )
 
-    def _report_skipped_workers(self, final_round: ServerRound) -> None:
-        """Log once for each idle worker whose last progress a final round does not contain."""
-        included = {final_round.slots[slot] for slot in final_round.whole()}
-        for member in filter(self.rounds.is_idle, self.members.workers()):
-            has_delivered = member.incarnation in included if member.lane is None else member.lane.ended
-            if not has_delivered and member.name not in self._skipped_workers:
-                self._skipped_workers.add(member.name)
-                self.server.note(
-                    f"the final round did not wait for worker {member.name}, which has taken no steps recently"
-                )
+    @property
+    def _has_final_round(self) -> bool:
+        """Whether the run is meant to end with the progress of all workers."""
+        return self.server.config.final_round is FinalRound.DENSE
+
+    def _report_lost_progress(self, reasons: dict[str, str]) -> None:
+        """Record and log that the final model lacks the last progress of these workers, and notify them."""
+        for name, reason in reasons.items():
+            if name not in self.server.lost_progress and len(self.server.lost_progress) < self.limits.max_members:
+                self.server.lost_progress[name] = reason
+                self.server.warn(describe_lost_progress(name, reason))
+                self._notify_of_lost_progress(name)
+
+    def _notify_of_lost_progress(self, name: str) -> None:
+        if (member := self.members.named(name)) is not None:
+            self.server.send(member, LogMessage(describe_lost_progress(name, self.server.lost_progress[name])))
 
     def _close_parts(self, part: int | None = None) -> None:
         """Answer the parts that need not wait any longer. If all are answered, commit and open the next round.
@@ -407,10 +431,12 @@ class Run(Stage):
         self.attendance.committed(set.union(*(current.contributors(part.index) for part in current.parts)))
         slow = held_up_by(rounds) if rounds.late or rounds.tuning.is_due(self.now) else None
         if plan.kind is RoundKind.FINAL:
-            self._report_skipped_workers(current)
+            self._lost_progress.on_final_round(current)
         if (change := rounds.adapt(self.now)) is not None:
             server.note(change)
         next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)
+        if next_plan.kind is RoundKind.END and self._has_final_round:
+            self._report_lost_progress(self._lost_progress.on_end())  # Workers leave as soon as they know of the end.
         if slow is not None and next_plan.kind.ordinary:
             self._set_aside(slow)
             if slow.lane is not None and slow.lane.open is not None:
@@ -475,11 +501,13 @@ class Run(Stage):
 
     def _end(self, why: str) -> None:
         """No round follows."""
+        if self._has_final_round and self.server.phase is Phase.RUNNING:
+            self._report_lost_progress(self._lost_progress.on_end())
         self.server.enter(Phase.FINISHED)
         self.rounds.end()
         self.clock.end(self.now)
         self.server.out.append(fx.RunFinished(why))
-        if self.server.config.final_round is FinalRound.DENSE:
+        if self._has_final_round:
             self._bring_all_back()  # they take over the consensus too
             return
         self.lanes.end()  # all keep their own models

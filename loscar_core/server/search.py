@@ -23,6 +23,7 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.protocol.plan import MOST_RANGES, RoundKind, RoundPlan
+from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.saved import SavedState
 from loscar_core.selection.select import sweep_length
 from loscar_core.server import effects as fx
@@ -33,6 +34,8 @@ from loscar_core.server.provisional import ProvisionalRun
 from loscar_core.server.run import Run
 from loscar_core.server.stage import Phase, Server, Stage
 from loscar_core.server.transfer import StateTransfer
+
+MAX_LISTED_WORKERS = 8
 
 
 class Search(Stage):
@@ -62,6 +65,7 @@ class Search(Stage):
         self._heard: dict[bytes, Claim] = {}  # the last ones, one of each worker, also of those that have left
         self._since_s = server.now  # start of the wait for a majority
         self._told_too_few = False
+        self._reported_missing_donor = False
         self._transfer: StateTransfer | None = None  # while transferring
         self._donor_failed = False  # a worker did not deliver its state
 
@@ -107,7 +111,8 @@ class Search(Stage):
     @property
     def missing_at_start(self) -> int:
         here, wanted = len(self.members), self.limits.workers or 0
-        return max(0, wanted - here) if self.server.phase is Phase.WAITING else 0
+        is_source_missing = self.limits.init_from_worker is not None and self._chosen_donor() is None
+        return max(int(is_source_missing), wanted - here) if self.server.phase is Phase.WAITING else 0
 
     def missing_for(self, member: Member) -> int:
         return self.missing_at_start if self.server.phase is Phase.WAITING else super().missing_for(member)
@@ -126,7 +131,15 @@ class Search(Stage):
 
     def _begin(self) -> None:
         """Ask a worker for the initial model if enough are here."""
-        if self.members.by_peer and self.server.is_complete():
+        if not (self.members.by_peer and self.server.is_complete()):
+            return
+        if (chosen := self._chosen_donor()) is not None:
+            self._ask(chosen, Purpose.INITIAL_MODEL)
+        elif self.limits.init_from_worker is not None:
+            if not self._reported_missing_donor:
+                self._reported_missing_donor = True
+                self.server.note(f"waiting for worker {self.limits.init_from_worker}, which has the initial model")
+        else:
             workers = self.members.workers()
             # Prefer a worker that was sent the run's initial model before. If a worker has failed to deliver, prefer
             # the others, since it may have come back.
@@ -135,6 +148,11 @@ class Search(Stage):
                 alike = [m for m in workers if m.hello.vector_checksum == donor.hello.vector_checksum]
                 donor = min(alike, key=lambda m: m.speed.round_trip_s or math.inf)
             self._ask(donor, Purpose.INITIAL_MODEL)
+
+    def _chosen_donor(self) -> Member | None:
+        """Return the member that `--init-from-worker` names, if it has joined."""
+        name = self.limits.init_from_worker
+        return None if name is None else self.members.named(name)
 
     @property
     def _waits_until_s(self) -> float:
@@ -170,8 +188,16 @@ class Search(Stage):
         if saved is None or (choice is None and not (workers and (all_here or waited))):
             return None
         self.server.note(f"going on from the checkpoint at {saved.replica.position}")
+        self._report_unused_initial_model()
+        return self._run_from(saved)
+
+    def _run_from(self, saved: SavedState) -> Run:
         own = saved.config, saved.elapsed_s, saved.remainder, saved.remainder_lost
         return Run(self.server, saved.replica, self._provisional(), *own)
+
+    def _report_unused_initial_model(self) -> None:
+        if self.limits.initial_model is not None or self.limits.init_from_worker is not None:
+            self.server.note("--init-from and --init-from-worker have no effect, since the run has begun already")
 
     def _begin_anew(self) -> None:
         """No worker that holds a state has come back."""
@@ -254,8 +280,24 @@ class Search(Stage):
         if self._transfer is None or not self._transfer.whole:
             return None
         state, offer = self._transfer.replica(), self._transfer.offer
-        own = () if offer is None else (offer.config, offer.elapsed_s)
-        return Run(self.server, state, self._provisional(), *own)
+        if offer is None:
+            donor = self.members.by_peer[self._transfer.peer]
+            return Run(self.server, self._initial_state(state, donor), self._provisional())
+        self._report_unused_initial_model()
+        return Run(self.server, state, self._provisional(), offer.config, offer.elapsed_s)
+
+    def _initial_state(self, donated: Replica, donor: Member) -> Replica:
+        """Return the run's initial state, and log its source and the workers whose weights it replaces."""
+        state, source, file = donated, f"worker {donor.name}", self.limits.initial_model
+        if file is not None:
+            # The donor's model supplies the buffers that files do not contain.
+            file.load(donor.hello.layout, donated.vector, donated.statistics)
+            state, source = Replica.initial(donated.vector, donated.statistics), file.name
+        others = [member.name for member in self.members.workers() if member.hello.vector_checksum != state.digest]
+        listed = ", ".join(others[:MAX_LISTED_WORKERS]) + (", …" if len(others) > MAX_LISTED_WORKERS else "")
+        replaced = f"; it replaces the different weights of {listed}" if others else ""
+        self.server.note(f"the initial model comes from {source}{replaced}")
+        return state
 
     # --- time -----------------------------------------------------------------------------------------------
 
@@ -277,7 +319,11 @@ class Search(Stage):
             yield from self.server.later(self.server.complete_at())
 
     def finish(self, why: str) -> None:
-        """The run ends before it has begun."""
+        """End the run with the checkpoint's model if there is one, and otherwise before it has begun."""
+        if self._checkpoint is not None:
+            self.server.stage = self._run_from(self._checkpoint)
+            self.server.stage.finish(why)
+            return
         self.server.enter(Phase.FINISHED)
         self.recovers, self._transfer = False, None
         self.server.out.append(fx.RunFinished(why))

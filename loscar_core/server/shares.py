@@ -10,9 +10,29 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from loscar_core.errors import ConfigError, MalformedError, RefusedError
-from loscar_core.protocol.shares import ENDLESS, MOST_RANGES, MOST_WANTED, DataShare, Range, joined, without
+from loscar_core.protocol.shares import (
+    ENDLESS,
+    MAX_REPORTED_RANGES,
+    MOST_RANGES,
+    MOST_WANTED,
+    DataShare,
+    Range,
+    joined,
+    without,
+)
 
-MOST_SETS = 64
+MAX_SETS = 1024
+MAX_SETS_PER_WORKER = 64
+"""Data sets that one worker may introduce, so that it cannot use up those of the others."""
+
+MAX_FREE_RANGES = 2 * MAX_REPORTED_RANGES
+"""Beyond this number the highest free ranges are merged, and the samples between them are trained twice."""
+
+MAX_TRUSTED_NUMBER = ENDLESS // 4
+"""A report can advance a data set up to here. Beyond it only assignments do, so no report can exhaust the numbers."""
+
+MAX_VALID_NUMBER = ENDLESS // 2
+"""Assignments never get this far, so a report that does is false."""
 
 UNHEARD = b""
 """Holds what workers may have that this process has not heard yet."""
@@ -23,17 +43,30 @@ class DataSet:
 
     Args:
         saved: its state.
+        creator: the worker that reported the data set first; None if it was restored from a checkpoint.
 
     Attributes:
         free: the numbers that nobody holds; the last range has no end.
         held: by worker.
     """
 
-    def __init__(self, saved: DataShare) -> None:
+    def __init__(self, saved: DataShare, creator: bytes | None = None) -> None:
+        self.creator = creator
         self.told = replace(saved, trained=(), held=(), wanted=0)
         self.free = list(saved.held)
         self.held: dict[bytes, list[Range]] = {}
         self._answers = 0  # since `below` was found
+
+    def clipped(self, report: DataShare) -> DataShare:
+        """Return the report without the numbers that a worker is not trusted to claim."""
+        limit = max(MAX_TRUSTED_NUMBER, self.free[-1][0])
+        untrusted = [(limit, ENDLESS)]
+        return replace(
+            report,
+            below=min(report.below, limit),
+            trained=tuple(without(report.trained, untrusted)),
+            held=tuple(without(report.held, untrusted)),
+        )
 
     def reserve(self, told: DataShare) -> bool:
         """The first word of a worker. If a process before this one has handed out numbers, others hold some of them, or
@@ -60,7 +93,7 @@ class DataSet:
             wanted -= cut - start
             if cut < stop:
                 free.insert(0, (cut, stop))
-        self.free = free
+        self.free = _at_most(free, MAX_FREE_RANGES)
         if told.held or given:
             self.held[worker] = joined([*told.held, *given])
         self._answers += 1
@@ -106,19 +139,23 @@ class ShareBook:
             MalformedError: numbers that no data set has.
             RefusedError: too many data sets.
         """
-        claimed = (*told.trained, *told.held)
-        if told.length < 1 or max([told.below, *(stop for _, stop in claimed)]) >= ENDLESS:
-            raise MalformedError(f"numbers that the data set {told.name!r} does not have")
-        if len(claimed) > 2 * MOST_RANGES:
-            raise MalformedError(f"a share of the data set {told.name!r} in {len(claimed)} ranges")
+        highest = max([told.below, *(stop for _, stop in (*told.trained, *told.held))])
+        if told.length < 1 or highest >= MAX_VALID_NUMBER:
+            raise MalformedError(f"data set {told.name!r}: invalid length {told.length} or sample number {highest}")
+        if (count := max(len(told.trained), len(told.held))) > MAX_REPORTED_RANGES:
+            raise MalformedError(
+                f"data set {told.name!r}: {count} ranges, but at most {MAX_REPORTED_RANGES} are allowed"
+            )
         self._away.pop(worker, None)
         for gone in [w for w, until_s in self._away.items() if until_s <= now]:
             self.leave(gone)
         known = self.sets.get(told.name)
         if known is None:
-            if len(self.sets) == MOST_SETS:
-                raise RefusedError(f"a run has at most {MOST_SETS} data sets")
-            known = self.sets[told.name] = DataSet(replace(told, held=((0, ENDLESS),)))
+            if sum(data_set.creator == worker for data_set in self.sets.values()) >= MAX_SETS_PER_WORKER:
+                raise ConfigError(f"a worker can use at most {MAX_SETS_PER_WORKER} data sets; reuse their names")
+            if len(self.sets) >= MAX_SETS:
+                raise RefusedError(f"a run has at most {MAX_SETS} data sets")
+            known = self.sets[told.name] = DataSet(replace(told, below=0, held=((0, ENDLESS),)), worker)
         for what, here, there in (
             ("length", told.length, known.told.length),
             ("seed", told.seed, known.told.seed),
@@ -128,6 +165,7 @@ class ShareBook:
                 raise ConfigError(
                     f"the data set {told.name!r} has the {what} {here} at this worker, and {there} in the run"
                 ).with_hint("give all workers the same data and seed, and each further data set a name of its own")
+        told = known.clipped(told)
         if told.name not in self._heard:
             self._heard.add(told.name)
             if known.reserve(told):
@@ -141,12 +179,25 @@ class ShareBook:
     def leave(self, worker: bytes) -> None:
         """A worker does not come back."""
         self._away.pop(worker, None)
-        for each in self.sets.values():
-            each.give_back(worker)
+        for name, data_set in list(self.sets.items()):
+            data_set.give_back(worker)
+            # A misconfigured worker that trained nothing must not keep the others from using the name.
+            if data_set.creator == worker and not any(data_set.held.values()) and data_set.free == [(0, ENDLESS)]:
+                del self.sets[name]
+                self._heard.discard(name)
 
     def saved(self) -> tuple[DataShare, ...]:
         """The state of each data set: some hundred bytes."""
-        return tuple(replace(each.told, held=tuple(each.left())) for each in self.sets.values())
+        return tuple(
+            replace(each.told, held=tuple(_at_most(each.left(), MAX_FREE_RANGES))) for each in self.sets.values()
+        )
+
+
+def _at_most(ranges: list[Range], count: int) -> list[Range]:
+    """Return at most `count` ranges that cover these ascending ranges, by merging the highest ones."""
+    if len(ranges) <= count:
+        return ranges
+    return [*ranges[: count - 1], (ranges[count - 1][0], ranges[-1][1])]
 
 
 def _kind(told: DataShare) -> str:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from enum import StrEnum
 
-from loscar_core.errors import DivergedError, LoscarError
+from loscar_core.errors import DivergedError, LoscarError, TicketRevokedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.messages import (
@@ -88,6 +88,7 @@ class Server:
         stop_reason: why the run is ending, or None.
         stop_run: the request to end it, which members repeat to the next server.
         answer_bytes: size of the messages of an answer to all members, see `ServerMachine.fit_links`.
+        lost_progress: why the final model lacks a worker's last progress, by the worker's name.
         steps: the most optimizer steps that a worker has taken.
         now: server clock.
         out: effects of the present event.
@@ -106,6 +107,7 @@ class Server:
         self.stop_reason: str | None = None
         self.stop_run: StopRun | None = None
         self.answer_bytes = limits.sizes.message_bytes
+        self.lost_progress: dict[str, str] = {}
         self.steps = 0
         self.members = MemberTable(limits, now)
         self.terms = Terms(limits)
@@ -135,6 +137,9 @@ class Server:
     def note(self, text: str) -> None:
         self.out.append(fx.Notice(text))
 
+    def warn(self, text: str) -> None:
+        self.out.append(fx.Notice(text, is_warning=True))
+
     def send(self, member: Member, message: ServerMessage) -> None:
         self.out.append(fx.Send((member.peer,), message))
 
@@ -155,6 +160,7 @@ class Server:
                 waiting_for=self.stage.missing_at_start,
                 recovering=self.replica is None and (self.stage.recovers or member.hello.term > self.terms.own),
                 steps=self.steps,
+                stop_denied=not member.caller.may_stop,
             ),
         )
         if self.stop_run is not None:
@@ -169,8 +175,9 @@ class Server:
         self.out += [fx.Refused(peer, error), fx.Close(peer, error=error)]
         member = self.members.by_peer.get(peer)
         if member is not None:
-            # A diverged worker exits, so the final round must not wait for its return.
-            self.remove(member, Reason.REFUSED, str(error), exits=isinstance(error, DivergedError))
+            # A diverged or revoked worker exits, so the final round must not wait for its return.
+            exits = isinstance(error, DivergedError | TicketRevokedError)
+            self.remove(member, Reason.REFUSED, str(error), exits=exits)
 
     def dismiss(self, member: Member, reason: Reason, detail: str) -> None:
         """End a member's stream with a reason, and remove the member."""

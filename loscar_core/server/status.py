@@ -85,12 +85,12 @@ class MemberStatus:
     )
     heard_ago_s: float = figure(0.0, "Seconds since its last message.", "heard")
     bytes_up: int = figure(
-        0, "Payload bytes that it has sent: encoded values, without indices, headers and heartbeats.", "up"
+        0, "Payload bytes that it has sent: encoded values and top-k indices, without headers and heartbeats.", "up"
     )
     bytes_down: int = figure(0, "Payload bytes that it has received.", "down")
     cycle_s: float = figure(
         0.0,
-        "Seconds from a round's opening to its whole contribution, median of the last 16; 0 when there were none.",
+        "Seconds from the end of a round's pause to its complete contribution, median of the last 16; 0 without any.",
         "cycle",
     )
     deadline_s: float = figure(0.0, "Seconds for which it can hold up a usual round.", "deadline")
@@ -110,6 +110,8 @@ class MemberStatus:
         "none",
         "What is here of its contribution to the open round: none (no round counts it), awaited, arriving or whole.",
     )
+    address: str = figure("", "The host that it connects from; empty in a simulation.")
+    ticket: str = figure("", "The name of its ticket; empty if the server issues no tickets.")
     joined_ago_s: float = figure(0.0, "Seconds since it joined.")
     stream: int = figure(0, "Number of its stream, never used again by this server process.")
 
@@ -153,8 +155,12 @@ class RunStatus:
 
     run_id: str = figure("", "The run's number, 32 hexadecimal digits.")
     run_name: str = figure("", "The run's name as it was given, or the beginning of its number.")
+    end_marker: str = figure("", "Identifies the run's end in model files: its id, followed by its generation if any.")
     phase: str = figure("", "waiting, recovering, transferring, readying, running or finished.", "phase")
     stop_reason: str = figure("", "Why the run ends, or empty.")
+    lost_progress: dict[str, str] = figure(
+        {}, "The workers whose last progress the final model lacks, by name, each with the reason."
+    )
     done_share: float | None = figure(
         None,
         "Share of the run that is over, by the limit that it is nearest to; null before it, and without a limit.",
@@ -238,8 +244,10 @@ def status_of(
     return RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
+        end_marker=machine.config.end_marker(machine.run_id).hex(),
         phase=phase,
         stop_reason=machine.stop_reason or "",
+        lost_progress=dict(machine.lost_progress),
         done_share=done,
         left_s=None if over else time_left(elapsed_s, done),
         elapsed_s=elapsed_s,
@@ -298,6 +306,8 @@ def _member(m: Member, machine: ServerMachine, now: float, exchange: str, shares
         contributed=m.contributed,
         merged_round=m.merged_round,
         exchange=exchange,
+        address=m.caller.address,
+        ticket=m.caller.ticket,
         joined_ago_s=now - m.joined_s,
         stream=m.peer,
         **{name: getattr(report, name) for name in _REPORTED},

@@ -27,12 +27,13 @@ class Weighting:
         averaging: The run's aggregation rule.
         norm_bound: Factor of the divergence guard.
         dimension: Number of parameters of the model.
+        merge_precision: Relative error with which workers merge an average.
     """
 
-    def __init__(self, averaging: Averaging, norm_bound: float, dimension: int) -> None:
+    def __init__(self, averaging: Averaging, norm_bound: float, dimension: int, merge_precision: float) -> None:
         self.averaging = averaging
         self.work = WorkTracker()
-        self.guard = DivergenceGuard(norm_bound, self.work)
+        self.guard = DivergenceGuard(norm_bound, self.work, merge_precision)
         self._dimension = dimension
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:

@@ -43,6 +43,7 @@ from loscar_core.protocol.messages import (
     Heartbeat,
     HeartbeatReply,
     Hello,
+    LogMessage,
     OpenRound,
     Purpose,
     Ready,
@@ -66,7 +67,7 @@ from loscar_core.worker.ledger import Ledger
 from loscar_core.worker.narrow import Narrow
 from loscar_core.worker.open_round import WorkerRound, worker_round
 from loscar_core.worker.roster import NOBODY, Roster
-from loscar_core.worker.settlement import Former, last_included, settle
+from loscar_core.worker.settlement import Former, discard_progress, last_included, settle
 from loscar_core.worker.transfer import ArrivingState, Transfer, state_chunks
 from loscar_core.worker.unsent_steps import UnsentSteps
 from loscar_core.worker.updates import (
@@ -82,6 +83,7 @@ from loscar_core.worker.updates import (
     RoundTrip,
     RunEnded,
     Settled,
+    Warn,
     WorkerEffect,
 )
 
@@ -99,7 +101,7 @@ class WorkerEngine:
         slot: the wanted slot, or None.
         shard: the shard of the server that it connects to.
         secret: 16 random bytes that prove the ownership of incarnation and name (R10); or empty.
-        over: a run that it does not join, since it has seen its end; or empty.
+        over: the `RunConfig.end_marker` of a run that it does not join, since it has seen that end; or empty.
         sizes: how the model is cut; the server must have the same.
         buffers: see below.
 
@@ -184,6 +186,7 @@ class WorkerEngine:
         self._ready_held = False
         self._pause_s = 0.0  # of the open round
         self._stop: StopRun | None = None  # the request for the run's end, once this worker knows of one
+        self._next_generation: RunConfig | None = None  # replaces `config` once its state has arrived
         self.narrow = Narrow(layout)
 
     # --- the connection -------------------------------------------------------------------------------------
@@ -247,7 +250,8 @@ class WorkerEngine:
     def stop_run(self, why: str) -> list[WorkerMessage]:
         """Ask for the run's end. This is repeated with every further round (R16), since the server may be away, or be
         killed before it has ended the run."""
-        self._stop = StopRun(why)
+        if self._stop is None or not self._stop.relayed:
+            self._stop = StopRun(why, relayed=self.shard.index > 0)  # Only shard 0 decides when a run ends.
         return [] if self.plan is None else [self._stop]
 
     @property
@@ -309,6 +313,8 @@ class WorkerEngine:
             case StopRun():
                 self._stop = message
                 return [Emit(message)]
+            case LogMessage():
+                return [Warn(message.text)]
             case Goodbye():
                 return [Dismissed(message)]
         return []
@@ -329,11 +335,16 @@ class WorkerEngine:
             if not self._is_free:
                 raise ProtocolError("the server answered for another run")
             self.term = self.term_heard = 0
+        self._next_generation = None
+        if self._is_outdated_by(welcome):
+            # Terms, steps and a request to stop all belong to the history that was abandoned.
+            self._next_generation, self._stop = welcome.config, None
+            self.term = self.term_heard = self.run_steps = 0
         if welcome.term < self.term and not welcome.recovering:
             raise WrongRoundError(f"the server is in term {welcome.term}; this worker has been in {self.term}")
         if welcome.config.shard != self.shard:  # checked here, since a server without shards accepts every worker
             raise WrongRunError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
-        if welcome.run_id == self._over:
+        if self._over.startswith(welcome.run_id) and welcome.config.end_marker(welcome.run_id) <= self._over:
             name = welcome.config.name or welcome.run_id.hex()
             error = RunOverError(f"run {name} is over: this worker has been there")
             error.been_there = True
@@ -346,10 +357,16 @@ class WorkerEngine:
         self.term_heard = max(self.term_heard, welcome.term)
         roster = Roster(i or None for i in welcome.roster) if welcome.roster else NOBODY
         self.anchor.set_roster(roster, self.incarnation)
-        if not (welcome.recovering and self.initialised):
+        if not (welcome.recovering and self.initialised) and self._next_generation is None:
             # A server without a state gets configuration and run time from the workers, so its own do not count.
             self.config = welcome.config
             self.elapsed_s = welcome.elapsed_s
+
+    def _is_outdated_by(self, welcome: Welcome) -> bool:
+        """Return whether the run was rolled back or extended since this worker received its state."""
+        if self.config is None or not self.initialised or welcome.recovering:
+            return False
+        return welcome.config.generation > self.config.generation
 
     def _roster_changed(self, change: RosterChange) -> None:
         self.anchor.set_roster(self.anchor.roster.changed(change), self.incarnation)
@@ -396,6 +413,8 @@ class WorkerEngine:
         if self.former_at_work:
             return []  # the former process may have contributed to it: take part from the next one on
         effects: list[WorkerEffect] = []
+        if self.ledger.supersede_if_outdated(current.plan.round, self.term):
+            effects.append(Settled(current.plan.round))
         record = self.ledger.in_flight(current.plan.round)
         if record is not None:  # R6: the same bytes again
             record.messages = tuple(replace(m, term=self.term) for m in record.messages)
@@ -594,6 +613,21 @@ class WorkerEngine:
             self.initialised = True
             # If nothing was missing, the run's state is this worker's own model.
             effects.append(Initialise(anchor.vector if after.size else None, anchor.statistics))
+            if after.size:
+                source = (
+                    f"the global model of round {told.position.round}" if told.position.round else "the initial model"
+                )
+                effects.append(
+                    Warn(
+                        f"the weights of worker {self.name} differed from {source} and were replaced; the server's "
+                        "--init-from-worker or --init-from chooses the initial model"
+                    )
+                )
+        elif self._next_generation is not None:
+            self.config, self._next_generation = self._next_generation, None
+            effects += discard_progress(self.ledger, anchor, anchor.statistics)
+            text = f"the run was restarted from round {self.config.generation_round}"
+            effects.append(Warn(f"{text}: worker {self.name} discards its own state and takes the global model"))
         else:
             former = Former(told.base_round, last) if self.former_at_work else None
             seed, lost = self._configured().seed, told.remainder_lost
@@ -603,8 +637,8 @@ class WorkerEngine:
                 long_absence = missed > -(-anchor.vector.size // least)
                 effects.append(Moved(indices, before, after, anchor.statistics, long_absence))
             effects += settled
-            if self.incarnation in anchor.roster:
-                self.former_at_work = False
+        if self.incarnation in anchor.roster:
+            self.former_at_work = False
         if self._awaits_refresh:  # only some values came, but a whole state is needed
             return [*effects, Emit(Refresh(anchor.position.round))]
         return [*effects, *map(Emit, self._ready()), *self._announce()]

@@ -17,7 +17,7 @@ from loscar_core.codec.buffers import Buffers
 from loscar_core.codec.values import decode_into, value_count
 from loscar_core.protocol.history import YOUNG_S, Included, Lineage
 from loscar_core.protocol.messages import RECENT_SENT, Contribution
-from loscar_core.protocol.plan import Part, RoundPlan
+from loscar_core.protocol.plan import Part, RoundKind, RoundPlan
 from loscar_core.protocol.replica import Floats
 from loscar_core.selection.select import Indices, Where, as_indices, size_of
 
@@ -38,6 +38,7 @@ class Record:
         outcomes: the included parts, for each term that has closed the round.
         exhausted: whether there was no progress on other coordinates.
         taken_in: if it was made aside: the run's round after which it was taken in; 0 as long as that is unknown.
+        outdated: whether it belongs to a final round and lacks progress that was added back to the model since.
     """
 
     plan: RoundPlan
@@ -51,6 +52,7 @@ class Record:
     outcomes: dict[int, int] = field(default_factory=dict)
     exhausted: bool = False
     taken_in: int = 0
+    outdated: bool = False
 
     @property
     def order(self) -> tuple[int, int]:
@@ -179,6 +181,27 @@ class Ledger:
         for record in given_back:
             self.decide(record, 0)
         return bool(given_back) and plan.round not in self.records
+
+    def mark_final_contributions_outdated(self) -> None:
+        """Record that the model has regained progress that the contributions to final rounds do not contain."""
+        for record in self.records.values():
+            if record.plan.kind is RoundKind.FINAL:
+                record.outdated = True
+
+    def supersede_if_outdated(self, round_: int, term: int) -> bool:
+        """Give up an outdated contribution to this round, unless the server of this term may have it already.
+
+        No round follows a final round, so resending the old values (R6) would lose the regained progress.
+
+        Returns:
+            Whether the worker has to take a new contribution.
+        """
+        record = self.in_flight(round_)
+        if record is None or not record.outdated or term in record.terms:
+            return False
+        self.superseded.append(self.records.pop(round_))
+        self.decide(record, 0)
+        return True
 
     def decide(self, record: Record, mask: int, term: int | None = None) -> tuple[int, int]:
         """The followed state has closed the record's round, and includes the parts in `mask`.

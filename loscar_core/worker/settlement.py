@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.protocol.history import Included
+from loscar_core.protocol.plan import RoundKind
 from loscar_core.protocol.replica import Floats, lent, positions_within
 from loscar_core.selection.select import as_indices
 from loscar_core.worker.anchor import Anchor
@@ -63,16 +64,19 @@ def settle(
     settled = max((record.plan.round for record in waiting if record.decided), default=None)
     updates: list[Update] = [] if settled is None else [Settled(settled)]
     if doubtful:
-        return updates + _give_up(ledger, anchor)
+        return updates + discard_progress(ledger, anchor)
     for record, subtract, add_back in todo:
         if (sent := record.masked(subtract)) is not None:
             updates.append(Corrected(record.where, -sent))
         if (sent := record.masked(add_back)) is not None:
             updates.append(Corrected(record.where, lent(sent)))
-    updates += [Corrected(None, early) for early in ledger.give_up_early(own, anchor.lineage)]
+    regained = [Corrected(None, early) for early in ledger.give_up_early(own, anchor.lineage)]
     if former is not None and _went_on(ledger, anchor, incarnation, former):
-        return updates + _give_up(ledger, anchor)
-    return updates + _add_back_not_carried(ledger, anchor, seed, remainder_lost)
+        return [*updates, *regained, *discard_progress(ledger, anchor)]
+    not_carried = _add_back_not_carried(ledger, anchor, seed, remainder_lost)
+    if regained or not_carried or any(record.plan.kind is not RoundKind.FINAL for record, _, _ in todo):
+        ledger.mark_final_contributions_outdated()
+    return [*updates, *regained, *not_carried]
 
 
 def _may_be_in(record: Record, anchor: Anchor, incarnation: bytes) -> bool:
@@ -126,13 +130,13 @@ def _not_carried(record: Record, anchor: Anchor, seed: int, remainder_lost: int)
     return left
 
 
-def _give_up(ledger: Ledger, anchor: Anchor) -> list[Update]:
-    """Drop all progress: the worker goes on from the consensus."""
+def discard_progress(ledger: Ledger, anchor: Anchor, statistics: Floats | None = None) -> list[Update]:
+    """Clear the ledger, and return the updates that reset the model to the anchor and to these buffers, if given."""
     waiting = [record for record in ledger.all() if not record.decided]
     for record in waiting:
         ledger.decide(record, 0)
     ledger.records.clear()
     ledger.superseded.clear()
     ledger.early.clear()
-    reset = Reset(None, anchor.vector.copy())
+    reset = Reset(None, anchor.vector.copy(), statistics)
     return [reset, Settled(max(record.plan.round for record in waiting))] if waiting else [reset]

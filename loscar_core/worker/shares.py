@@ -6,7 +6,7 @@ import random
 from collections import deque
 from dataclasses import replace
 
-from loscar_core.protocol.shares import MOST_RANGES, MOST_WANTED, DataShare, Range, joined, without
+from loscar_core.protocol.shares import MAX_REPORTED_RANGES, MOST_RANGES, MOST_WANTED, DataShare, Range, joined, without
 
 FIRST = 8
 """How many batches a worker asks for at first."""
@@ -34,7 +34,10 @@ class Share:
         self.passes = 0
         self._stock: list[Range] = []
         self._batches: deque[list[Range]] = deque()  # the loader has them, and they are not trained yet
-        self._trained: list[Range] = []  # as far as not all before them are trained
+        # The server reassigns whatever a report omits, so a trained range is kept until a reply confirms it.
+        self._unconfirmed: list[Range] = []
+        self._in_last_report: list[Range] = []
+        self._confirmed: list[Range] = []  # The latest ones are repeated for a restarted server.
         self._target = (1 if told.units else FIRST) * size  # how much to have in stock
         self._hurried = False  # it was asked for more between two heartbeats
         self._over = True  # the pass: the loader has all of it
@@ -48,13 +51,17 @@ class Share:
 
     # --- the loader -----------------------------------------------------------------------------------------
 
-    def begin(self, *, across: bool = False, others: int = 0) -> int:
+    def begin(self, *, across: bool = False, others: int = 0, size: int | None = None) -> int:
         """A new pass; returns its number. What the loader was given in the last one and is not trained comes again.
 
         Args:
             across: the pass goes on across epochs, with full batches only, until `end`.
             others: how many batches the loader has from elsewhere, which are trained first.
+            size: batch size from this pass on; None keeps the current one.
         """
+        if size is not None and size != self.size:
+            self.size = size
+            self._target = max(self._target, FIRST * size) if self._target else 0
         self._stock = [*(numbers for batch in self._batches for numbers in batch), *self._stock]
         self._batches = deque([] for _ in range(others))
         self._begins, self._read, self._across = True, 0, across
@@ -118,7 +125,7 @@ class Share:
     def trained(self, batches: int) -> None:
         """The oldest batches are trained."""
         for _ in range(min(batches, len(self._batches))):
-            self._trained = joined([*self._trained, *self._batches.popleft()])[-MOST_RANGES:]
+            self._unconfirmed = joined([*self._unconfirmed, *self._batches.popleft()])
 
     # --- the server -----------------------------------------------------------------------------------------
 
@@ -136,18 +143,24 @@ class Share:
     def report(self) -> DataShare:
         """What to tell the server. Until its answer is here, it must not be told anything else."""
         held = joined([*self._stock, *(numbers for batch in self._batches for numbers in batch)])
+        self._in_last_report = self._unconfirmed[: MAX_REPORTED_RANGES - MOST_RANGES]
+        # A further reply must still fit into the next report.
+        has_capacity = len(held) + len(self._unconfirmed) <= MAX_REPORTED_RANGES - 2 * MOST_RANGES
         return replace(
             self.told,
             below=self._below,
-            trained=tuple(self._trained),
-            held=tuple(held[:MOST_RANGES]),
-            wanted=max(0, self._target - self._in_stock),
+            trained=tuple(joined([*self._confirmed, *self._in_last_report])),
+            held=tuple(held[:MAX_REPORTED_RANGES]),
+            wanted=max(0, self._target - self._in_stock) if has_capacity else 0,
         )
 
     def hear(self, answer: DataShare) -> None:
         """The server's answer to the last report."""
         self._below = max(self._below, answer.below)
-        self._trained = without(self._trained, [(0, self._below)])
+        confirmed = joined([*self._confirmed, *self._in_last_report])
+        self._confirmed = without(confirmed, [(0, self._below)])[-MOST_RANGES:]
+        self._unconfirmed = without(self._unconfirmed, [(0, self._below), *self._in_last_report])
+        self._in_last_report = []
         if self._target:
             self._stock += answer.held
         if self._hurried and self.epoch >= 0 and not self.told.units:

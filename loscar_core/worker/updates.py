@@ -139,10 +139,12 @@ class Reset:
 
     Attributes:
         indices, anchor: as in `Averaged`.
+        statistics: after a rollback the run's buffers, float32, which the model takes as well; otherwise None.
     """
 
     indices: Where | None
     anchor: Floats
+    statistics: Floats | None = None
 
 
 Update = Averaged | Moved | Corrected | Settled | Reset
@@ -182,4 +184,11 @@ class RoundTrip:
     data: tuple[DataShare, ...] = ()
 
 
-WorkerEffect = Emit | Initialise | RoundOpen | Update | ModelWanted | RunEnded | Dismissed | RoundTrip
+@dataclass(frozen=True, slots=True)
+class Warn:
+    """Log a warning for the user."""
+
+    text: str
+
+
+WorkerEffect = Warn | Emit | Initialise | RoundOpen | Update | ModelWanted | RunEnded | Dismissed | RoundTrip

@@ -56,7 +56,7 @@ def save_model(path: Path, layout: Layout, vector: Floats, statistics: Floats, f
 
     Args:
         vector: the parameters in logical order.
-        final_of: the run that has ended with this model, as 32 hexadecimal digits.
+        final_of: the `RunConfig.end_marker` of the run that has ended with this model, in hexadecimal digits.
     """
     # The widest types first, so that all values are aligned.
     saved = sorted(_saved(layout, vector, statistics), key=lambda s: (-np.dtype(_dtype(s[0])).itemsize, s[0].name))

@@ -12,7 +12,7 @@ from loscar_core.errors import MalformedError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import INCARNATION_BYTES, Included, Lineage, Position
-from loscar_core.protocol.layout import MAX_DIMENSION, Layout, Segment, Shard
+from loscar_core.protocol.layout import MAX_DIMENSION, MAX_METADATA_ENTRIES, Layout, Segment, Shard
 from loscar_core.protocol.plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.shares import DataShare, Range
 from loscar_core.selection.permutation import MAX_DOMAIN
@@ -66,6 +66,7 @@ def layout_to_pb(layout: Layout) -> pb.Layout:
         parameters=segments(layout.parameters),
         statistics=segments(layout.statistics),
         frozen=segments(layout.frozen),
+        metadata=[pb.MetadataEntry(key=key, value=value) for key, value in layout.metadata],
     )
 
 
@@ -75,7 +76,9 @@ def layout_from_pb(message: pb.Layout) -> Layout:
 
     count = len(message.parameters) + len(message.statistics) + len(message.frozen)
     at_most(count, "a number of tensors:", MAX_SEGMENTS)
-    return Layout(segments(message.parameters), segments(message.statistics), segments(message.frozen))
+    at_most(len(message.metadata), "a number of metadata entries:", MAX_METADATA_ENTRIES)
+    metadata = tuple((text_of(entry.key), text_of(entry.value)) for entry in message.metadata)
+    return Layout(segments(message.parameters), segments(message.statistics), segments(message.frozen), metadata)
 
 
 def _segment(s: pb.Segment) -> Segment:
@@ -272,9 +275,11 @@ BY_FIELDS = ByFields(
     },
     reads={
         **{name: partial(at_most, what=name) for name in ("term", "members", "base_round", "remainder_lost")},
+        **{name: partial(at_most, what=name) for name in ("generation", "generation_round")},
         **{name: partial(at_most, what="a number of values:") for name in ("filled", "resume", "statistics")},
         "why": text_of,
         "detail": text_of,
+        "text": text_of,
         "pause_ms": pause_from_pb,
         (m.Welcome, "elapsed_s"): _elapsed,
         (m.OpenRound, "elapsed_s"): _elapsed,

@@ -143,17 +143,27 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
         state=BY_FIELDS.to_pb(saved.replica.offer(saved.config, saved.elapsed_s, HISTORY_SAVED)),
         remainder_lost=saved.remainder_lost,
         data=map(share_to_pb, saved.data),
+        lost_progress=saved.lost_progress,
+        stop_requested=saved.stop_requested,
     )
 
 
 def _state_from_pb(message: pb.SavedState, arrays: Arrays, remainder: Floats | None) -> SavedState:
     offer = BY_FIELDS.from_pb(StateOffer, message.state)
     replica = Replica.offered(offer, _floats(arrays, "vector"), _floats(arrays, "statistics"))
-    term, layout = at_most(message.term, "term"), layout_from_pb(message.layout)
-    lost = at_most(message.remainder_lost, "round")
-    of = message.run_id, term, offer.config, layout
-    data = tuple(map(share_from_pb, message.data))
-    return SavedState(*of, replica, remainder, offer.elapsed_s, remainder_lost=lost, data=data)
+    return SavedState(
+        run_id=message.run_id,
+        term=at_most(message.term, "term"),
+        config=offer.config,
+        layout=layout_from_pb(message.layout),
+        replica=replica,
+        remainder=remainder,
+        elapsed_s=offer.elapsed_s,
+        remainder_lost=at_most(message.remainder_lost, "round"),
+        data=tuple(map(share_from_pb, message.data)),
+        stop_requested=message.stop_requested,
+        lost_progress=dict(message.lost_progress),
+    )
 
 
 def _record(saved: pb.SavedContribution, data: bytes, state: SavedState, sizes: Sizes) -> Record:

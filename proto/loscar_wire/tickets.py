@@ -18,7 +18,7 @@ from base64 import urlsafe_b64encode
 from datetime import UTC, datetime
 from pathlib import Path
 
-from loscar_core.errors import ConfigError, TicketError
+from loscar_core.errors import ConfigError, TicketError, TicketRevokedError
 from loscar_wire.files import append, open_to_append, replacing, write_whole
 
 SCHEME = "loscar://"
@@ -114,6 +114,8 @@ class Issuer:
     """A ticket for this machine itself, where the server may not be reached at the others' address."""
     WITHDRAWN = "tickets.withdrawn"
     """Names of the tickets that open nothing any more, one a line."""
+    ISSUED = "tickets.issued"
+    """The issued names, one a line, followed by `stop` if they may stop the run. A name's last line counts."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -122,24 +124,28 @@ class Issuer:
         self._fingerprint = fingerprint_of(ssl.PEM_cert_to_DER_cert(certificate))
         self._secret = hashlib.sha256((begin + key).encode()).digest()
 
-    def ticket(self, name: str | None = None, expires: int = 0) -> str:
+    def ticket(self, name: str | None = None, expires: int = 0, *, may_stop: bool = False) -> str:
         """A whole ticket.
 
         Args:
             name: None stands for the server's own ticket, which is the same until it is withdrawn.
             expires: see `token_of`.
+            may_stop: whether the tickets of this name may stop the run, as the server's own always may.
 
         Raises:
             ConfigError: there cannot be a ticket of this name.
         """
         withdrawn = self.withdrawn()
         if name is None:
-            name = next(str(number) for number in itertools.count(1) if str(number) not in withdrawn)
+            name = self._own_name()
         elif name.isdigit():
             raise ConfigError(f"{name} is a name of the server's own tickets: take one with a letter")
         if name in withdrawn:
             raise ConfigError(f"the tickets named {name} are withdrawn: take another name")
         token = token_of(self._secret, _checked(name), expires)
+        if not name.isdigit() and self._issued().get(name) != may_stop:
+            with open_to_append(self._folder / self.ISSUED) as file:
+                append(file, f"{name} stop\n" if may_stop else f"{name}\n")
         return f"{SCHEME}{(self._folder / self.ADDRESSES).read_text(encoding='utf-8')}/{self._fingerprint}.{token}"
 
     def moved_to(self, addresses: str, here: str) -> None:
@@ -148,15 +154,39 @@ class Issuer:
         with replacing(self._folder / self.OWN, mode=0o600) as file:  # another name than that of any other ticket
             file.write(f"{SCHEME}{here}/{self._fingerprint}.{token_of(self._secret, '0', 0)}\n".encode())
 
+    def _own_name(self) -> str:
+        withdrawn = self.withdrawn()
+        return next(str(number) for number in itertools.count(1) if str(number) not in withdrawn)
+
+    def _issued(self) -> dict[str, bool]:
+        """Return whether each named ticket may stop the run."""
+        file = self._folder / self.ISSUED
+        lines = file.read_text(encoding="ascii").splitlines() if file.exists() else []
+        return {name: permission == "stop" for name, _, permission in (line.partition(" ") for line in lines)}
+
+    def may_stop(self, name: str) -> bool:
+        """Return whether the tickets of this name may stop the run. Reads a file."""
+        return name.isdigit() or self._issued().get(name, False)
+
     def withdrawn(self) -> list[str]:
         """The names of all tickets that were withdrawn."""
         file = self._folder / self.WITHDRAWN
         return file.read_text(encoding="ascii").split() if file.exists() else []
 
     def withdraw(self, name: str) -> None:
-        """Let the tickets of this name open no connection any more, also to a running server."""
+        """Invalidate the tickets of this name. A running server disconnects their workers within seconds.
+
+        Raises:
+            ConfigError: no ticket of this name was issued here.
+        """
+        withdrawn = self.withdrawn()
+        valid = [known for known in (self._own_name(), *self._issued()) if known not in withdrawn]
+        if _checked(name) not in (*valid, *withdrawn, "0"):
+            raise ConfigError(f"no ticket named {name} was issued in {self._folder}; nothing was withdrawn").with_hint(
+                f"the names of the valid tickets are {', '.join(valid)}"
+            )
         with open_to_append(self._folder / self.WITHDRAWN) as file:
-            append(file, f"{_checked(name)}\n")
+            append(file, f"{name}\n")
 
     async def check(self, token: str) -> bool:
         """Whether this server has made the token.
@@ -168,11 +198,16 @@ class Issuer:
         if found is None or not hmac.compare_digest(token, token_of(self._secret, found[1], int(found[2]))):
             return False
         name, expires = found[1], int(found[2])
+        if name in await asyncio.to_thread(self.withdrawn):  # the disk may hang, and the run must not
+            raise revoked_error(name)
         if 0 < expires <= time.time():
             raise TicketError(f"the ticket {name} expired on {datetime.fromtimestamp(expires, UTC):%Y-%m-%d %H:%M} UTC")
-        if name in await asyncio.to_thread(self.withdrawn):  # the disk may hang, and the run must not
-            raise TicketError(f"the ticket {name} has been withdrawn")
         return True
+
+
+def revoked_error(name: str) -> TicketRevokedError:
+    """Return the error for a call or stream whose ticket was withdrawn."""
+    return TicketRevokedError(f"the ticket {name} has been withdrawn")
 
 
 def _checked(name: str) -> str:

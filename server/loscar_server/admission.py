@@ -15,12 +15,20 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health_pb2
 
-from loscar_core.errors import AuthenticationError, LoscarError, MalformedError, RefusedError, TicketError
+from loscar_core.errors import (
+    AuthenticationError,
+    LoscarError,
+    MalformedError,
+    RefusedError,
+    TicketError,
+    TicketRevokedError,
+)
+from loscar_core.server.members import Caller
 from loscar_server.connections import Peer, connections, peer_of, shut_down
 from loscar_server.options import StreamLimits
 from loscar_server.refusals import Refusals
 from loscar_wire.errors import to_status
-from loscar_wire.tickets import Issuer
+from loscar_wire.tickets import Issuer, revoked_error
 from loscar_wire.transport import AVERAGE, check_token
 
 log = logging.getLogger("loscar.server")
@@ -51,6 +59,9 @@ class Door(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     Args:
         token: what every call must carry, or the issuer of the tickets, or None.
         limits: how many streams and joins are admitted.
+
+    Attributes:
+        revoked: the names of the withdrawn tickets, a few seconds old at most.
     """
 
     def __init__(self, token: str | Issuer | None, limits: StreamLimits) -> None:
@@ -63,6 +74,19 @@ class Door(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._known: set[Peer] = set()  # connections that have made a call with the token
         self._recent_joins: deque[float] = deque()
         self.fetching = 0
+        self.revoked: frozenset[str] = frozenset()
+
+    async def caller(self, context: Context) -> Caller:
+        """Return the address, ticket and permissions of a call that was admitted."""
+        if not isinstance(self._token, Issuer):
+            return Caller(address_of(context))
+        ticket = self._ticket_of(context)
+        return Caller(address_of(context), ticket, await asyncio.to_thread(self._token.may_stop, ticket))
+
+    def _ticket_of(self, context: Context) -> str:
+        """Return the name in the token of a call that was admitted with a ticket."""
+        authorization = {str(key): value for key, value in context.invocation_metadata()}["authorization"]
+        return str(authorization).removeprefix("Bearer ").partition(".")[0]
 
     def note(self, address: str, name: str, error: LoscarError) -> None:
         """Count a refusal and log it, at level info if it is the first of its kind."""
@@ -81,6 +105,9 @@ class Door(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         looks: Counter[Peer] = Counter()
         while self._token is not None:
             await asyncio.sleep(self.limits.hello_s / LOOKS)
+            if isinstance(self._token, Issuer):
+                with contextlib.suppress(OSError):
+                    self.revoked = frozenset(await asyncio.to_thread(self._token.withdrawn))
             known = set(self._known)  # copied first: a later connection may be missing from the list below
             found = await asyncio.to_thread(connections, port)
             self._known -= known - found.keys()
@@ -105,8 +132,9 @@ class Door(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             wrong = error
         else:
             return await continuation(details)
-        if isinstance(wrong, TicketError) and details.method == AVERAGE:
-            # It is for members alone, who stay when their ticket ends.
+        has_expired = isinstance(wrong, TicketError) and not isinstance(wrong, TicketRevokedError)
+        if has_expired and details.method == AVERAGE:
+            # It is for members alone, who stay when their ticket expires.
             return await continuation(details)
 
         async def refuse(_: object, context: Context) -> None:
@@ -190,7 +218,9 @@ class Door(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 del hosts[host]
 
     async def taken(self, context: Context, data: bytes) -> None:
-        """Write a message to a stream that is not a member's; refuse the caller if it does not read."""
+        """Write a message to a stream that is not a member's; refuse a caller that does not read or was revoked."""
+        if self.revoked and (ticket := self._ticket_of(context)) in self.revoked:
+            await self.refuse(context, revoked_error(ticket))
         writing = asyncio.ensure_future(context.write(data))
         try:
             await asyncio.wait({writing}, timeout=self.limits.stall_s)

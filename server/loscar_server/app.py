@@ -26,8 +26,7 @@ from loscar_core.errors import (
     SystemRefusedError,
     WrongRunError,
 )
-from loscar_core.option import options_of
-from loscar_core.protocol.config import RunConfig, run_id_bytes
+from loscar_core.protocol.config import run_id_bytes
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.protocol.saved import SavedState
@@ -35,9 +34,11 @@ from loscar_core.selection.select import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.stage import Phase
+from loscar_core.server.status import settings_of
 from loscar_server.checkpoint import Checkpoints
 from loscar_server.connections import room
 from loscar_server.events import EventLog
+from loscar_server.initial_model import InitialModelFile
 from loscar_server.options import ServerOptions
 from loscar_server.service import ParameterService
 from loscar_wire._generated import parameter_server_pb2 as pb
@@ -65,8 +66,8 @@ INTERRUPT_S = 5.0
 def describe(effect: fx.ServerEffect) -> tuple[int, str] | None:
     """The log line of an effect: (level, text), or None if it is not logged."""
     match effect:
-        case fx.MemberJoined(name, slot):
-            return logging.INFO, f"{name} joined at slot {slot}"
+        case fx.MemberJoined(name, slot, caller):
+            return logging.INFO, f"{name} joined at slot {slot}" + (f" ({caller})" if caller.address else "")
         case fx.MemberGone(d):
             return logging.INFO, f"{d.name} left: {d.reason.value}" + (f" ({d.detail})" if d.detail else "")
         case fx.RunStarted(position, members):
@@ -78,8 +79,8 @@ def describe(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return logging.INFO, f"run finished: {why}"
         case fx.SteppedDown(detail):
             return logging.WARNING, f"stepping down: {detail}"
-        case fx.Notice(text):
-            return logging.INFO, text
+        case fx.Notice(text, is_warning):
+            return logging.WARNING if is_warning else logging.INFO, text
         case _:
             return None
 
@@ -97,10 +98,18 @@ class ServerProcess:
         self._observe = observe
         self._events = None if options.events is None else EventLog(options.events)
         self.address = ""
+        self._has_restarted = False
+        limits = replace(options.limits, spill=in_temporary_file)
         self._checkpoints = None if options.checkpoints is None else Checkpoints(options.checkpoints, options.keep)
         saved, name = self._saved_state()
         run_id = run_id_bytes(name) if name else os.urandom(16)
-        limits = replace(options.limits, spill=in_temporary_file)
+        if options.init_from is not None and saved is None:  # The file may be gone by the time a run is resumed.
+            limits = replace(limits, initial_model=InitialModelFile(options.init_from))
+        elif options.init_from is not None:
+            log.info("--init-from has no effect, since the run is resumed from its checkpoint")
+        if saved is not None and limits.minority is None and self._has_restarted:
+            # The user has chosen this state, so it needs no majority of the workers that it had.
+            limits = replace(limits, minority=saved.replica.position)
         machine = ServerMachine(replace(options.config, name=name), limits, run_id, time.monotonic(), saved)
         self._claim_folder(machine.run_name)
         own = machine, options.security.token, self._note, options.guard
@@ -113,12 +122,15 @@ class ServerProcess:
         self._writing: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._saved: Position | None = None
+        self._saved_ending = "", ""  # `SavedState.over` and `stop_requested` of the last checkpoint
         self._resumed = None if saved is None else saved.replica.position
         self._saved_at = -math.inf
         self._worth_saving = asyncio.Event()
         self._server: grpc.aio.Server | None = None
         self._ticking: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
+        if saved is not None and saved.over:
+            self._report_ignored_options()
 
     def _saved_state(self) -> tuple[SavedState | None, str]:
         """The checkpoint to go on from, and the run's name; empty for a new run, or one without a name."""
@@ -131,7 +143,9 @@ class ServerProcess:
                 raise ConfigError(
                     f"{checkpoints.folder} holds checkpoints of a run: go on with --resume, or name another folder"
                 )
-            saved = checkpoints.newest() if resume else None
+            saved = checkpoints.select(resume) if isinstance(resume, str) else checkpoints.newest() if resume else None
+            if saved is not None and named is None and checkpoints.run is not None and isinstance(resume, str):
+                named = checkpoints.run  # A file of another run must not replace this folder's run.
             if saved is not None and saved.config.shard != self._options.config.shard:
                 ours, theirs = self._options.config.shard, saved.config.shard
                 raise WrongRunError(f"the checkpoint is of shard {theirs}, not {ours}")
@@ -145,6 +159,8 @@ class ServerProcess:
                     f"none of the {there} checkpoints in {checkpoints.folder} is intact: give --run-id to recover the "
                     "run from its workers, or name another folder to begin a new one"
                 )
+            if saved is not None:
+                saved = self._restart_if_asked(checkpoints, saved)
         except BaseException:
             checkpoints.close()
             raise
@@ -155,6 +171,30 @@ class ServerProcess:
             log.warning("no checkpoint to resume from in %s", checkpoints.folder)
             named = named or checkpoints.run  # its workers may hold it
         return None, named or ""
+
+    def _restart_if_asked(self, checkpoints: Checkpoints, saved: SavedState) -> SavedState:
+        """Roll the run back or extend it if the options ask for that, and return the state to continue from."""
+        round_, config = saved.replica.position.round, self._options.config
+        if isinstance(self._options.resume, str):
+            text = f"rolling the run back to round {round_}; after a later restart, use --resume without a checkpoint"
+        elif checkpoints.was_newest_deleted:
+            text = f"rolling the run back to round {round_}, since the newer checkpoints were deleted"
+        elif saved.is_extended_by(config):
+            text = f"extending the finished run from round {round_}"
+        else:
+            if saved.over:
+                log.warning(
+                    "the run finished at round %d after %.0f s (%s), so this server only serves its model. To continue "
+                    "it, raise --rounds, --duration or --max-steps; to start a new run from it, use --init-from",
+                    *(round_, saved.elapsed_s, saved.over),
+                )
+            return saved
+        log.warning("%s", text)
+        self._has_restarted = True
+        try:
+            return checkpoints.restart_from(saved)
+        except OSError as error:
+            raise SystemRefusedError(f"checkpoints in {checkpoints.folder}: {error.strerror or error}") from None
 
     def _claim_folder(self, run: str) -> None:
         if self._checkpoints is None:
@@ -177,11 +217,9 @@ class ServerProcess:
         if self._events is not None:
             self._events.note(effect, self.service.machine.term)
         if isinstance(effect, fx.RunStarted):
-            ours, theirs = self._options.config, self.service.machine.config
-            changed = [n for n, f, _ in options_of(RunConfig) if getattr(ours, f.name) != getattr(theirs, f.name)]
-            ignored = [f"--{name.replace('_', '-')}" for name in changed if name in self._options.given]
-            if ignored:
-                log.warning("ignored, since the run keeps its configuration: %s", ", ".join(ignored))
+            self._report_ignored_options()
+        if self._ending != self._saved_ending and not self.service.machine.members.by_peer:
+            self._worth_saving.set()  # No worker would repeat the request to stop to the next server.
         # Not after every one: the few checkpoints that are kept should lie some time apart.
         due = time.monotonic() >= self._saved_at + self._options.checkpoint_every_s / 2
         if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.CONSOLIDATION and due:
@@ -192,6 +230,25 @@ class ServerProcess:
             self._settle(effect.plan)
         if self._observe is not None:
             self._observe(effect)
+
+    def _report_ignored_options(self) -> None:
+        """Log the given options that differ from those of the run that was recovered."""
+        given, kept = settings_of(self._options.config), settings_of(self.service.machine.config)
+        ignored = [
+            f"--{name.replace('_', '-')} {given[name]} (the run has {kept[name]})"
+            for name in given
+            if name in self._options.given and given[name] != kept[name]
+        ]
+        if ignored:
+            log.warning("ignored, since the run keeps its configuration: %s", ", ".join(ignored))
+
+    @property
+    def _ending(self) -> tuple[str, str]:
+        """The `SavedState.over` and `stop_requested` that a checkpoint would have now."""
+        machine = self.service.machine
+        if machine.phase is Phase.FINISHED:
+            return machine.stop_reason or "", ""
+        return "", "" if machine.stop_run is None else machine.stop_run.why
 
     def _settle(self, plan: RoundPlan) -> None:
         """A final round has made its range of a large model what it will be in the end: save that already."""
@@ -265,14 +322,15 @@ class ServerProcess:
         and have not taken long."""
         rounds = self.service.machine.rounds
         young = time.monotonic() < self._saved_at + 2 * self._options.checkpoint_every_s
-        return young and rounds is not None and rounds.open is not None and rounds.is_last
+        is_ending = rounds is not None and rounds.open is not None and rounds.is_last
+        return young and is_ending and bool(self.service.machine.members.by_peer)
 
     async def _save(self, checkpoints: Checkpoints) -> None:
         """Write a checkpoint off the loop, unless nothing has changed since the last one."""
         machine = self.service.machine
         while self._writing is not None and not self._writing.done():
             await asyncio.wait({self._writing})  # not the task itself, which must not be cancelled
-        if machine.replica is None or machine.replica.position == self._saved:
+        if machine.replica is None or (machine.replica.position, self._ending) == (self._saved, self._saved_ending):
             return
         self._writing = asyncio.create_task(self._write(checkpoints), name="checkpoint")
         # A write cannot be cancelled half-way; the next one waits for it.
@@ -294,6 +352,7 @@ class ServerProcess:
                 log.error("no checkpoint could be written: %s; the run goes on, and the last one is kept", reason)
             return
         self._saved, self._saved_at = state.replica.position, time.monotonic()
+        self._saved_ending = state.over, state.stop_requested
         log.debug("checkpoint %s", path)
 
     def _tick_ended(self, task: asyncio.Task[None]) -> None:

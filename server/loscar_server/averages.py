@@ -192,8 +192,8 @@ class AverageDesk:
         """The gathering that a call belongs to, and the worker's slot."""
         machine, now = self._machine, self._clock()
         slots = self._know(now)
-        if call.run_id != machine.run_id:
-            raise WrongRunError(f"an average in run {call.run_id.hex()}; this is {machine.run_name}")
+        if call.run_id != machine.run_id:  # The caller's ticket may have expired, so the error reveals nothing.
+            raise WrongRunError(f"this server does not hold run {call.run_id.hex()}")
         require_owner(call.secret, call.incarnation)
         if machine.phase not in (Phase.RUNNING, Phase.FINISHED) or call.incarnation not in slots:
             # ConnectError, since it may try again: its stream may not be open yet, or the run not recovered.

@@ -3,6 +3,9 @@
 A checkpoint is a safetensors file with the arrays of `loscar_wire.saved`, and a CRC of each in its metadata. It is
 written beside its final name, synced to disk and renamed, so that a crash leaves the previous ones untouched. A torn or
 corrupted file is noticed when it is read, and the one before it is used.
+
+The newest checkpoints are kept, and older ones at intervals that grow with their age, so that a run can be rolled back
+to before a problem that was noticed late.
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ import json
 import logging
 import os
 import re
+import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -25,7 +30,7 @@ from loscar_core.codec.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_core.protocol.saved import SavedState
-from loscar_wire.files import replacing
+from loscar_wire.files import replacing, write_json
 from loscar_wire.memory import in_file
 from loscar_wire.model_file import header_of
 from loscar_wire.saved import decode_state, encode_state
@@ -39,6 +44,16 @@ _LARGE = 1 << 26
 _BEGIN = 1 << 13
 """Where a draft's parameters begin; longer than any header."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
+
+DEFAULT_KEEP = 10
+NUM_RECENT = 3
+"""Of the checkpoints that are kept, this many are the newest ones."""
+
+LATEST = "latest.json"
+"""Names the newest checkpoint and its generation. If the user deletes that checkpoint, the run is rolled back."""
+
+ABANDONED = "abandoned"
+"""The subdirectory with the checkpoints that the last rollback has undone."""
 
 
 class Draft:
@@ -85,13 +100,13 @@ class Checkpoints:
 
     Args:
         folder: made when missing.
-        keep: how many of the newest are kept.
+        keep: how many are kept at most.
 
     Raises:
         ConfigError: the folder cannot be written, or another server uses it.
     """
 
-    def __init__(self, folder: Path, keep: int = 3) -> None:
+    def __init__(self, folder: Path, keep: int = DEFAULT_KEEP) -> None:
         if keep < 1:
             raise ConfigError(f"keep {keep} checkpoints: at least 1 is needed")
         self.folder = folder
@@ -170,13 +185,18 @@ class Checkpoints:
             self._draft = None
 
     def write(self, state: SavedState) -> Path:
-        """Write one checkpoint and drop the older ones beyond `keep`, or before if the disk has no room for one more.
+        """Write one checkpoint and thin out the older ones, or drop them before if the disk has no room for one more.
 
         Blocks while it writes: do not call it on the event loop.
 
         Raises:
             OSError: the disk is full or gone; the newest intact checkpoint is untouched.
         """
+        path = self._write_file(state)
+        self._thin_out(path)
+        return path
+
+    def _write_file(self, state: SavedState) -> Path:
         arrays = encode_state(state)
         path = self.folder / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
         draft = self._draft
@@ -204,9 +224,19 @@ class Checkpoints:
                 spare[-1].unlink()
         self._sync_folder()
         self._intact = path
-        for old in [p for p in self.paths() if _age(p) < _age(path)][self.keep - 1 :]:
-            old.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
+            write_json(self.folder / LATEST, {"name": path.name, "generation": state.config.generation})
         return path
+
+    def _thin_out(self, newest: Path) -> None:
+        """Delete checkpoints until at most `keep` are left, and the older ones leave space for two more."""
+        paths = [path for path in self.paths() if _age(path) <= _age(newest)]
+        needed_bytes = 2 * newest.stat().st_size
+        while len(paths) > self.keep or (
+            len(paths) > NUM_RECENT and shutil.disk_usage(self.folder).free < needed_bytes
+        ):
+            index = most_redundant([_age(path)[1] for path in paths])
+            paths.pop(index).unlink(missing_ok=True)
 
     def _sync_folder(self) -> None:
         folder = os.open(self.folder, os.O_RDONLY)
@@ -235,6 +265,81 @@ class Checkpoints:
             self._intact = path
             return replace(saved, term=max(saved.term, _age(paths[0])[0]))
         return None
+
+    def select(self, choice: str) -> SavedState:
+        """Read the checkpoint that `--resume` names.
+
+        Args:
+            choice: A file, by its path or its name in the folder; or a round, for the last checkpoint up to it.
+
+        Raises:
+            ConfigError: There is no such checkpoint, or it is damaged.
+        """
+        paths = self.paths()
+        if choice.isdecimal():
+            candidates = [path for path in paths if _age(path)[1] <= int(choice)]
+        else:
+            candidates = [path for path in (self.folder / choice, Path(choice)) if path.is_file()]
+        if not candidates:
+            listed = ", ".join(f"{_age(path)[1]} ({time.ctime(path.stat().st_mtime)})" for path in paths)
+            raise ConfigError(f"--resume {choice}: there is no such checkpoint in {self.folder}").with_hint(
+                f"give a file, or one of the rounds {listed}" if paths else "give the path of a checkpoint"
+            )
+        try:
+            saved = read(candidates[0])
+        except (LoscarError, OSError) as error:
+            raise ConfigError(f"--resume {choice}: {candidates[0]} cannot be used: {error}") from None
+        self._intact = candidates[0]
+        return saved
+
+    def _latest(self) -> tuple[Path | None, int]:
+        """Return the checkpoint that was written last and its generation, or None and 0 without a valid record."""
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+            record = json.loads((self.folder / LATEST).read_bytes())
+            if _NAME.fullmatch(record["name"]):
+                return self.folder / record["name"], int(record["generation"])
+        return None, 0
+
+    @property
+    def was_newest_deleted(self) -> bool:
+        """Whether the user has deleted the checkpoint that was written last, and none is newer."""
+        latest, _ = self._latest()
+        return latest is not None and all(_age(path) < _age(latest) for path in self.paths())
+
+    def restart_from(self, saved: SavedState) -> SavedState:
+        """Make a state the newest checkpoint, in a new generation that replaces whatever workers hold.
+
+        Checkpoints of later rounds move to the subdirectory `ABANDONED`, in place of those of an earlier rollback.
+
+        Raises:
+            OSError: The checkpoint cannot be written; the run is then as it was.
+        """
+        paths, (latest, latest_generation) = self.paths(), self._latest()
+        # The time makes the generation new even if the whole folder was restored from a backup.
+        generation = max(saved.config.generation + 1, latest_generation + 1, time.time_ns() // 10**6)
+        term = 1 + max([saved.term, *(_age(path)[0] for path in (*paths, latest) if path is not None)])
+        state = replace(saved.restarted(generation), term=term)
+        newest = self._write_file(state)
+        if undone := [path for path in paths if _age(path)[1] > saved.replica.position.round and path.exists()]:
+            shutil.rmtree(self.folder / ABANDONED, ignore_errors=True)
+            (self.folder / ABANDONED).mkdir()
+            for path in undone:
+                path.rename(self.folder / ABANDONED / path.name)
+        self._thin_out(newest)
+        return state
+
+
+def most_redundant(rounds: list[int]) -> int:
+    """Return the index of the checkpoint whose removal leaves the smallest gap relative to its age.
+
+    The newest `NUM_RECENT` and, if possible, the oldest are never chosen.
+
+    Args:
+        rounds: The checkpoints' rounds, newest first.
+    """
+    ages = [1 + max(0, rounds[0] - round_) for round_ in rounds]
+    inner = range(NUM_RECENT, len(rounds) - 1)
+    return min(inner, key=lambda index: ages[index + 1] / ages[index - 1], default=len(rounds) - 1)
 
 
 def _age(path: Path) -> tuple[int, int]:

@@ -1,10 +1,11 @@
 """The event log of a server, one JSON line per event, for audits and tests.
 
 A line is written before the event's consequences can reach a worker, so the log of a killed server lacks nothing that a
-worker knows. Successive server processes of a run append to one file.
+worker knows. Successive server processes of a run append to one file. When that has grown beyond its limit, its
+lines move to FILE.1, and replace the lines there.
 
     serving     a process started: pid
-    joined      name, slot
+    joined      name, slot, address, ticket
     gone        name, slot, reason, detail
     running     rounds are open: position, members, elapsed_s; recovered when the position is not the run's beginning;
                 remainder when the state came with what its rounds still had to carry, and aside: what that holds since
@@ -38,7 +39,10 @@ from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation import BucketWeights
+from loscar_wire.bounded_files import previous_log, rotate_if_large
 from loscar_wire.files import Expendable, append, open_to_append
+
+MAX_EVENT_BYTES = 64 << 20
 
 
 class EventLog:
@@ -47,12 +51,14 @@ class EventLog:
     Args:
         path: the file; made when missing.
         clock: seconds since 1970.
+        max_bytes: size at which the file is rotated.
 
     Raises:
         ConfigError: the file cannot be written.
     """
 
-    def __init__(self, path: Path, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, path: Path, clock: Callable[[], float] = time.time, max_bytes: int = MAX_EVENT_BYTES) -> None:
+        self._max_bytes = max_bytes
         self._path = path
         self._clock = clock
         try:
@@ -78,6 +84,8 @@ class EventLog:
         line = {"event": event, "time": round(self._clock(), 3), "term": term, **values}
         with self._expendable:
             append(self._file, json.dumps(line, separators=(",", ":")) + "\n")
+            if os.fstat(self._file.fileno()).st_size > self._max_bytes:
+                rotate_if_large(self._path, self._max_bytes)
 
     def note(self, effect: fx.ServerEffect, term: int) -> None:
         """Log an effect, if it is one of the events above."""
@@ -92,8 +100,8 @@ class EventLog:
 def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
     """An effect's line, without time and term; None if it has none."""
     match effect:
-        case fx.MemberJoined(name, slot):
-            return {"event": "joined", "name": name, "slot": slot}
+        case fx.MemberJoined(name, slot, caller):
+            return {"event": "joined", "name": name, "slot": slot, "address": caller.address, "ticket": caller.ticket}
         case fx.MemberGone(d):
             return {"event": "gone", "name": d.name, "slot": d.slot, "reason": d.reason.value, "detail": d.detail}
         case fx.RunStarted(position, members, elapsed_s, remainder, taken_in):
@@ -148,9 +156,10 @@ def read_weights(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
 
 
 def read_events(path: Path) -> list[dict[str, Any]]:
-    """The events of a file in order, without half-written lines."""
+    """The events of a file and of its rotated part in order, without half-written lines."""
     events = []
-    for line in path.read_text(encoding="utf-8", errors="replace").splitlines():
+    older = previous_log(path).read_bytes() if previous_log(path).exists() else b""
+    for line in (older + path.read_bytes()).decode(errors="replace").splitlines():
         try:
             events.append(json.loads(line))
         except ValueError:

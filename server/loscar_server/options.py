@@ -48,8 +48,11 @@ class ServerOptions:
     events: Path | None = option(None, "append a JSON line for every event and round", "FILE")
     checkpoints: Path | None = option(None, "write the run's state here regularly", "DIR")
     checkpoint_every_s: float = option(60.0, "how often", "TIME", above=0)
-    keep: int = option(3, "how many of the newest are kept; the disk needs room for 2", "N", least=1)
-    resume: bool = option(False, "go on from the newest checkpoint")
+    keep: int = option(10, "how many are kept: the newest 3, and older ones at growing intervals", "N", least=1)
+    resume: bool | str = option(
+        False, "continue from the newest checkpoint, or roll the run back to this file or round", "CHECKPOINT"
+    )
+    init_from: Path | None = option(None, "take the initial model from this safetensors file or checkpoint", "FILE")
     config: RunConfig = field(default_factory=RunConfig)
     given: frozenset[str] = frozenset()
     limits: ServerLimits = field(default_factory=ServerLimits)

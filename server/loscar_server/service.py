@@ -16,13 +16,14 @@ from functools import lru_cache
 
 import grpc
 
-from loscar_core.errors import LoscarError, MalformedError, NoModelError
+from loscar_core.errors import LoscarError, MalformedError, NoModelError, StopDeniedError
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import JOINED, PACKED, HeartbeatReply, Hello, StopRun, VectorChunk
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
+from loscar_core.server.members import Caller
 from loscar_core.server.stage import Phase
 from loscar_core.server.status import RunStatus, status_of
 from loscar_server.admission import Context, Door, stalled
@@ -36,7 +37,7 @@ from loscar_wire.mapping import decode_worker_message, encode_server_message, jo
 from loscar_wire.outbox import Outbox
 from loscar_wire.pieces import layout_to_pb, position_to_pb
 from loscar_wire.status import to_json
-from loscar_wire.tickets import Issuer
+from loscar_wire.tickets import Issuer, revoked_error
 from loscar_wire.transport import SERVICE
 
 log = logging.getLogger("loscar.server")
@@ -66,7 +67,7 @@ MAX_TICK_S = 1.0
 class _Stream:
     """A stream of a member, or of a worker that is joining."""
 
-    address: str
+    caller: Caller
     outbox: Outbox
     name: str = ""
     closing: asyncio.Event = field(default_factory=asyncio.Event)
@@ -145,8 +146,8 @@ class ParameterService:
 
     async def train(self, _: AsyncIterator[bytes], context: Context) -> None:
         """Serve one member's stream, from its hello to its end."""
-        async with self._door.member(context) as address:
-            await self._member_stream(_Stream(address, Outbox(self.clock)), context)
+        async with self._door.member(context):
+            await self._member_stream(_Stream(await self._door.caller(context), Outbox(self.clock)), context)
 
     async def _member_stream(self, stream: _Stream, context: Context) -> None:
         self._peers += 1
@@ -202,13 +203,15 @@ class ParameterService:
                 if JOINED in message.capabilities:
                     stream.outbox.join = _join
                 stream.unpacks = PACKED in message.capabilities
-            effects = self.machine.received(peer, message, now)
+            effects = self.machine.received(peer, message, now, stream.caller)
             if isinstance(message, StopRun) and self.machine.end_is_known:
                 self._end_known.set()
         except LoscarError as error:
             effects = self.machine.refuse(peer, error, now)
         except Exception as error:
-            log.error("a message of %s %s caused an error in the server", stream.address, stream.name, exc_info=error)
+            log.error(
+                "a message of %s %s caused an error in the server", stream.caller.address, stream.name, exc_info=error
+            )
             effects = self.machine.refuse(peer, LoscarError(f"{type(error).__name__} in the server"), now)
         self._carry_out(effects)
 
@@ -265,7 +268,7 @@ class ParameterService:
             case fx.Refused(peer, error):
                 stream = self._streams.get(peer)
                 if stream is not None:
-                    self._door.note(stream.address, stream.name, error)
+                    self._door.note(stream.caller.address, stream.name, error)
             case fx.MemberGone(departure):
                 self._averages.gone(departure)
             case fx.RunStarted(position):
@@ -296,6 +299,7 @@ class ParameterService:
             if now >= looked + MAX_TICK_S:
                 looked = now
                 self._drop_stalled(now)
+                self._drop_revoked()
                 self._averages.look()
             due = self.machine.next_wakeup()
             wait = MAX_TICK_S if due is None else min(MAX_TICK_S, max(0.001, due - self.clock()))
@@ -307,6 +311,12 @@ class ParameterService:
             since = stream.outbox.busy_since
             if since is not None and now >= since + self._door.limits.stall_s:
                 self._refuse(peer, stalled(self._door.limits.stall_s))
+
+    def _drop_revoked(self) -> None:
+        """End the streams whose tickets were withdrawn."""
+        for peer, stream in list(self._streams.items()):
+            if stream.caller.ticket in self._door.revoked and not stream.outbox.closing:
+                self._refuse(peer, revoked_error(stream.caller.ticket))
 
     def stop(self, why: str) -> None:
         """End the run after the open round."""
@@ -372,6 +382,10 @@ class ParameterService:
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self._door.request(pb.StopRequest, data, context)
+        caller = await self._door.caller(context)
+        if not caller.may_stop:
+            await self._door.refuse(context, StopDeniedError(f"the ticket {caller.ticket} may not stop the run"))
+        self._observe(fx.Notice(f"a client ({caller}) asked to stop the run"))
         self.stop("".join(c if c.isprintable() else "?" for c in request.why[:500]) or "asked to stop")
         if self.machine.replica is not None:
             with contextlib.suppress(TimeoutError):  # then the next server ends the run, should this one die
@@ -402,6 +416,7 @@ class ParameterService:
         await self._door.request(pb.FetchModelRequest, data, context)
         try:
             async with self._door.fetch(context):
+                self._observe(fx.Notice(f"a client ({await self._door.caller(context)}) fetches the model"))
                 await self._send_model(context)
         finally:
             if not self._door.fetching:

@@ -147,7 +147,7 @@ class Audit:
             own = last.own.get(worker.engine.incarnation)  # none if it came at the very end
             if worker.began and not all(worker.engine.incarnation in end for end in ends):
                 continue  # it came when the end had begun
-            skipped = f"the final round did not wait for worker {worker.name},"
+            skipped = f"the final model lacks the last progress of worker {worker.name}: it has taken no steps"
             if any(isinstance(event, fx.Notice) and event.text.startswith(skipped) for event in self.events):
                 continue  # An idle worker has no weight, and the log has said so.
             if self.complete and worker.finished and own is not None:

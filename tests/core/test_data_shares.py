@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from collections import Counter
 
@@ -13,6 +14,7 @@ from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, Reas
 from loscar_core.protocol.shares import ENDLESS, DataShare, joined, samples, without
 from loscar_core.server.shares import ShareBook
 from loscar_core.worker.shares import Share
+from loscar_wire.pieces import share_from_pb, share_to_pb
 
 LEASE_S = 15.0
 
@@ -260,3 +262,68 @@ def test_numbers_without_an_end_are_refused() -> None:
     for told in (DataShare("data", 0), DataShare("data", 9, below=ENDLESS), DataShare("data", 9, held=((5, ENDLESS),))):
         with pytest.raises(MalformedError):
             ShareBook(LEASE_S).exchange(b"w", told, 0.0)
+
+
+def test_false_report_near_the_end_of_the_numbers_does_not_break_other_workers() -> None:
+    for claim in (ENDLESS - 1, ENDLESS // 2 - 1, ENDLESS // 4 - 1):
+        book, share = ShareBook(LEASE_S), Share(DataShare("data", 100), 4)
+        share.begin(across=True)
+        for false in (DataShare("data", 100, below=claim), DataShare("data", 100, held=((0, claim),))) * 3:
+            with contextlib.suppress(MalformedError):
+                book.exchange(b"liar", false, 0.0)
+            share.hear(book.exchange(b"honest", share.report(), 0.0))
+            assert share.take()
+            share.trained(1)
+
+
+def test_fragmenting_reports_keep_the_checkpoint_readable() -> None:
+    book = ShareBook(LEASE_S)
+    for first in range(0, 200_000, 8000):
+        scattered = tuple((number, number + 1) for number in range(first, first + 8000, 2))
+        book.exchange(b"liar", DataShare("data", 10**9, trained=scattered), 0.0)
+    [saved] = book.saved()
+    assert share_from_pb(share_to_pb(saved)) == saved
+
+
+def test_one_worker_cannot_use_up_the_data_sets_or_block_a_name_after_leaving() -> None:
+    book = ShareBook(LEASE_S)
+    book.exchange(b"wrong", DataShare("data", 99, wanted=8), 0.0)
+    for number in range(63):
+        book.exchange(b"wrong", DataShare(f"set {number}", 1), 0.0)
+    with pytest.raises(ConfigError, match="at most 64 data sets"):
+        book.exchange(b"wrong", DataShare("one more", 1), 0.0)
+    assert book.exchange(b"honest", DataShare("other", 10, wanted=1), 0.0).held
+    book.leave(b"wrong")
+    assert book.exchange(b"honest", DataShare("data", 100, wanted=1), 0.0).held == ((0, 1),)
+
+
+@pytest.mark.parametrize("num_paused", [1, 2])
+def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_paused: int) -> None:
+    """The pause holds the low watermark back, so the other workers collect hundreds of trained ranges."""
+    book, trained = ShareBook(LEASE_S), Counter[int]()
+    shares = {bytes([number]): Share(DataShare("data", 10**7), 4) for number in range(4)}
+    paused = list(shares)[:num_paused]
+    for share in shares.values():
+        share.begin()
+    for tick in range(700):
+        if tick == 600:
+            for worker in paused:
+                book.leave(worker)
+                del shares[worker]
+        for worker, share in shares.items():
+            if (worker not in paused or tick < 5) and (batch := share.take()):
+                share.stepped()
+                trained.update(number for first, stop in batch for number in range(first, stop))
+            share.hear(book.exchange(worker, share.report(), 0.0))
+    assert max(trained.values()) == 1
+    assert set(range(1000)) <= trained.keys()
+
+
+def test_batch_size_may_change_between_passes() -> None:
+    share = Share(DataShare("data", 100), 4)
+    share.hear(DataShare("data", 100, held=((0, 100),)))
+    share.begin()
+    assert share.take() == [(0, 4)]
+    share.trained(1)
+    share.begin(size=16)
+    assert share.take() == [(4, 20)]

@@ -63,7 +63,7 @@ def test_every_line_of_a_run_names_run_and_worker(processes: Processes) -> None:
     assert {line["role"] for line in served} == {"server"}
     assert {line["worker"] for line in served} == {None}
     assert {(line["run"], line["run_id"]) for line in served} == {("logged", server.run_id)}
-    assert "w0 joined at slot 0" in [line["message"] for line in served]
+    assert "w0 joined at slot 0 (address 127.0.0.1)" in [line["message"] for line in served]
     assert {"debug", "info"} <= {line["level"] for line in served}
 
 

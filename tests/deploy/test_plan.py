@@ -75,7 +75,11 @@ def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> N
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--workers 4 --link rtt=50ms,rate=100mbit", r"\d\.\d× to \d\.\d× over the fastest machine alone"),
+        pytest.param(
+            "--workers 4 --link rtt=50ms,rate=100mbit",
+            r"\d\.\d× to \d\.\d× over the fastest machine alone",
+            marks=pytest.mark.slow,
+        ),
         ("--workers 2 --slowdown 1,10 --link rtt=50ms,rate=100mbit", "none"),
         pytest.param("--workers 4 --link rtt=50ms,rate=1mbit", "none", marks=pytest.mark.slow),
     ],
@@ -144,7 +148,7 @@ def test_the_servers_memory_is_what_a_round_allocates(value_type: ValueType) -> 
     assert fetched.size == dimension
     config = RunConfig(value_type=value_type, final_round=FinalRound.NONE)
     asked = Question(dimension, (Seat(1.0, SLOW, workers),), config)
-    course = Course(steps=1.0, overlap_steps=1.0, idle=0.0, wire_up=0.0, wire_down=0.0, up=0.0, down=0.0)
+    course = Course(steps=1.0, overlap_steps=1.0, idle=0.0, wire_up=0.0, wire_down=0.0, up=0.0, down=0.0, round_s=1.0)
     _, expected = Plan(asked, count, value_type, 0.0, 1.0, 1.0, (course,), 0.0, 0.0).memory()
     assert 0.7 * expected < peak <= 1.05 * expected
 
@@ -185,7 +189,7 @@ def test_a_simulated_run_is_as_planned(setting: str, capsys: pytest.CaptureFixtu
             wire[0] -= plan["start_bytes"]  # the first worker hands over the initial model, which the others have
         for sent in wire:
             # Joining and leaving take some bytes more.
-            assert sent == pytest.approx(days * plan[f"worker_bytes_{way}_per_day"], rel=0.1, abs=300)
+            assert sent == pytest.approx(days * plan[f"worker_bytes_{way}_per_day"][0], rel=0.1, abs=300)
     for measured, idle in zip(run["idle_fraction"], plan["idle_fraction"], strict=True):
         assert measured == pytest.approx(idle, rel=0.1, abs=0.01)
     for steps, expected in zip(run["steps"], plan["steps_per_round"], strict=True):
@@ -221,10 +225,10 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
         assert (worker.server, worker.task, worker.workers) == ("TICKET", "my_task:make", "8")
     assert lines["loop"] == 'with loscar.join("TICKET", model) as session:'
 
-    assert plan["server_bytes_in_per_day"] == 8 * plan["worker_bytes_up_per_day"]
-    assert plan["server_bytes_out_per_day"] == 8 * plan["worker_bytes_down_per_day"]
+    assert plan["server_bytes_in_per_day"] == pytest.approx(sum(plan["worker_bytes_up_per_day"]))
+    assert plan["server_bytes_out_per_day"] == pytest.approx(sum(plan["worker_bytes_down_per_day"]))
     per_day = plan["round_wire_bytes_up"] * 86_400 / plan["round_seconds"]
-    assert 0 < plan["worker_bytes_up_per_day"] - per_day < 1e7  # heartbeats
+    assert 0 < plan["worker_bytes_up_per_day"][0] - per_day < 1e7  # heartbeats
     assert len(plan["idle_fraction"]) == len(plan["overlap_steps"]) == 8
 
 
@@ -280,3 +284,16 @@ def test_the_pages_example_prints_what_the_page_shows(capsys: pytest.CaptureFixt
         assert main(shlex.split(command)[1:]) == 0
         printed = [line.rstrip() for line in capsys.readouterr().out.strip().splitlines()]
         assert printed == shown.strip().splitlines()
+
+
+@pytest.mark.parametrize("slowdown", ["1,1.5,10", pytest.param("1,1,100", marks=pytest.mark.slow)])
+def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.CaptureFixture[str]) -> None:
+    links = "lan;rtt=30ms,up=10mbit,down=100mbit;lan"
+    arguments = ["--params", "135e6", "--step-time", "0.3s", "--workers", "3", "--slowdown", slowdown, "--link", links]
+    assert main(["plan", *arguments, "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert plan["flight_seconds"] <= plan["round_seconds"]
+    fast, remote, slow = plan["worker_bytes_up_per_day"]
+    assert 0.5 < remote / (10e6 / 8 * 86_400) <= 1
+    assert slow < fast / 2, "a worker sends values only if it has taken a step since the last time"
+    assert plan["server_bytes_in_per_day"] == pytest.approx(fast + remote + slow)

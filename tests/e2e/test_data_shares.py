@@ -41,15 +41,14 @@ def said_to_be_trained(checkpoint: Path) -> Counter[int]:
 @pytest.mark.parametrize(
     "kind",
     [
-        "torch",
-        *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("files", "script")),
+        *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("torch", "files", "script")),
         *map(with_library, LIBRARIES),
     ],
 )
 def test_every_sample_is_trained_whatever_fails(kind: str, processes: Processes, tmp_path: Path) -> None:
     saved = tmp_path / "saved"
     flags = ["--run-id", "shared", "--checkpoints", str(saved), "--checkpoint-every", "1s", "--lease", "4s"]
-    flags += ["--recover-after", "20s"]  # so long the run's end may wait for the doomed one
+    flags += ["--recover-after", "6s"]  # so long the run's end may wait for the doomed one
     server = processes.server(*flags, "--workers", "3")
 
     def start(name: str, pause_s: float) -> Process:

@@ -23,7 +23,7 @@ from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
 
 import loscar
-from loscar_core.errors import AuthenticationError, ConnectError, LoscarError, TicketError
+from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError, StopDeniedError, TicketError
 from loscar_deploy.cli.main import main
 from loscar_deploy.common.certs import make_identity
 from loscar_deploy.run.client import Client
@@ -90,10 +90,11 @@ def test_an_invitation_waits_for_a_server_that_is_just_beginning(processes: Proc
     assert "loscar worker --join loscar://127.0.0.1:" in invitation.out
 
 
+@pytest.mark.slow
 def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     processes: Processes, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A member's connection goes on when its ticket ends, and no other one begins."""
+    """Withdrawing a ticket disconnects its worker, and no other connection begins with it."""
     listen, kept = free_address(), str(tmp_path / "kept")
     flags = [*FLAGS, "--advertise", "127.0.0.1", "--checkpoints", kept, "--resume"]
 
@@ -106,8 +107,14 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     own = json.loads(server.out)["join"]
     assert f"\nloscar worker --join {own}\n" in invite()
     anna = json.loads(invite("--name", "anna", "--expires", "7d", "--json"))["join"]
-    session = loscar.join(anna, torch.nn.Linear(3, 2))
+    revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
+    session = loscar.join(own, torch.nn.Linear(3, 2), name="b")
+    assert main(["invite", kept, "--withdraw", "Anna"]) == ConfigError.exit_code
+    assert "the names of the valid tickets are 1, anna" in capsys.readouterr().err
     invite("--withdraw", "anna")
+    with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
+        wait_until(revoked.step, "its worker is disconnected")
+    revoked.close()
     with pytest.raises(TicketError, match="the ticket anna has been withdrawn") as refused:
         ask(anna)
     assert "loscar invite" in refused.value.hint
@@ -115,7 +122,6 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
         ask(Issuer(Path(kept)).ticket("late", int(time.time()) - 1))
     reached = session.engine.anchor.position.round
     wait_until(lambda: session.step() or session.engine.anchor.position.round > reached + 2, "it trains on")
-    assert session.average(torch.ones(2)).tolist() == [1, 1], "which needs a further call"
     assert session.reconnects == 0
     monkeypatch.setenv("LOSCAR_JOIN", f"@{kept}/ticket")
     for command in (["status"], ["fetch", "--out", str(tmp_path / "model.safetensors")], ["stop"]):
@@ -130,6 +136,46 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     assert ask(own).term == 2
     with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
         ask(anna)
+
+
+def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoints", str(tmp_path))
+    issuer = Issuer(tmp_path)
+    anna, admin = issuer.ticket("anna"), issuer.ticket("admin", may_stop=True)
+    with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
+        server.says("w joined at slot 0 (ticket anna, address 127.0.0.1)")
+        assert [(member.ticket, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
+        assert main(["fetch", "--join", anna, "--out", str(tmp_path / "model.safetensors")]) == 0
+        server.says("a client (ticket anna, address 127.0.0.1) fetches the model")
+        assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
+        server.says("the ticket anna may not stop the run")
+        with pytest.raises(StopDeniedError):
+            session.stop_run()
+        session.halves[0].loop.stop_run("a client that does not check")
+        server.says("worker w (ticket anna, address 127.0.0.1) asked to stop the run, but its ticket does not allow")
+        assert not ask(anna).stop_reason
+        assert main(["stop", "--join", admin]) == 0
+        server.says("a client (ticket admin, address 127.0.0.1) asked to stop the run")
+        assert session.finish()
+
+
+def test_worker_whose_ticket_may_not_stop_the_run_still_ends_it_at_max_steps(
+    processes: Processes, tmp_path: Path
+) -> None:
+    processes.server("--workers", "1", "--max-steps", "5", "--advertise", "127.0.0.1", "--tickets", str(tmp_path))
+    with loscar.join(Issuer(tmp_path).ticket("anna"), torch.nn.Linear(3, 2)) as session:
+        wait_until(lambda: session.step() or session.finished, "the run ends")
+
+
+@pytest.mark.slow
+def test_member_whose_ticket_has_expired_keeps_training_and_averaging(processes: Processes, tmp_path: Path) -> None:
+    processes.server(*FLAGS, "--advertise", "127.0.0.1", "--tickets", str(tmp_path))
+    model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
+    with loscar.join(Issuer(tmp_path).ticket("anna", expires), model) as session:
+        wait_until(lambda: session.step() or time.time() > expires, "the ticket expires")
+        assert session.average(torch.ones(2)).tolist() == [1, 1], "which needs a further call"
+        assert session.reconnects == 0
+        session.close()
 
 
 def test_through_a_forwarder_that_comes_and_goes(

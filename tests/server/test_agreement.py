@@ -24,7 +24,7 @@ from loscar_core.selection.top_k import top_k
 from loscar_wire._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "f05fca3c",
+    "messages": "7ca17cd6",
     "values": "3fa97871",
     "indices": "fb9d4a83",
     "selections": "b22a5e71",

@@ -356,6 +356,7 @@ def test_other_files_are_left_alone(tmp_path: Path, two_states: list[SavedState]
             checkpoints.write(saved)
         assert len(checkpoints.paths()) == 1
     assert sorted(p.name for p in tmp_path.iterdir() if p.name[0] != "s" or "1-2" in p.name) == [
+        "latest.json",
         "lock",
         "model.safetensors",
         "notes.txt",
@@ -388,7 +389,7 @@ import numpy as np
 from dataclasses import replace
 from loscar_core.protocol.history import Position
 from loscar_server.checkpoint import Checkpoints
-checkpoints = Checkpoints(Path(sys.argv[1]))
+checkpoints = Checkpoints(Path(sys.argv[1]), keep=3)
 saved = checkpoints.newest()
 values = np.resize(saved.replica.vector, 40)
 while True:
@@ -417,7 +418,9 @@ def test_a_server_that_is_killed_while_it_writes_leaves_a_whole_one(
             assert found is not None
             assert found.replica.position.round in (told, told + 1)
             assert (found.replica.vector == found.replica.position.round).all()
-            assert len(checkpoints.paths()) <= 4, "one more than are kept, when it was killed before it had tidied up"
+            assert len(checkpoints.paths()) <= checkpoints.keep + 1, (
+                "one more than are kept, when it was killed before it had tidied up"
+            )
         assert not list(folder.glob("*.part"))
 
 

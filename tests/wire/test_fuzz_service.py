@@ -281,9 +281,8 @@ def test_garbage_in_other_calls_is_refused_like_that_on_a_stream(town: Town) -> 
     town.honest_round()
 
 
-@pytest.mark.parametrize(
-    "method", [TRAIN, *(pytest.param(m, marks=pytest.mark.slow) for m in (STATUS, STOP, FETCH_MODEL, AVERAGE))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("method", [TRAIN, STATUS, STOP, FETCH_MODEL, AVERAGE])
 def test_a_message_beyond_the_limit_is_refused_and_not_kept(town: Town, method: str) -> None:
     before = town.resident_bytes()
     for _ in range(20):

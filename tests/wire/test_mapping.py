@@ -158,6 +158,8 @@ def message(kind: type) -> st.SearchStrategy[Any]:
         special = {"elapsed_s": TIMES | st.just(-1.0)}
     if kind in (m.StopRun, m.Leave, m.Goodbye):
         special = {"why" if kind is m.StopRun else "detail": LINES}
+    if kind is m.LogMessage:
+        special = {"text": LINES}
     if kind is m.Hello:
         special = {"protocol_version": st.just(PROTOCOL_VERSION), "elapsed_s": TIMES}
     if kind is m.Welcome:

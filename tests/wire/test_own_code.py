@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
 from loscar_core.errors import ConfigError
+from loscar_core.methods import Method
 from loscar_wire.own_code import load_method
 
 METHOD = """
@@ -74,3 +77,32 @@ def test_errors(text: str, said: str) -> None:
     with pytest.raises(ConfigError) as raised:
         load_method(text)
     assert said in str(raised.value)
+
+
+@dataclass(frozen=True)
+class WithOptions(Method):
+    nesterov: bool = False
+    schedule: str = "cosine"
+    note: str | None = None
+    warmup: int | None = 10
+    norm: Literal["l1", "l2"] = "l2"
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        WithOptions(),
+        WithOptions(nesterov=True, warmup=None, norm="l1"),
+        *(WithOptions(schedule=text, note=text) for text in ("", "none", " a, b=c ", "50%2C", "'quoted'")),
+    ],
+    ids=str,
+)
+def test_options_of_a_custom_method_survive_the_way_to_the_workers(method: Method) -> None:
+    assert load_method(method.text()) == method
+
+
+def test_boolean_and_literal_options_are_parsed_strictly() -> None:
+    assert load_method(f"{WithOptions.name}:nesterov=False,schedule=linear") == WithOptions(schedule="linear")
+    for option, message in (("nesterov=maybe", "is not true or false"), ("norm=l3", "is not one of l1, l2")):
+        with pytest.raises(ConfigError, match=message):
+            load_method(f"{WithOptions.name}:{option}")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import signal
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar_core.errors import ConfigError
+from loscar_worker import startup
 from loscar_worker.loaders import SharedLoaders
 
 pytestmark = pytest.mark.timeout(150)
@@ -85,7 +87,7 @@ def test_a_script_that_ends_or_dies_early_holds_up_nobody(processes: Processes, 
 
     broken, unhappy = (script.with_name(name) for name in ("broken.py", "unhappy.py"))
     broken.write_text(SCRIPT.replace("with torch.no_grad", "raise ArithmeticError\nwith torch.no_grad"))
-    unhappy.write_text(SCRIPT.replace("with torch.no_grad", "sys.exit('no luck')\nwith torch.no_grad"))
+    unhappy.write_text(SCRIPT.replace("with torch.no_grad", "raise SystemExit('no luck')\nwith torch.no_grad"))
     ends, fails, gives_up, killed = (
         attached(processes, server, sys.executable, path, tmp_path / "m", 0, epochs)
         for path, epochs in ((script, 20), (broken, 20), (unhappy, 20), (script, 10**6))
@@ -250,6 +252,7 @@ def test_a_critic_that_is_frozen_at_the_first_step_is_averaged(processes: Proces
             assert all(torch.equal(value, final[name]) for name, value in later.items())
 
 
+@pytest.mark.slow
 def test_a_notebooks_cells_join_with_all_their_models_each_time(processes: Processes) -> None:
     """Resumed ones, interrupted ones, and new ones while a traceback keeps the old alive."""
     server = processes.server("--workers", "1", "--duration", "1h")
@@ -417,6 +420,95 @@ def test_a_shared_loader_outlives_its_run() -> None:
         with shared.watched():
             assert sorted(torch.cat([numbers for (numbers,) in loader]).tolist()) == list(range(10))
         shared.require()
+
+
+def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:
+    return DataLoader(TensorDataset(torch.randn(length, 4), torch.arange(length)), batch_size, shuffle=True)
+
+
+@pytest.fixture
+def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
+    """A function that takes one step within `attach(share_data=True)`."""
+    server = processes.server("--workers", "1", "--duration", "1h")
+    model = nn.Linear(4, 1)
+    optimizer = SGD(model.parameters(), lr=0.01)
+
+    def step(inputs: Tensor) -> None:
+        model(inputs).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    with loscar.attach(server.address, share_data=True):
+        yield step
+    assert status_of(server.address).epochs > 0, "the server has assigned data"
+
+
+def test_loaders_of_equal_length_are_read_together_in_different_orders(train_step: Callable[[Tensor], None]) -> None:
+    first, second = indexed_loader(64, 8), indexed_loader(64, 8)
+    for left, right in ((first, second), (first, first)):
+        for (a, a_indices), (b, b_indices) in zip(left, right, strict=True):
+            assert not torch.equal(a_indices, b_indices)
+            train_step(a - b)
+
+
+def test_batch_size_changes_between_epochs(train_step: Callable[[Tensor], None]) -> None:
+    for batch_size in (8, 16, 4):
+        for inputs, _ in indexed_loader(64, batch_size):
+            assert len(inputs) == batch_size
+            train_step(inputs)
+
+
+def test_passes_without_steps_yield_each_sample_once(train_step: Callable[[Tensor], None]) -> None:
+    """Gradients are enabled while the loader is read, as when `no_grad` stands inside the loop."""
+    train, trained = indexed_loader(50, 8), Counter[int]()
+    for epoch in range(6):
+        for inputs, indices in train:
+            train_step(inputs)
+            trained.update(indices.tolist() if epoch else [])
+        for loader in (train, indexed_loader(50, 7), indexed_loader(30, 8)):
+            evaluated = torch.cat([indices for _, indices in loader])
+            assert sorted(evaluated.tolist()) == list(range(len(loader.dataset)))  # type: ignore[arg-type]
+    assert max(trained.values()) - min(trained.values()) <= 2, "the assignment goes through whole epochs"
+
+
+def test_unshuffled_training_beside_shuffled_validation_is_reported(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = processes.server("--workers", "1", "--duration", "1h")
+    model = nn.Linear(4, 1)
+    optimizer = SGD(model.parameters(), lr=0.01)
+    with loscar.attach(server.address, share_data=True):
+        list(indexed_loader(8, 4))
+        for _ in range(101):
+            optimizer.step()
+    assert "the data is not split among the workers" in caplog.text
+
+
+EXIT_PROBE = """
+import multiprocessing, sys, threading
+from loscar_worker.exit_status import ExitWatcher
+
+watcher = ExitWatcher()
+threading._register_atexit(lambda: print("failed" if watcher.failure() else "succeeded", flush=True))
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "reports"),
+    [
+        ("raise SystemExit('bad data')", ["failed"]),
+        ("exit(2)", ["failed"]),
+        ("sys.exit(1)", ["failed"]),
+        ("1 / 0", ["failed"]),
+        ("raise SystemExit(0)", ["succeeded"]),
+        ("try: sys.exit(1)\nexcept SystemExit as error: assert error.code == 1", ["succeeded"]),
+        ("p = multiprocessing.Process(target=lambda: 1 / 0); p.start(); p.join()", ["failed", "succeeded"]),
+    ],
+)
+def test_exit_handler_knows_whether_the_script_failed(ending: str, reports: list[str], processes: Processes) -> None:
+    script = processes.python("-c", EXIT_PROBE + ending, PYTHONPATH=startup.__path__[0])
+    assert (script.wait() != 0) is (reports[-1] == "failed")
+    assert script.out.split() == reports
 
 
 def test_a_model_does_not_join_twice(processes: Processes) -> None:

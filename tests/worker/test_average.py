@@ -355,7 +355,7 @@ def test_calls_that_break_the_rules_are_refused_by_name_and_hold_nothing(process
         ((), "MalformedError: a call for an average ended in the middle"),
         ((values,), "MalformedError: a call for an average has to begin with its description"),
         ((b"",), "MalformedError: an empty request for an average"),
-        ((encode_call(wrong_run),), "WrongRunError: an average in run 3f3f"),
+        ((encode_call(wrong_run),), "WrongRunError: this server does not hold run 3f3f"),
         ((encode_call(stranger),), "ConnectError: this worker is not a member of the run yet"),
         ((call(secret=b"x" * 16),), "MalformedError: an incarnation that is another worker's"),
         ((call(label=""),), "MalformedError: a label of an average"),

@@ -401,9 +401,8 @@ def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
     bench.deliver()
     for half in [*bench.halves * 3, *quick * 20]:
         bench.step(half)
-    waiting = [values.dtype for update in slow.mailbox.updates for values in update.values]
-    assert waiting
-    assert {*waiting} == {torch.bfloat16}
+    waiting = {values.dtype for update in slow.mailbox.updates for values in update.values}
+    assert waiting == {torch.bfloat16, torch.float32}, "single averages are bfloat16, and their sums float32"
     for _ in range(1000):
         for half in bench.halves:
             bench.step(half)

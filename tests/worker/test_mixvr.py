@@ -49,7 +49,7 @@ def test_the_budget_is_split(budget: int, share: float, local: int, averaging: i
         ("mixvr:share=1", "outside \\(0, 1\\)"),
         ("mixvr:gamma=0", "gamma=0 is outside"),
         ("mixvr:beta=2", "beta=2 is outside"),
-        ("mixvr:budget=many", "not a number"),
+        ("mixvr:budget=many", "not an integer"),
         ("mixvr:budget=" + "9" * 400, "is not in 1"),
         ("mixvr:budget=-3", "is not in 1"),
     ],

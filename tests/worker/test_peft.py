@@ -211,3 +211,26 @@ def test_a_sentence_transformer_of_another_size_is_refused(tmp_path: Path) -> No
     save_pretrained(source, tmp_path / "out", *fetched)
     written = load_file(tmp_path / "out" / "model.safetensors")
     assert all(torch.equal(written[name], value) for name, value in ours.items())
+
+
+def test_settings_that_change_the_meaning_of_adapters_are_compared(processes: Processes) -> None:
+    import peft
+
+    def model(alpha: int = 8, dropout: float = 0.0, labels: str = "abc", **config: Any) -> nn.Module:
+        pretrained = base()
+        pretrained.config.update({"id2label": dict(enumerate(labels)), **config})
+        options: dict[str, Any] = {"r": 2, "target_modules": ["c_attn"], "fan_in_fan_out": True}
+        return peft.get_peft_model(pretrained, peft.LoraConfig(lora_alpha=alpha, lora_dropout=dropout, **options))
+
+    server = processes.server("--workers", "1")
+    first = loscar.join(server.address, model(), name="first")
+    for other, message in (
+        (model(alpha=64), "lora_alpha is 64 in this worker, but 8 in the run"),
+        (model(labels="acb"), r"config.id2label\[1\] is c in this worker, but b in the run"),
+        (model(activation_function="relu"), "config.activation_function is relu in this worker, but gelu_new"),
+    ):
+        with pytest.raises(loscar.WrongModelError, match=message):
+            loscar.join(server.address, other, name="other")
+    harmless = model(dropout=0.1, use_cache=False, resid_pdrop=0.3, _name_or_path="/another/disk")
+    loscar.join(server.address, harmless, name="harmless").close()
+    first.close()

@@ -115,7 +115,7 @@ def test_a_worker_comes_back_without_a_second_model(dtype: torch.dtype, missed: 
 def test_averages_wait_for_a_long_step_in_files(room: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path if room else tmp_path / "gone"))
     pair = Pair(torch.float32)
-    with at_most((0.5 if room else 1.1) * 4 * SIZE):  # with the server's
+    with at_most((0.5 if room else 1.7) * 4 * SIZE):  # with the server's; sums of averages are float32
         pair.rounds(70)
     assert (str(tmp_path) in Path("/proc/self/maps").read_text(encoding="utf-8")) is room
     pair.worker.halves[0].merge_waiting()

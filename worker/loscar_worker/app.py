@@ -11,20 +11,29 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from loscar_core.errors import ConfigError, InterruptedRunError, RunOverError, ServerLostError, SystemRefusedError
+from loscar_core.errors import (
+    ConfigError,
+    ConnectError,
+    InterruptedRunError,
+    RunOverError,
+    ServerLostError,
+    SystemRefusedError,
+    WrongRunError,
+)
+from loscar_wire.bounded_files import append_to_series
 from loscar_wire.end_signals import EndSignals
-from loscar_wire.files import Expendable, append, open_to_append, write_json
+from loscar_wire.files import Expendable, write_json
 from loscar_wire.model_file import run_ended_with, save_model
 from loscar_worker.evaluation import EvaluationWriter, LiveVector
 from loscar_worker.joining import join
 from loscar_worker.observer import Observer
-from loscar_worker.options import WorkerOptions
+from loscar_worker.options import WorkerOptions, parse_metadata
 from loscar_worker.places import GPUS
 from loscar_worker.round_record import RoundRecord
 from loscar_worker.session import Session
@@ -39,6 +48,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("loscar.worker")
 
 DURATIONS_KEPT = 8192
+
+EXTENSION_TIMEOUT_S = 3.0
+"""How long a worker that has the final model of its --run-id looks for a server that continues the run."""
+
+HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
+"""Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
 
 OUTPUTS = ("result", "rounds_log", "save_model", "save_last", "state", "evaluation")
 """Options that name an output file."""
@@ -170,8 +185,9 @@ def run_worker(
         saved = None
     if options.save_model is not None:  # if it was taken away, the run's end has to be seen again
         over = bytes.fromhex(run_ended_with(options.save_model))
-    if over and over == options.run_id:
-        return _stay_away(options, "the run of this --run-id is over: this worker has been there")
+    has_seen_end = bool(options.run_id) and over.startswith(options.run_id)
+    if has_seen_end:  # Only a server that has extended the run has work for this worker.
+        options = replace(options, connect_timeout_s=min(options.connect_timeout_s, EXTENSION_TIMEOUT_S))
     stopper = Stopper()
     stopper.install()
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
@@ -181,51 +197,52 @@ def run_worker(
     task.make_optimizer(model)  # torch's first one imports its compiler for seconds: before the run, not in it
     books = None if books_of is None else books_of(model, None if saved is None else saved["books"])
     timer = StepTimer(options.step_time_s, options.slowdown, None if metrics is None else metrics.stepped)
-    with contextlib.ExitStack() as files:
-        try:
-            session = stopper.join(lambda: _join(options, model, files, saved, over, metrics, books))
-        except RunOverError as error:
-            if not error.been_there:
-                raise  # it has come for another run than the one that this server still has
-            return _stay_away(options, str(error))
-        with session:
-            batches = _batches(options, task, session, saved)
-            trainer = Trainer(task, model, session.method, batches)
-            if saved is not None:
-                _load_optimizer(options, trainer.optimizer, saved)
-                log.info("%s goes on from %s after %d steps", session.name, options.state, session.steps)
-            if metrics is not None:
-                metrics.joined(session)
-            if options.save_last is not None:
-                session.keep_last()
-            if on_join is not None:
-                on_join(session)
-            log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
-            saver = StateSaver(options.state, options.state_every_s, session, trainer.optimizer, batches, books)
-            _train(session, model, trainer, timer, stopper, saver)
-            if not session.finished:
+    try:
+        session = stopper.join(lambda: _join(options, model, saved, over, metrics, books))
+    except (ConnectError, WrongRunError) as error:
+        if has_seen_end:
+            return _stay_away(options, "the run of this --run-id is over: this worker has been there")
+        if not (isinstance(error, RunOverError) and error.been_there):
+            raise  # it has come for another run than the one that this server still has
+        return _stay_away(options, str(error))
+    with session:
+        batches = _batches(options, task, session, saved)
+        trainer = Trainer(task, model, session.method, batches)
+        if saved is not None:
+            _load_optimizer(options, trainer.optimizer, saved)
+            log.info("%s goes on from %s after %d steps", session.name, options.state, session.steps)
+        if metrics is not None:
+            metrics.joined(session)
+        if options.save_last is not None:
+            session.keep_last()
+        if on_join is not None:
+            on_join(session)
+        log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
+        saver = StateSaver(options.state, options.state_every_s, session, trainer.optimizer, batches, books)
+        _train(session, model, trainer, timer, stopper, saver)
+        if not session.finished:
+            saver.save()
+            if options.parting_s > 0:
+                if not session.part(options.parting_s):
+                    log.info("left after %g s; the last progress was not sent", options.parting_s)
                 saver.save()
-                if options.parting_s > 0:
-                    if not session.part(options.parting_s):
-                        log.info("left after %g s; the last progress was not sent", options.parting_s)
-                    saver.save()
-        final_of = session.run_id if session.finished else ""
-        for output, values, run in (
-            ("save_model", session.live_values, final_of),
-            ("save_last", session.last_values, ""),
-        ):
-            if getattr(options, output) is not None:
-                with _writing(options, output) as path:
-                    found, layout = values(), session.layout
-                    size = found.size - layout.statistics_size
-                    save_model(path, layout, found[:size], found[size:], run)
-                log.info("saved the model in %s", path)
-        if final_of and options.state is not None:  # after the model, which would be lost if this were all there is
-            with _expendable(options, "state"):
-                write_state(options.state, {"over": final_of})
-        if options.result is not None:
-            with _expendable(options, "result"):
-                write_json(options.result, figures(session, timer))
+    final_of = session.end_marker if session.finished else ""
+    for output, values, run in (
+        ("save_model", session.live_values, final_of),
+        ("save_last", session.last_values, ""),
+    ):
+        if getattr(options, output) is not None:
+            with _writing(options, output) as path:
+                found, layout = values(), session.layout
+                size = found.size - layout.statistics_size
+                save_model(path, layout, found[:size], found[size:], run)
+            log.info("saved the model in %s", path)
+    if final_of and options.state is not None:  # after the model, which would be lost if this were all there is
+        with _expendable(options, "state"):
+            write_state(options.state, {"over": final_of})
+    if options.result is not None:
+        with _expendable(options, "result"):
+            write_json(options.result, figures(session, timer))
     return 0
 
 
@@ -270,34 +287,46 @@ def _check_outputs(options: WorkerOptions) -> None:
 
 
 def _load_optimizer(options: WorkerOptions, optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
-    """Restore the optimizer's saved state. Raises ConfigError if it is of another kind of optimizer."""
+    """Restore the optimizer's saved state, but keep the hyperparameters that the task and the options have set now.
+
+    Raises:
+        ConfigError: The state is of another kind of optimizer.
+    """
+    groups = getattr(optimizer, "param_groups", [])  # A task's optimizer need not be PyTorch's.
+    current = [{name: group[name] for name in HYPERPARAMETERS if name in group} for group in groups]
     try:
         optimizer.load_state_dict(saved["optimizer"])
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise ConfigError(f"--state {options.state} does not fit --task {options.task}: {error}") from None
+    for group, settings in zip(getattr(optimizer, "param_groups", []), current, strict=True):
+        for name, value in settings.items():
+            if group.get(name) != value:
+                label = "--lr" if name == "lr" else f"the optimizer's {name}"
+                log.warning("%s changes from %s in the saved state to %s", label, group.get(name), value)
+        group.update(settings)
 
 
 def _join(
     options: WorkerOptions,
     model: torch.nn.Module,
-    files: contextlib.ExitStack,
     saved: dict[str, Any] | None,
     over: bytes,
     metrics: WorkerMetrics | None,
     observer: Observer | None,
 ) -> Session:
-    """Join the run; `files` closes the files that are written during it."""
+    """Join the run with the callbacks that the options ask for."""
     told: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.merged]
     if options.rounds_log is not None:
-        path, rounds, expendable = options.rounds_log, None, _expendable(options, "rounds_log")
+        path, expendable = options.rounds_log, _expendable(options, "rounds_log")
+        is_first = True
 
         def write(record: RoundRecord) -> None:
-            nonlocal rounds
+            nonlocal is_first
             with expendable:
-                if rounds is None:
+                if is_first:
                     path.open("wb").close()  # not those of an earlier life
-                    rounds = files.enter_context(open_to_append(path))
-                append(rounds, json.dumps(asdict(record)) + "\n")
+                    is_first = False
+                append_to_series(path, json.dumps(asdict(record)) + "\n", "merged_s")
 
         told.append(write)
 
@@ -330,6 +359,8 @@ def _join(
         state=None if saved is None else saved["session"],
         over=over,
         observer=observer,
+        metadata=parse_metadata(options.metadata),
+        tune_allocator=True,
         group=None,  # tasks do not average gradients over processes
     )
 
@@ -349,7 +380,14 @@ def _batches(options: WorkerOptions, task: Task, session: Session, saved: dict[s
         incarnation = kept["incarnation"]
     batches = Batches(task.train, indices, task.batch_size, seed=options.seed, slot=slot, incarnation=incarnation)
     if kept is not None:
-        batches.load_state_dict(kept)
+        try:
+            batches.load_state_dict(kept)
+        except ConfigError:
+            log.warning(
+                "the data starts from the beginning: the saved state has --seed %d and a partition of %d samples, and "
+                "this worker --seed %d and %d samples",
+                *(kept["seed"], kept["samples"], options.seed, len(indices)),
+            )
     return batches
 
 

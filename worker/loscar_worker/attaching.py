@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from itertools import chain, pairwise
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -28,10 +28,12 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_worker.copies import innermost
+from loscar_worker.exit_status import ExitWatcher
 from loscar_worker.group import GroupSession
 from loscar_worker.joining import join
 from loscar_worker.loaders import SharedLoaders
 from loscar_worker.log_lines import LogLines
+from loscar_worker.metadata import dataset_metadata, tokenizer_metadata
 from loscar_worker.session import Session
 from loscar_worker.steps import before_steps
 
@@ -39,6 +41,9 @@ log = logging.getLogger("loscar.worker")
 
 VARIABLE = "LOSCAR_ATTACH"
 """Tells a command's processes what `attach_process` needs, as JSON."""
+
+SPLIT_CHECK_STEP = 100
+"""The step by which a loader must have read assigned samples, if the data is to be split."""
 
 T = TypeVar("T")
 
@@ -123,6 +128,8 @@ class Attached:
             self._meet(optimizer, self.session)
         if optimizer is self._counted:
             self._data.trained()
+            if self._shared is not None and self.session.steps == SPLIT_CHECK_STEP:
+                self._shared.warn_if_unused()
             if self._stop and self.session.finished:
                 raise RunOver
 
@@ -132,7 +139,7 @@ class Attached:
         if self.session is None or not self.session.finished:
             return False
         if not isinstance(self.session, GroupSession):  # whose processes need not read alike
-            self.session._put_back()
+            self.session._put_back(keep_parameters=self.session._keeps_edits)
         return True
 
     def _meet(self, optimizer: Optimizer, session: Session) -> None:
@@ -179,13 +186,21 @@ class Attached:
             model = _model_of([optimizer, *others])
             self._averaged = {id(p) for p in model.parameters() if p.requires_grad}
             self._counted = optimizer
-            self.session = join(self._servers, model, optimizer=optimizer, **self._options)
+            metadata = {**self._script_metadata(), **(self._options.get("metadata") or {})}
+            self.session = join(self._servers, model, optimizer=optimizer, **{**self._options, "metadata": metadata})
+            self.session.__enter__()
         finally:
             for p in resting:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
         if self._joined is not None:
             self._joined.touch()
+
+    def _script_metadata(self) -> dict[str, Any]:
+        """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
+        module = sys.modules.get("transformers.tokenization_utils_base")
+        tokenizers = [] if module is None else _alive(module.PreTrainedTokenizerBase)
+        return dataset_metadata(self._data.latest) | tokenizer_metadata(tokenizers)
 
 
 def attach(
@@ -295,20 +310,11 @@ def attach_process() -> None:
     attached.__enter__()
 
     process = os.getpid()  # forked ones call both functions, too
-    leave, given_up = sys.exit, (-1, SystemExit())  # after so many steps
-
-    def noted_exit(status: Any = None) -> NoReturn:
-        """A process that ends is not told its status."""
-        nonlocal given_up
-        if status and attached.session is not None:
-            given_up = attached.session.steps, SystemExit(status)
-        leave(status)
+    exit_watcher = ExitWatcher()
 
     def at_exit() -> None:
         if attached.session is not None and os.getpid() == process:
-            error = getattr(sys, "last_value", None)
-            if given_up[0] == attached.session.steps:
-                error = given_up[1]
+            error = exit_watcher.failure()
             attached.__exit__(type(error) if error else None, error, None)
 
     def terminated(number: int, _: object) -> None:
@@ -317,7 +323,6 @@ def attach_process() -> None:
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
 
-    sys.exit = noted_exit
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, terminated)
     # Python's own `atexit` comes after the end of all thread pools, and a connection that is lost needs one.
@@ -333,7 +338,7 @@ class _TrainingData:
 
     def __init__(self, over: Callable[[], bool]) -> None:
         self._over = over
-        self._latest: Any = None
+        self.latest: Any = None
         self._known: list[Any] = []
         self._next = _BaseDataLoaderIter.__next__
 
@@ -346,20 +351,20 @@ class _TrainingData:
             trains = torch.is_grad_enabled() and any(data is known for known in self._known)
             if ends and trains and batches._num_yielded and self._over():
                 raise StopIteration
-            self._latest = data
+            self.latest = data
             return self._next(batches)
 
         _BaseDataLoaderIter.__next__ = following  # type: ignore[method-assign, assignment]
 
     def trained(self) -> None:
         """A step was taken with what was read last."""
-        if self._latest is not None and all(self._latest is not data for data in self._known):
-            self._known.append(self._latest)
+        if self.latest is not None and all(self.latest is not data for data in self._known):
+            self._known.append(self.latest)
 
     def leave(self) -> None:
         _BaseDataLoaderIter.__next__ = self._next  # type: ignore[method-assign]
         self._known.clear()
-        self._latest = None
+        self.latest = None
 
 
 __all__ = ["Attached", "attach"]

@@ -37,8 +37,8 @@ class Batches:
 
     drop_last = False
 
-    def __init__(self, session: BaseSession, background: Background, share: Share) -> None:
-        self.batch_size = share.size
+    def __init__(self, session: BaseSession, background: Background, share: Share, batch_size: int) -> None:
+        self.batch_size = batch_size
         self._session, self._background, self._share = session, background, share
 
     @property
@@ -62,7 +62,7 @@ class Batches:
     def _pass(self, most: int = ENDLESS, **kind: Any) -> Iterator[list[int]]:
         share, told = self._share, self._share.told
         with self._background.connection.shares.changed:
-            own = share.begin(**kind)
+            own = share.begin(size=self.batch_size, **kind)
         for given in range(most):
             if given and self._session.finished:
                 return

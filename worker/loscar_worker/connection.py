@@ -27,6 +27,7 @@ from loscar_core.errors import (
     ReplicaDivergedError,
     ServerLostError,
     SupersededError,
+    TicketRevokedError,
     VersionMismatchError,
     WrongModelError,
     WrongRoundError,
@@ -43,6 +44,7 @@ from loscar_core.protocol.messages import (
     Leave,
     Reason,
     SendState,
+    StopRun,
     VectorChunk,
     Welcome,
     WorkerMessage,
@@ -50,7 +52,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.worker.anchor import PASS_VALUES
 from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, Dismissed, Emit, RoundTrip, RunEnded, WorkerEffect
+from loscar_core.worker.updates import Averaged, Dismissed, Emit, RoundTrip, RunEnded, Warn, WorkerEffect
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.errors import from_status
 from loscar_wire.mapping import decode_server_messages, encode_worker_message
@@ -166,6 +168,8 @@ class Connection:
         self._leaving.set()
 
     def _send(self, message: WorkerMessage) -> None:
+        if isinstance(message, StopRun) and self.engine.welcome is not None and self.engine.welcome.stop_denied:
+            self.send_heartbeat()  # The server accepts the request if the reported steps have reached --max-steps.
         if self._outbox is not None:
             round_ = message.round if isinstance(message, Contribution) else None
             payload: bytes | Later
@@ -385,6 +389,8 @@ class Connection:
                         self.send_heartbeat()
                 case Averaged(plan=plan) if self._outbox is not None:
                     self._outbox.discard(plan.round)
+                case Warn(text):
+                    log.warning("%s", text)
                 case RunEnded():
                     self._run_ended = True
         self._deliver(effects)
@@ -454,4 +460,4 @@ def may_retry(error: LoscarError, *, joined: bool = False) -> bool:
         return True
     # A server that was restarted with another run, model, token or certificate may be restarted once more.
     others = (AuthenticationError, VersionMismatchError, WrongModelError, WrongRunError)
-    return joined and isinstance(error, others)
+    return joined and isinstance(error, others) and not isinstance(error, TicketRevokedError)

@@ -45,6 +45,7 @@ LINE = 2048
 
 FIGURES = (
     *("name", "slot", "run_id", "run_name", "method", "joined_at_start", "begun", "done", "in_final_round", "finished"),
+    "end_marker",
     *("steps", "loss", "round", "position", "progress", "run_s", "idle_s", "idle_fraction", "service_s"),
     *("contributions", "bytes_up", "bytes_down", "reconnects", "connected", "round_trip_s"),
 )
@@ -197,7 +198,7 @@ class GroupSession(Session):
     def _state(self, round_: int) -> list[int]:
         """Differs once rank 0's session has changed the model; a round may change the statistics only. Optimizers write
         to the parameters, which have versions of their own."""
-        return [round_, *(storage._version for storage in self._view.storages)]
+        return [round_, *self._view.versions]
 
     def _follow(self) -> None:
         """Give all ranks rank 0's model."""
@@ -225,13 +226,13 @@ class GroupSession(Session):
             return
         rare = self.steps & (self.steps - 1) == 0  # 0, 1, 2, 4, 8, …: the first steps may change nothing
         what = f"step with model {self._checksum():08x}" if rare else "step"
-        self._together(what, lambda: self._session.step(loss))
+        self._together(what, lambda: self._session._stepped(loss))
 
-    def _put_back(self) -> bool:
+    def _put_back(self, *, keep_parameters: bool = False) -> bool:
         """As in `Session`, for all ranks."""
 
         def undo() -> bool:
-            changed = self._session._put_back()
+            changed = self._session._put_back(keep_parameters=keep_parameters)
             self._sent = [] if changed else self._sent
             return changed
 
@@ -259,7 +260,7 @@ class GroupSession(Session):
     def consensus(self) -> Iterator[None]:
         """As `Session.consensus`. An exception in the block ends the session: the ranks' models differ afterwards."""
         if self.finished:
-            self._put_back()
+            self._put_back(keep_parameters=self._keeps_edits)
         with ExitStack() as lent:  # on rank 0; closed at an exception too
             self._together("consensus", lambda: lent.enter_context(self._session.consensus()))
             yield
@@ -278,8 +279,9 @@ class GroupSession(Session):
         return self.finished or self._together("finish", lambda: self._session.finish(timeout_s))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self._is_in_block = False
         if error is None and self.finished:
-            self._put_back()
+            self._put_back(keep_parameters=self._keeps_edits)
         # A script may have ended the group before.
         if error is None and not self.finished and not self.closed and dist.is_initialized():
             self._together("the end of the block", lambda: self._session.__exit__(None, None, None))
@@ -310,6 +312,7 @@ class GroupSession(Session):
 
     def close(self, reason: Reason | None = None, detail: str = "") -> None:
         after_steps.leave(self._after_step)
+        self._view.constraints.close()
         if self._leads:
             self._session.close(reason, detail)
         if not self.closed:

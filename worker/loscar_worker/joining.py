@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import count
+from numbers import Integral, Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from torch import nn
 from torch.optim import Optimizer
@@ -15,32 +19,79 @@ from torch.optim import Optimizer
 from loscar_core.codec.buffers import Buffers
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import parse_rejoin
-from loscar_core.protocol.history import incarnation_of
+from loscar_core.protocol.config import run_id_bytes
+from loscar_core.protocol.history import MAX_SLOTS, incarnation_of
 from loscar_core.protocol.layout import Shard
 from loscar_core.worker.engine import WorkerEngine
-from loscar_wire.memory import in_workers_file
+from loscar_wire.memory import in_workers_file, keep_freed_memory
 from loscar_wire.transport import ClientSecurity, check_secrecy, parse_servers
 from loscar_worker.connection import ConnectionOptions
 from loscar_worker.copies import innermost
 from loscar_worker.group import GroupSession, group_of
-from loscar_worker.log_lines import keep_bars_whole
+from loscar_worker.log_lines import install_default_handler
+from loscar_worker.metadata import encode_metadata, model_metadata
 from loscar_worker.model import ModelView
 from loscar_worker.observer import Observer
 from loscar_worker.round_record import RoundRecord
 from loscar_worker.session import Session
+from loscar_worker.steps import after_steps
 from loscar_worker.training_half import Pace, cycle_of
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 
-_unnamed: WeakValueDictionary[str, Session] = WeakValueDictionary()
-"""This process's latest sessions with a default name, by their servers."""
+log = logging.getLogger("loscar.worker")
+
+RUN_ID_BYTES = 16
+
+_default_names: dict[tuple[str, str], Callable[[], Session | None] | None] = {}
+"""The sessions of this process that have a default name, by servers and name; None while a session is joining."""
+
+_default_names_lock = threading.Lock()
 
 
 def default_name() -> str:
     """A unique name for this process: host and process id."""
     return f"{socket.gethostname()}-{os.getpid()}"
+
+
+def _reserve_default_name(servers: str) -> str:
+    """Return a default name that no open session of this process uses at these servers.
+
+    A session that the calling thread has left open, as an interrupted notebook cell does, is closed first.
+    """
+    with _default_names_lock:
+        for number in count(1):
+            name = default_name() if number == 1 else f"{default_name()}-{number}"
+            reference = _default_names.get((servers, name), lambda: None)
+            if reference is None:
+                continue
+            session = reference()
+            if session is not None and not session.closed:
+                if not session._is_abandoned:
+                    continue
+                log.warning("closing the earlier session %s of this thread; pass name= to keep both open", name)
+                session.close()
+            break
+        _default_names[servers, name] = None
+        return name
+
+
+def _parse_run_id(run_id: str | bytes | None) -> bytes:
+    """Return the 16 bytes of a run's id, or no bytes for any run. Raises ConfigError for another type or length."""
+    if isinstance(run_id, str) and run_id:
+        return run_id_bytes(run_id)
+    if run_id in (None, "", b"") or (isinstance(run_id, bytes) and len(run_id) == RUN_ID_BYTES):
+        return run_id if isinstance(run_id, bytes) else b""
+    raise ConfigError(f"run_id must be the server's --run-id or a `Session.run_id`, got {run_id!r}")
+
+
+def _check_types(**arguments: tuple[object, Any]) -> None:
+    """Raise ConfigError for an argument of a wrong type, which would otherwise fail in the background thread."""
+    for name, (value, expected) in arguments.items():
+        if not isinstance(value, expected):
+            raise ConfigError(f"{name} must be of type {getattr(expected, '__name__', expected)}, got {value!r}")
 
 
 def join(
@@ -50,7 +101,7 @@ def join(
     token: str | None = None,
     name: str | None = None,
     slot: int | None = None,
-    run_id: bytes = b"",
+    run_id: str | bytes | None = None,
     over: bytes = b"",
     local_steps: int | str | None = None,
     sync_interval_s: float | None = None,
@@ -70,6 +121,9 @@ def join(
     observer: Observer | None = None,
     group: ProcessGroup | str | None = "auto",
     optimizer: Optimizer | None = None,
+    project: Callable[[], object] | None = None,
+    metadata: Mapping[str, Any] | None = None,
+    tune_allocator: bool = False,
 ) -> Session:
     """Join a run. The model gets the run's values, and its parameters other memory until the session is closed.
 
@@ -84,10 +138,10 @@ def join(
         token: the run's token; defaults to the environment's LOSCAR_TOKEN.
         name: this worker's name, unique in the run; defaults to host and process id.
         slot: a fixed place in the sums, or None for the smallest free one.
-        run_id: 16 bytes, to insist on one run. If it is over, the model gets its final values, and the session is
-            finished at once.
-        over: a run, in the same form, whose end this worker has seen: it is not joined again, even if a server that has
-            lost its memory begins it anew.
+        run_id: the server's `--run-id` or a `Session.run_id`, to insist on one run. If it is over, the model gets its
+            final values, and the session is finished at once.
+        over: the bytes of a `Session.end_marker` that this worker has seen: that run is not joined again, even if a
+            server that has lost its memory begins it anew.
         local_steps, sync_interval_s, overlap_steps: see `Pace`.
         statistics: names of buffers and frozen parameters to average in any case; others are found.
         own_base: untrained tensors stay as they are here, and are not compared: for adapters whose base is float16 or
@@ -107,6 +161,12 @@ def join(
             (its arguments count), and the other ranks' models follow its model. By default those over which
             DistributedDataParallel averages the gradients, or else all; with None this process is a worker of its own.
         optimizer: one that trains the model. Each of its steps counts, so nobody has to call `Session.step`.
+        project: restores the constraints on the weights in place, for example by clamping or normalizing them. It is
+            called without gradients whenever the session has changed the weights, including for the final model.
+        metadata: further settings that must be equal in all workers, such as `{"labels": ["cat", "dog"]}`. The model's
+            configuration and its adapters' settings are included by default; a value of None excludes a key.
+        tune_allocator: make glibc keep up to 256 MiB of freed memory, which can speed up training on a CPU. This
+            affects the whole process and cannot be undone.
 
     Raises:
         ConfigError: something about the arguments or the model, or not all processes of the group have called this.
@@ -115,7 +175,20 @@ def join(
         WrongModelError, WrongRunError, VersionMismatchError, AuthenticationError, RefusedError: the server
             does not take this worker.
     """
-    keep_bars_whole()
+    install_default_handler()
+    _check_types(
+        model=(model, nn.Module),
+        name=(name, str | None),
+        token=(token, str | None),
+        slot=(slot, Integral | None),
+        connect_timeout_s=(connect_timeout_s, Real),
+        server_timeout_s=(server_timeout_s, Real),
+        project=(project, Callable | None),
+        metadata=(metadata, Mapping | None),
+    )
+    if slot is not None and not 0 <= slot < MAX_SLOTS:
+        raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
+    wanted_run = _parse_run_id(run_id)
     targets_of = parse_servers(servers)
     security = ClientSecurity(
         token if token is not None else os.environ.get("LOSCAR_TOKEN"),
@@ -128,9 +201,6 @@ def join(
         check_secrecy(target, security)
     if optimizer is not None:
         _check_trains(optimizer, model)
-    place = repr(targets_of)
-    if name is None and (earlier := _unnamed.pop(place, None)) is not None:
-        earlier.close()  # such as a notebook's, whose cell is run again: it has this name
     pace = Pace(local_steps, sync_interval_s, overlap_steps)
     cycle_of(pace, 1, 1.0, None, 0.0)
 
@@ -142,12 +212,12 @@ def join(
             shard = Shard(index, len(targets_of))
             part = view.part(shard)
             engine = WorkerEngine(
-                default_name() if name is None else name,
+                worker_name,
                 incarnation,
                 part.layout,
                 part.vector(),
                 part.statistics(),
-                run_id=run_id,
+                run_id=wanted_run,
                 slot=slot,
                 shard=shard,
                 secret=secret,
@@ -167,17 +237,35 @@ def join(
         )
         if state is not None:
             session.resume(state)
+            for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
+                if given not in (None, saved):
+                    log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
         session._join()
         return session
 
-    ranks, whole = group_of(model, group), ModelView(model, statistics, own_base=own_base)
-    whole.copies.watch()
-    session = enter(whole) if ranks is None else GroupSession(ranks, whole, enter, connect_timeout_s)
+    place = repr(targets_of)
+    worker_name = _reserve_default_name(place) if name is None else name
+    try:
+        ranks = group_of(model, group)
+        settings = encode_metadata({**model_metadata(model), **(metadata or {})})
+        whole = ModelView(model, statistics, own_base=own_base, metadata=settings)
+        whole.copies.watch()
+        session = enter(whole) if ranks is None else GroupSession(ranks, whole, enter, connect_timeout_s)
+    except BaseException:
+        if name is None:
+            del _default_names[place, worker_name]
+        raise
+    if name is None:
+        _default_names[place, worker_name] = ref(session)
+    session._training_thread = threading.get_ident()
+    after_steps.tell(session._after_step)
     if optimizer is not None:
         whole.copies.lay_out(innermost(optimizer))  # it may be about to take a step
         session.count_steps_of(optimizer)
-    if name is None:
-        _unnamed[place] = session
+    whole.constraints.start(project, expects_session_step=optimizer is None)
+    whole.constraints.apply()
+    if tune_allocator:
+        keep_freed_memory()
     return session
 
 

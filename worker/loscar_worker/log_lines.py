@@ -17,8 +17,23 @@ class LogLines(logging.StreamHandler):  # type: ignore[type-arg]
             super().emit(record)
 
 
-def keep_bars_whole() -> None:
-    """Where nobody has set up logging, Python prints warnings by itself: let it do so beside bars."""
-    if logging.lastResort is not None and not isinstance(logging.lastResort, LogLines):
-        logging.lastResort = LogLines()
-        logging.lastResort.setLevel(logging.WARNING)
+class _DefaultHandler(LogLines):
+    """Takes the place of `logging.lastResort` for LOSCAR's own records, so that they do not break progress bars."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            if any(handler is not self for handler in logger.handlers):
+                return  # The application has configured logging.
+            logger = logger.parent if logger.propagate else None
+        if logging.lastResort is not None:
+            super().emit(record)
+
+
+_default_handler = _DefaultHandler()
+_default_handler.setLevel(logging.WARNING)
+
+
+def install_default_handler() -> None:
+    """Print LOSCAR's warnings while the application has configured no logging. Other loggers are not affected."""
+    logging.getLogger("loscar").addHandler(_default_handler)

@@ -216,25 +216,36 @@ class LoopHalf:
                 break  # it may change the same coordinates
             if old.selected.size and turn(old.update.plan, dimension) == same:
                 self.mailbox.updates[at] = replace(old, selected=NOWHERE, values=())
-                for joined, values in zip(old.values, new.values, strict=True):
-                    torch.add(values, joined, alpha=new.keep, out=joined)
-                return replace(new, values=old.values, keep=old.keep * new.keep)
+                # A bfloat16 sum stops growing at 256 times its terms, and the worker would send the error as progress.
+                sums = [self._as_float32(values) for values in old.values]
+                for total, values in zip(sums, new.values, strict=True):
+                    torch.add(values, total, alpha=new.keep, out=total)
+                return replace(new, values=sums, keep=old.keep * new.keep)
         return self._spilled(new) if self.engine.sizes.is_very_large(dimension) else new
 
     def _spilled(self, new: ReadyUpdate) -> ReadyUpdate:
         """An average with its values in a file, if too many wait already. Several share one, since each stays open."""
-        most = int(MOST_WAITING * self.engine.layout.dimension)
-        if sum(each.selected.size for each in (*self.mailbox.updates, new)) <= most:
+        if sum(each.selected.size for each in (*self.mailbox.updates, new)) <= self._max_waiting:
             self._spill = NOTHING
             return new
-        values = []
-        for each in new.values:
-            size = -(-each.nbytes // 4)
-            if self._spill.size < size:
-                self._spill = self.engine.buffers.spill(max(size, most // 2))
-            room, self._spill = np.split(self._spill, [size])
-            values.append(torch.from_numpy(room).view(each.dtype)[: each.numel()].copy_(each))
-        return replace(new, values=values)
+        return replace(new, values=[self._in_file(values, values.dtype) for values in new.values])
+
+    @property
+    def _max_waiting(self) -> int:
+        """Number of coordinates of a very large model whose averages may wait in memory."""
+        return int(MOST_WAITING * self.engine.layout.dimension)
+
+    def _as_float32(self, values: torch.Tensor) -> torch.Tensor:
+        """Return float32 values as they are, and move the bfloat16 values of a very large model to a float32 file."""
+        return values if values.dtype is torch.float32 else self._in_file(values, torch.float32)
+
+    def _in_file(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Return a copy of a flat tensor in the file of the waiting averages."""
+        size = -(-values.numel() * dtype.itemsize // 4)
+        if self._spill.size < size:
+            self._spill = self.engine.buffers.spill(max(size, self._max_waiting // 2))
+        storage, self._spill = np.split(self._spill, [size])
+        return torch.from_numpy(storage).view(dtype)[: values.numel()].copy_(values)
 
     def _contribute(self, snapshot: Snapshot, reject: Callable[[], None] = lambda: None) -> None:
         """Contribute to a round; `reject` is called if it was too late."""

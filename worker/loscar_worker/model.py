@@ -29,6 +29,7 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import Indices, SelectionKind, sweep_length
 from loscar_wire.memory import return_freed_memory
+from loscar_worker.constraints import WeightConstraints
 from loscar_worker.copies import OptimizerCopies
 from loscar_worker.model_watch import ModelWatch
 from loscar_worker.places import GPUS, HostCopy, Selected, Swept, in_runs, part_on, passes, read_at, uploaded, write_at
@@ -78,12 +79,14 @@ class ModelView:
         statistics: names of untrained tensors that travel in any case.
         sizes: of what is merged and copied at a time, and of the untrained tensors that travel.
         own_base: whether other untrained tensors stay as they are here, and may differ between workers.
+        metadata: see `Layout`.
 
     Attributes:
         layout: names, shapes and dtypes.
         whole_dimension: coordinates of the whole module, also in a view that `part` has made.
         watch: notices what would be trained and not averaged.
         copies: those that optimizers keep.
+        constraints: what the training loop enforces on the weights.
 
     Raises:
         ConfigError: nothing is trainable, or a name or dtype does not fit.
@@ -96,6 +99,7 @@ class ModelView:
         sizes: Sizes = Sizes(),
         *,
         own_base: bool = False,
+        metadata: tuple[tuple[str, str], ...] = (),
     ) -> None:
         self._sizes = sizes
         *_, module = unwrapped(module)
@@ -111,11 +115,12 @@ class ModelView:
         kept, self._frozen = sort_out(module, set(statistics), sizes, own_base=own_base)
         self._statistics = Statistics(kept)
         self.layout = Layout(
-            tuple(describe(n, p) for n, p in named), tuple(k.segment for k in kept), sketched(self._frozen)
+            tuple(describe(n, p) for n, p in named), tuple(k.segment for k in kept), sketched(self._frozen), metadata
         )
         self._first = 0
         self._memory = _placed(self._parameters)
         self.copies = OptimizerCopies(self._parameters, self.places)
+        self.constraints = WeightConstraints(self._parameters, self.copies.follows)
         self._parts: list[ModelView] = []
         self.watch = ModelWatch(module, dict(named))
 
@@ -128,6 +133,11 @@ class ModelView:
     def places(self) -> tuple[tuple[int, int], ...]:
         """For each parameter the number of its storage, and where it begins there."""
         return self._memory.places
+
+    @property
+    def versions(self) -> list[int]:
+        """Counters that grow when this view writes to the parameters; optimizers do not change them."""
+        return [storage._version for storage in self.storages]
 
     def release(self) -> None:
         """Give each parameter memory of its own again, so that it can be freed and saved by itself.
@@ -348,8 +358,8 @@ class ModelView:
         self.change(selected, lambda live, piece, here: uploaded(pieces[piece][here], live.device))
         self.copies.level(self.storages)
 
-    def put_back(self, vector: Floats, statistics: Floats) -> bool:
-        """Give parameters and statistics these values again, wherever they are by now.
+    def put_back(self, vector: Floats | None, statistics: Floats) -> bool:
+        """Give parameters and statistics these values again, wherever they are by now; None keeps the parameters.
 
         Returns:
             Whether any had others.
@@ -357,6 +367,8 @@ class ModelView:
         before, start = self.statistics(), 0
         self.load_statistics(statistics)
         changed = not np.array_equal(before, self.statistics(), equal_nan=True)
+        if vector is None:
+            return changed
         for tensor in self._parameters:
             values = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape)
             start += tensor.numel()
@@ -367,6 +379,7 @@ class ModelView:
                 if not torch.equal(live, own := piece.to(live)):
                     changed = True
                     live.copy_(own)
+        self.constraints.apply()
         return changed
 
     @contextmanager
@@ -380,6 +393,8 @@ class ModelView:
         try:
             self.load_vector(vector)
             self.load_statistics(statistics)
+            self.constraints.apply()
+            self.reclaim()  # A projection may have given parameters other memory.
             yield
         finally:
             with torch.no_grad():

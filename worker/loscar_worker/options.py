@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from loscar_core.errors import ConfigError
 from loscar_core.option import option
 
 MOST_SLOTS = 1 << 32
@@ -50,6 +51,9 @@ class WorkerOptions:
     rejoin: str = option(
         "project", "what to do with its own progress after a long absence: project, keep or drop", "HOW"
     )
+    metadata: str | None = option(
+        None, "further settings that all workers must share; KEY= excludes one from the comparison", "KEY=VALUE[,…]"
+    )
     save_model: Path | None = option(None, "write the final model here", "FILE")
     save_last: Path | None = option(None, "write the worker's own model before the final round here", "FILE")
     rounds_log: Path | None = option(None, "write a JSON line here for every round", "FILE")
@@ -65,3 +69,14 @@ class WorkerOptions:
     tls_cert: Path | None = None
     tls_key: Path | None = None
     insecure: bool = False
+
+
+def parse_metadata(text: str | None) -> dict[str, str | None]:
+    """Parse `--metadata` into the argument of `join`. Raises ConfigError if an entry is not KEY=VALUE or KEY=."""
+    metadata: dict[str, str | None] = {}
+    for entry in [] if text is None else text.split(","):
+        key, equals, value = (piece.strip() for piece in entry.partition("="))
+        if not (key and equals):
+            raise ConfigError(f"--metadata must be KEY=VALUE or KEY=, separated by commas, got {entry!r}")
+        metadata[key] = value or None
+    return metadata

@@ -34,6 +34,7 @@ from loscar_core.errors import (
     RunOverError,
     ServerLostError,
     SessionFailedError,
+    StopDeniedError,
 )
 from loscar_core.methods.merge import RejoinKind
 from loscar_core.protocol.config import FinalRound, RunConfig
@@ -43,7 +44,7 @@ from loscar_core.protocol.shares import DataShare
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.pace import Action
 from loscar_core.worker.saved import import_worker
-from loscar_wire.memory import keep_freed_memory, return_freed_memory
+from loscar_wire.memory import return_freed_memory
 from loscar_wire.saved import decode_worker
 from loscar_wire.transport import parse_servers
 from loscar_worker.background import Background
@@ -69,7 +70,12 @@ AVERAGE_SLICE_S = 0.1
 PARTING_S = 60.0
 WELCOME_SLICE_S = 0.02
 
-OWN = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "evaluate_every"))
+MAX_DEFERRED_STEPS = 16
+"""Calls of `step` that may wait for the optimizer, which a gradient scaler skips several times in a row."""
+
+OWN = frozenset(
+    ("seed", "shard", "rounds", "duration_s", "max_steps", "evaluate_every", "generation", "generation_round")
+)
 """Settings that may differ between the servers of a run: each has its own selections, and only shard 0 ends and
 evaluates the run."""
 
@@ -93,6 +99,11 @@ class Session(BaseSession):
     """
 
     _counted: Optimizer | None = None  # whose steps count by themselves
+    _deferred_steps = 0  # Calls of `step` that are not counted yet; -1 if the optimizer's step came first.
+    _has_uncounted_step = False  # whether an optimizer has stepped since the last call of `step`
+    _keeps_edits = False  # whether the loop may be correcting the final model, as it does after each optimizer step
+    _is_in_block = False
+    _training_thread: int | None = None
 
     def __init__(
         self,
@@ -149,7 +160,6 @@ class Session(BaseSession):
             if not resumed:
                 self._wait_for(lambda: all(box.initialised for box in boxes))
             return_freed_memory()
-            keep_freed_memory()
             for half in self.halves:
                 half.loop.let_count()
             self._wait_for(lambda: all(box.open is not None or box.ended is not None for box in boxes))
@@ -200,6 +210,12 @@ class Session(BaseSession):
         return self.engine.run_id.hex()
 
     @property
+    def end_marker(self) -> str:
+        """Identifies the end of this run in saved files, in hexadecimal digits; see `RunConfig.end_marker`."""
+        config = self.engine.config
+        return self.run_id if config is None else config.end_marker(self.engine.run_id).hex()
+
+    @property
     def should_stop(self) -> bool:
         """Whether the run is over, so that the training loop should end."""
         return self.finished
@@ -207,17 +223,36 @@ class Session(BaseSession):
     def count_steps_of(self, optimizer: Optimizer) -> None:
         """Call `step` by itself after each step of this optimizer; further calls only note the loss."""
         self._counted = innermost(optimizer)
-        after_steps.tell(self._after_step)
 
     def _after_step(self, optimizer: Optimizer) -> None:
+        if optimizer is not self._counted and not self._view.copies.follows(optimizer):
+            return
+        self._training_thread = threading.get_ident()
+        edited_after = self._view.constraints.edited_after
+        is_driven_by_hook = self._counted is not None or edited_after is not None
         # After the run's end no step may stay, so that the model can be saved at any time.
-        if optimizer is self._counted or (self.finished and self._view.copies.follows(optimizer)):
+        if optimizer is self._counted or (self.finished and is_driven_by_hook):
             self._stepped()
+        elif optimizer is edited_after:
+            # The loop corrects its weights next, so this is the last safe moment for a merge.
+            while self._deferred_steps >= 0:
+                self._deferred_steps -= 1
+                self._stepped()
+        self._has_uncounted_step = True
+        self._keeps_edits = self.finished and is_driven_by_hook
+
+    @property
+    def _is_abandoned(self) -> bool:
+        """Whether the calling thread trained this session and left it open, as an interrupted notebook cell does."""
+        return not self._is_in_block and self._training_thread == threading.get_ident()
 
     def step(self, loss: Tensor | float | None = None) -> None:
         """Call this after every optimizer step. It takes snapshots and merges averages when they are due.
 
         Once the run is over it undoes the step: the model keeps the run's final values.
+
+        If the loop edits weights between the optimizer's step and this call, for example to clamp them, the session
+        notices that. From then on it merges at the end of the optimizer's step, so that the edit follows each merge.
 
         Args:
             loss: this step's loss, shown in status and logs. The tensor is kept detached and read in the
@@ -226,10 +261,33 @@ class Session(BaseSession):
         Raises:
             LoscarError: the run cannot go on for this worker (a dead background task included).
         """
-        if self._counted is None:
+        self._training_thread = threading.get_ident()
+        self._view.constraints.on_session_step()
+        if self._counted is None and not self._defer_step():
             self._stepped(loss)
+            self._keeps_edits = self.finished and self._has_uncounted_step
+            self._has_uncounted_step = False
         elif loss is not None:
             self.note_loss(loss)
+
+    def _defer_step(self) -> bool:
+        """Leave this step to the optimizer's hook if the loop edits weights; return whether it was deferred."""
+        if self._view.constraints.edited_after is None or self.closed:
+            return False
+        if self.finished:
+            return True
+        if self._deferred_steps >= MAX_DEFERRED_STEPS:
+            return False  # The loop no longer uses that optimizer.
+        self._deferred_steps += 1
+        return True
+
+    def advance(self) -> tuple[Action, Looks]:
+        """Do what `BaseSession.advance` does, and restore the loop's constraints if that changed the model."""
+        versions = self._view.versions
+        result = super().advance()
+        if self._view.versions != versions:
+            self._view.constraints.apply()
+        return result
 
     def _stepped(self, loss: Tensor | float | None = None) -> None:
         """The optimizer has taken a step."""
@@ -280,7 +338,7 @@ class Session(BaseSession):
 
         Args:
             length: number of samples, such as `len(dataset)`.
-            batch_size: this machine's.
+            batch_size: this machine's; it may differ from that of an earlier pass.
             seed: of the order, which differs in each epoch.
             name: tells several data sets apart. All workers give the same length and seed for a name.
 
@@ -303,7 +361,7 @@ class Session(BaseSession):
     def _batches(self, told: DataShare, size: int) -> Batches:
         if self.closed or os.getpid() != self._pid:
             raise SessionFailedError("data are shared out in the process that has joined, before the session is closed")
-        return Batches(self, self._backgrounds[0], self._shares.share(told, size))
+        return Batches(self, self._backgrounds[0], self._shares.share(told, size), size)
 
     # --- one-off averages ---------------------------------------------------------------------------------------
 
@@ -408,7 +466,7 @@ class Session(BaseSession):
         more models. Steps, `state_dict`, `part` and `finish` are not possible in it.
         """
         if self.finished:
-            self._put_back()
+            self._put_back(keep_parameters=self._keeps_edits)
             yield  # the model is the consensus
             return
         self._require_own_model()
@@ -430,10 +488,13 @@ class Session(BaseSession):
         if not self.finished:
             self._view.watch.look()
 
-    def _put_back(self) -> bool:
+    def _put_back(self, *, keep_parameters: bool = False) -> bool:
         """The run is over: undo what was done to the model since, as by a library that cannot stop at once.
 
         Nothing is undone after `close`, and where each worker ends with a model of its own (`--final-round none`).
+
+        Args:
+            keep_parameters: restore only the buffers, so that the loop's clamping or normalization stays.
 
         Returns:
             Whether the model had changed.
@@ -442,7 +503,9 @@ class Session(BaseSession):
         vectors = [end.vector for end in ends if end is not None and end.vector is not None]
         if self.closed or len(vectors) < len(ends) or ends[0] is None or ends[0].statistics is None:
             return False
-        vector = vectors[0] if len(vectors) == 1 else np.concatenate(vectors)
+        vector = None
+        if not keep_parameters:
+            vector = vectors[0] if len(vectors) == 1 else np.concatenate(vectors)
         changed = self._view.put_back(vector, ends[0].statistics)
         if changed and not self._was_changed:
             self._was_changed = True
@@ -464,8 +527,10 @@ class Session(BaseSession):
         """
         self._require_own_model()
         self._view.wait()
+        shards = list(map(self._exported, self.halves, self._backgrounds))
+        self._view.constraints.apply()
         return {
-            "shards": list(map(self._exported, self.halves, self._backgrounds)),
+            "shards": shards,
             "live": torch.from_numpy(self._view.vector()),
             "live_statistics": torch.from_numpy(self._view.statistics()),
             "frozen": [list(segment.sketch) for segment in self._view.frozen()],
@@ -513,7 +578,14 @@ class Session(BaseSession):
         self._interrupted = True
 
     def stop_run(self, why: str = "a worker asked for it") -> None:
-        """Ask the server to end the run for all workers, with its final round."""
+        """Ask the server to end the run for all workers, with its final round.
+
+        Raises:
+            StopDeniedError: this worker's ticket may not stop the run.
+        """
+        welcome = self.engine.welcome
+        if welcome is not None and welcome.stop_denied:
+            raise StopDeniedError(f"the ticket of worker {self.name} may not stop the run")
         self.halves[0].loop.stop_run(why)
 
     def part(self, timeout_s: float) -> bool:
@@ -594,6 +666,7 @@ class Session(BaseSession):
         """Leave the run at once; may be called twice. The model keeps its values, which are the consensus only after
         the run's end, and its parameters get memory of their own again."""
         after_steps.leave(self._after_step)
+        self._view.constraints.close()
         if not self.closed:
             self._disconnect(reason, detail)
             if self.finished:
@@ -621,13 +694,15 @@ class Session(BaseSession):
         return PastSession, tuple(getattr(self, field.name) for field in fields(PastSession))
 
     def __enter__(self) -> Self:
+        self._is_in_block = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
+        self._is_in_block = False
         if error is None and not self.closed and os.getpid() == self._pid:
             try:
                 if self.finished:
-                    self._put_back()
+                    self._put_back(keep_parameters=self._keeps_edits)
                 else:
                     self._leave()
             except BaseException as ended:

@@ -28,7 +28,7 @@ class Shares:
         """This worker's share of a data set, always the same. Raises ConfigError if another one has its name."""
         with self.changed:
             share = self.by_name.setdefault(told.name, Share(told, size))
-        if (share.told, share.size) != (told, size):
+        if share.told != told:
             raise ConfigError(f"this worker reads another data set by the name {told.name!r} already").with_hint(
                 "give each its own: name=…"
             )

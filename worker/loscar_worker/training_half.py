@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from numbers import Integral
 
 import numpy as np
 from numpy.typing import NDArray
@@ -378,6 +379,10 @@ class TrainingHalf:
                     self.last = None  # the run goes on, perhaps from before its end
             case Corrected(indices) if self._unsent is not None:
                 self._unsent[slice(None) if indices is None else indices] = True
+            case Reset(statistics=statistics) if statistics is not None:
+                self._view.load_statistics(statistics)
+                self._has_fresh_buffers, self._overwritten_buffers = False, None
+                self._training.restart_progress()
             case Reset():
                 log.info(
                     "%s goes on from the consensus, which may hold the progress that it had not sent: that is left out",
@@ -475,12 +480,16 @@ def cycle_of(pace: Pace, local: int | None, interval: float | None, overlap: int
             return offered
         if own == "auto":
             return None
-        if isinstance(own, str) or own < 0:
+        if not isinstance(own, Integral) or own < 0:
             raise ConfigError(f"{what} {own!r} is neither a number of steps nor auto")
-        return own
+        return int(own)
 
     local = chosen(pace.local_steps, local, "local steps")
     overlap = chosen(pace.overlap_steps, overlap, "overlap steps")
     if local == 0 and overlap == 0:
         raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
-    return Cycle(local, pace.sync_interval_s or interval or INTERVAL_S, overlap, now)
+    if pace.sync_interval_s is None:
+        return Cycle(local, INTERVAL_S if interval is None else interval, overlap, now)
+    if not isinstance(pace.sync_interval_s, int | float) or not 0 <= pace.sync_interval_s < math.inf:
+        raise ConfigError(f"sync_interval_s must be a finite number of seconds >= 0, got {pace.sync_interval_s!r}")
+    return Cycle(local, pace.sync_interval_s, overlap, now)

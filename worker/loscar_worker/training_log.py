@@ -101,6 +101,10 @@ class TrainingLog:
             self._progress = max(self._progress or 0.0, now)
         return self._progress
 
+    def restart_progress(self) -> None:
+        """Let `progress` decrease once, since the run was rolled back or extended."""
+        self._progress = None
+
     def note_loss(self, loss: Tensor | float) -> None:
         """A step's training loss, for the next report. Nobody waits for a tensor's value, and the tensor is not kept:
         CUDA graphs use its memory again."""

@@ -142,6 +142,9 @@ def add(group: Group, kind: type, *names: str, without: Collection[str] = ()) ->
         if types == (bool,):
             group.add_argument(flag, action="store_true", help=text)
             continue
+        if types == (bool, str):  # a flag that may have a value
+            group.add_argument(flag, nargs="?", const=True, default=False, metavar=about.value, help=text)
+            continue
         default = "auto" if about.auto and str not in types else _shown(field.name, field.default)
         shown = None if default is None else Default(default)
         if types == (Path,):
@@ -192,7 +195,7 @@ def _value(flag: str, field: str, about: Option, types: tuple[Any, ...], text: A
         if not about.allows(value):
             raise ConfigError(f"{flag} {text} is outside {about.bounds}")
         return value
-    return given(flag, text) if types == (str,) else member(types[0], flag, text)
+    return given(flag, text) if types[-1] is str else member(types[0], flag, text)
 
 
 @cache

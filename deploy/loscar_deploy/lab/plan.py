@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from statistics import fmean
 from typing import cast
 
 import torch
@@ -102,6 +103,7 @@ class Course:
         idle: share of the time in which training waits.
         wire_up, wire_down: bytes of a round on the wire.
         up, down: share of the time in which the link is busy; 0 for an unlimited one.
+        round_s: seconds from one of its rounds to the next.
         aside: the rounds go on without this group, which exchanges its progress beside them. Then all this is about
             rounds of its own.
     """
@@ -113,7 +115,14 @@ class Course:
     wire_down: float
     up: float
     down: float
+    round_s: float
     aside: bool = False
+
+    @property
+    def bytes_per_day(self) -> tuple[float, float]:
+        """Bytes on the wire of one worker of the group, up and down, with heartbeats."""
+        rounds = DAY_S / self.round_s
+        return rounds * self.wire_up + HEARTBEATS_PER_DAY[0], rounds * self.wire_down + HEARTBEATS_PER_DAY[1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,12 +190,15 @@ class Plan:
         return busy * low, busy * high
 
     @property
-    def bytes_per_day(self) -> tuple[float, float]:
-        """Bytes on the wire of one worker, up and down, with heartbeats; for the group with the most traffic."""
-        up, down = (
-            max(getattr(c, way) for c in self.together) * DAY_S / self.round_s for way in ("wire_up", "wire_down")
-        )
-        return up + HEARTBEATS_PER_DAY[0], down + HEARTBEATS_PER_DAY[1]
+    def by_worker(self) -> list[Course]:
+        """The course of each worker, by slot."""
+        return [c for c, seat in zip(self.courses, self.question.seats, strict=True) for _ in range(seat.count)]
+
+    @property
+    def server_bytes_per_day(self) -> tuple[float, float]:
+        """Bytes on the wire that the server receives and sends."""
+        traffic = [course.bytes_per_day for course in self.by_worker]
+        return sum(up for up, _ in traffic), sum(down for _, down in traffic)
 
     def memory(self) -> tuple[int, int]:
         """Approximate peak memory of a worker and of the server, in bytes, without model, optimizer and libraries.
@@ -264,38 +276,50 @@ def make_plan(question: Question) -> Plan:
     tuning = told.tuning
     assert tuning is not None
     count = usual_count(question.config, dimension, Sizes()) or -(-dimension // tuning.length)
-    courses, rounds_s, flights_s = [], [], []
+    courses, flights_s = [], []
     for seat, merged in zip(seats, merges, strict=True):
-        aside = RoundKind[merged[-1][0].kind.upper()].aside
-        counted = min(COUNTED // 2, len(merged) - 1)
-        (first, *before), (last, *after) = merged[-counted - 1], merged[-1]
-        records = [record for record, *_ in merged[-counted:]]
-        round_s = max(1e-9, (last.merged_s - first.merged_s) / counted)
-        up, down = ((b - a) / counted for a, b in zip(before, after, strict=True))
-        if not aside:
-            rounds_s.append(round_s)
-            flights_s.append(sum(r.answered_s - (r.snapshot_s or 0.0) for r in records) / counted)
-        courses.append(
-            Course(
-                (last.steps - first.steps) / counted,
-                sum(r.overlap_steps for r in records) / counted,
-                sum(r.waited_s for r in records) / counted / round_s,
-                up,
-                down,
-                _seconds(up, seat.link.up) / round_s,
-                _seconds(down, seat.link.down) / round_s,
-                aside,
-            )
-        )
+        course = _course(seat, merged)
+        courses.append(course)
+        if not course.aside:
+            records = [record for record, *_ in merged[-COUNTED // 2 :]]
+            since_copy_s = fmean(record.answered_s - (record.snapshot_s or 0.0) for record in records)
+            # With automatic pace, values are copied at the last step boundary and wait there for their round.
+            flights_s.append(min(since_copy_s, course.round_s - (0.0 if config.fixed_pace else tuning.pause_s)))
     return Plan(
         question,
         count,
         tuning.value_type,
         tuning.pause_s,
-        max(rounds_s),
+        max(course.round_s for course in courses if not course.aside),
         max(flights_s),
         tuple(courses),
         *_start_and_end(question),
+    )
+
+
+def _course(seat: Seat, merges: list[tuple[RoundRecord, int, int]]) -> Course:
+    """Return the average of a simulated worker's last rounds."""
+    counted = min(COUNTED // 2, len(merges) - 1)
+    records = [record for record, *_ in merges[-counted:]]
+    last_answer_s = records[-1].answered_s
+    round_s = max(1e-9, (last_answer_s - merges[-counted - 1][0].answered_s) / counted)
+    # Steps and bytes are counted at merges. A slow worker merges many rounds at once, and the last ones after the end.
+    in_run = [merge for merge in merges if merge[0].merged_s <= last_answer_s] or merges
+    last, last_up, last_down = in_run[-1]
+    earlier = [merge for merge in in_run[:-counted] if merge[0].merged_s < last.merged_s]
+    first, first_up, first_down = earlier[-1] if earlier else (replace(last, steps=0, merged_s=0.0), 0, 0)
+    num_rounds = max(1e-9, last.merged_s - first.merged_s) / round_s
+    up, down = (last_up - first_up) / num_rounds, (last_down - first_down) / num_rounds
+    return Course(
+        steps=(last.steps - first.steps) / num_rounds,
+        overlap_steps=fmean(record.overlap_steps for record in records),
+        idle=fmean(record.waited_s for record in records) / round_s,
+        wire_up=up,
+        wire_down=down,
+        up=_seconds(up, seat.link.up) / round_s,
+        down=_seconds(down, seat.link.down) / round_s,
+        round_s=round_s,
+        aside=RoundKind[records[-1].kind.upper()].aside,
     )
 
 

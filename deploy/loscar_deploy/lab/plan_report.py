@@ -79,8 +79,8 @@ def commands(plan: Plan, place: Place) -> dict[str, Any]:
 def as_json(plan: Plan, place: Place) -> dict[str, Any]:
     """All figures of a plan; times in seconds, sizes in bytes, lists by slot."""
     question = plan.question
-    each = [c for c, seat in zip(plan.courses, question.seats, strict=True) for _ in range(seat.count)]
-    up, down = plan.bytes_per_day
+    each = plan.by_worker
+    server_in, server_out = plan.server_bytes_per_day
     worker_memory, server_memory = plan.memory()
     return {
         "params": question.dimension,
@@ -106,10 +106,10 @@ def as_json(plan: Plan, place: Place) -> dict[str, Any]:
         "round_wire_bytes_up": max(c.wire_up for c in plan.together),
         "round_wire_bytes_down": max(c.wire_down for c in plan.together),
         "worker_payload_bytes_per_day": plan.payload * DAY_S / plan.round_s,
-        "worker_bytes_up_per_day": up,
-        "worker_bytes_down_per_day": down,
-        "server_bytes_in_per_day": question.workers * up,
-        "server_bytes_out_per_day": question.workers * down,
+        "worker_bytes_up_per_day": [c.bytes_per_day[0] for c in each],
+        "worker_bytes_down_per_day": [c.bytes_per_day[1] for c in each],
+        "server_bytes_in_per_day": server_in,
+        "server_bytes_out_per_day": server_out,
         "worker_memory_bytes": worker_memory,
         "server_memory_bytes": server_memory,
         "start_bytes": 4 * question.dimension,
@@ -159,7 +159,7 @@ def _broken(line: str, width: int) -> str:
 
 def _table(plan: Plan) -> Table:
     config, n = plan.question.config, plan.question.workers
-    up, down = plan.bytes_per_day
+    server_in, server_out = plan.server_bytes_per_day
     table = Table(show_header=False, box=None, pad_edge=False)
     table.add_column(no_wrap=True)
     table.add_column()
@@ -181,15 +181,29 @@ def _table(plan: Plan) -> Table:
     row("training waits", f"{idle:.1%} of the time" if idle else "never")
     busiest = max(plan.courses, key=lambda c: max(c.up, c.down))
     row("the link is busy", f"up {busiest.up:.0%}, down {busiest.down:.0%} of the time")
-    row("traffic a day", f"each worker up {size(up)}, down {size(down)}")
-    row("", f"the server in {size(n * up)}, out {size(n * down)}")
+    for number, line in enumerate(_worker_traffic(plan)):
+        row("" if number else "traffic a day", line)
+    row("", f"the server in {size(server_in)}, out {size(server_out)}")
     own = plan.question.server_link
-    rates = f"{speed(n * up / DAY_S)} in, {speed(n * down / DAY_S)} out on average"
+    rates = f"{speed(server_in / DAY_S)} in, {speed(server_out / DAY_S)} out on average"
     row("the server's link", f"{rates}{'' if own else '; --server-link says what it can do'}")
     worker, server = map(size, plan.memory())
     row("memory", f"about {worker} for a worker, besides model and optimizer; {server} for the server")
     row("start and end", f"up to {span(plan.start_s)} to hand out the model, {span(plan.final_s)} for the end")
     return table
+
+
+def _worker_traffic(plan: Plan) -> list[str]:
+    """Return the daily traffic of each group of equal workers, or one line if it is the same for all."""
+    texts = ["up {}, down {}".format(*map(size, course.bytes_per_day)) for course in plan.courses]
+    if len(set(texts)) == 1:
+        return [f"each worker {texts[0]}"]
+    lines, first = [], 0
+    for seat, text in zip(plan.question.seats, texts, strict=True):
+        names = f"w{first}" if seat.count == 1 else f"each of w{first} to w{first + seat.count - 1}"
+        lines.append(f"{names} {text}")
+        first += seat.count
+    return lines
 
 
 def _range(values: Iterable[float]) -> str:

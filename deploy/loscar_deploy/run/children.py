@@ -22,6 +22,7 @@ from typing import Any
 import tomli_w
 
 from loscar_deploy.common.logs import VARIABLE
+from loscar_wire.bounded_files import rotate_if_large
 from loscar_wire.files import write_whole
 
 TERMINATE_S = 10.0
@@ -83,6 +84,12 @@ class Children:
         child = Child(log.stem, process, log)
         self.all.append(child)
         return child
+
+    def rotate_logs(self) -> None:
+        """Rotate the logs that have grown too large."""
+        for child in self.all:
+            with contextlib.suppress(OSError):  # A full disk must not end the run.
+                rotate_if_large(child.log)
 
     async def stop_all(self) -> None:
         """Terminate all running children; kill those that do not end in time."""

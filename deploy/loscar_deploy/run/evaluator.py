@@ -19,7 +19,8 @@ import numpy as np
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.replica import Floats
 from loscar_deploy.run.children import handed_over
-from loscar_wire.files import Expendable, append, open_to_append
+from loscar_wire.bounded_files import append_to_series
+from loscar_wire.files import Expendable
 from loscar_worker.evaluation import LiveVector, read_round, read_rounds
 from loscar_worker.model import ModelView
 from loscar_worker.tasks import Task, load_task
@@ -116,15 +117,14 @@ def main() -> int:
         print(f"loscar: {error}", file=sys.stderr)
         return error.exit_code
     expendable = Expendable(settings["out"])
-    with open_to_append(Path(settings["out"])) as out:
-        while True:
-            average = evaluator.next()
-            if average is None:
-                time.sleep(POLL_S)
-                continue
-            line = json.dumps(evaluator.evaluate(average)) + "\n"
-            with expendable:
-                append(out, line)
+    while True:
+        average = evaluator.next()
+        if average is None:
+            time.sleep(POLL_S)
+            continue
+        line = json.dumps(evaluator.evaluate(average)) + "\n"
+        with expendable:
+            append_to_series(Path(settings["out"]), line, "elapsed_s")
 
 
 if __name__ == "__main__":

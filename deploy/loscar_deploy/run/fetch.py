@@ -52,7 +52,7 @@ async def fetch(
         if other.run_id != status.run_id:
             raise WrongRunError(f"{addresses[0]} holds run {other.run_name}, not {status.run_name}")
     if config_from is None and status.phase == "finished":
-        save = partial(save_model, final_of=status.run_id)
+        save = partial(save_model, final_of=status.end_marker)
     layout = joined([part.layout for _, part in parts])
     vector = first.vector if len(parts) == 1 else np.concatenate([part.vector for _, part in parts])
     try:

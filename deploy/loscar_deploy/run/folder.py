@@ -21,7 +21,8 @@ from loscar_deploy.common.options import Default
 from loscar_deploy.common.strict_json import dumps
 from loscar_deploy.run.data import json_lines
 from loscar_deploy.run.ray_options import RayOptions
-from loscar_wire.files import append, open_to_append, write_whole
+from loscar_wire.bounded_files import append_to_series
+from loscar_wire.files import write_whole
 from loscar_wire.own_code import load_method
 from loscar_wire.status import to_json
 
@@ -118,8 +119,8 @@ class RunFolder:
         return [json.loads(line) for line in lines]
 
     def append_evaluation(self, line: dict[str, Any]) -> None:
-        with _naming(self.evaluations), open_to_append(self.evaluations) as file:
-            append(file, json.dumps(line) + "\n")
+        with _naming(self.evaluations):
+            append_to_series(self.evaluations, json.dumps(line) + "\n", "elapsed_s")
 
     def write_summary(self, summary: dict[str, Any]) -> None:
         with _naming(self.summary):
@@ -127,8 +128,8 @@ class RunFolder:
 
     def append_metrics(self, found: RunStatus) -> None:
         """Append a status of the server as one line."""
-        with _naming(self.metrics), open_to_append(self.metrics) as file:
-            append(file, to_json(found) + "\n")
+        with _naming(self.metrics):
+            append_to_series(self.metrics, to_json(found) + "\n", "elapsed_s")
 
 
 @contextlib.contextmanager

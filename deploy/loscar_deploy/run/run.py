@@ -24,6 +24,7 @@ from loscar_core.errors import (
     all_errors,
 )
 from loscar_core.protocol.config import RunConfig
+from loscar_core.server.lost_progress import describe_lost_progress
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.options import written
 from loscar_deploy.common.streams import lenient
@@ -84,7 +85,7 @@ class LocalRun:
         self._folder = folder
         self._progress = progress
         self._writers = writers or Writers({})
-        self._evaluations = 0
+        self._evaluated_round = -1
         self._expendable = Expendable(str(folder.metrics))
         self._children = Children()
         self._server: Child | None = None
@@ -244,6 +245,7 @@ class LocalRun:
                 with self._expendable:
                     self._folder.append_metrics(reply)
                 self._writers.record(reply)
+                self._children.rotate_logs()
             if over:
                 return
             self._check_workers(gone, started=reply.elapsed_s >= 0)
@@ -260,14 +262,15 @@ class LocalRun:
 
     def follow_evaluations(self) -> None:
         """Hand new evaluations to the writers; the first one at or below the target loss ends the run."""
-        lines = self._folder.read_evaluations()
-        for line in lines[self._evaluations :]:
+        for line in self._folder.read_evaluations():
+            if line["round"] <= self._evaluated_round:
+                continue
+            self._evaluated_round = line["round"]
             self._writers.evaluation(line)
             target, seconds = self._plan.target_loss, line["elapsed_s"]
             if target is not None and self._seconds_to_target is None and line["loss"] <= target:
                 self._seconds_to_target = seconds
                 self._progress.say(f"target reached at {seconds:.2f} s: test loss {line['loss']:.4f}")
-        self._evaluations = len(lines)
 
     async def _why_unreachable(self, error: ConnectError) -> LoscarError:
         """The error to report when a call to the server fails: it may have died, or been killed by the second
@@ -406,6 +409,8 @@ def _print_result(plan: RunPlan, folder: RunFolder, summary: dict[str, Any], fin
         f"after {summary['rounds']}{f' + {finals} final' if finals else ''} rounds in {summary['wall_seconds']:.1f} s; "
         f"no worker waited more than {max(idle, default=0):.1%} of that time"
     )
+    for name, reason in summary["lost_progress"].items():
+        say(describe_lost_progress(name, reason))
     if plan.target_loss is not None and summary["seconds_to_target"] is None:
         say(f"target loss {plan.target_loss:g} NOT reached")
     say(f"the run folder is {folder.path}")

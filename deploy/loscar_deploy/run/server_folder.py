@@ -74,7 +74,8 @@ class ServerFolder:
             self._folder.write_summary(summary_of(state.config, list(members), found, self._folder))
             if state.config.shard.count == 1:
                 replica = state.replica
-                save = (self._folder.model, state.layout, replica.vector, replica.statistics, state.run_id.hex())
+                end_marker = state.config.end_marker(state.run_id).hex()
+                save = (self._folder.model, state.layout, replica.vector, replica.statistics, end_marker)
                 await asyncio.to_thread(save_model, *save)
         except (OSError, SystemRefusedError) as error:  # now, since the server may linger for long
             log.error("--out: %s", error)

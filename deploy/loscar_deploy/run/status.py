@@ -10,6 +10,7 @@ from pathlib import Path
 from rich.console import Console
 
 from loscar_core.errors import ConnectError
+from loscar_core.server.lost_progress import describe_lost_progress
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.units import span
 from loscar_deploy.run.client import Client
@@ -82,6 +83,8 @@ async def _watch(client: Client, status: RunStatus, as_json: bool, writers: Writ
 
 
 def _print_details(console: Console, status: RunStatus) -> None:
+    for name, reason in status.lost_progress.items():
+        console.print(describe_lost_progress(name, reason), highlight=False, markup=False)
     for a in status.averages:
         waiting = f"{a.missing} have not taken it yet" if a.answered else f"waiting for {a.missing} more"
         console.print(f"average {a.label}: {a.offered} vectors, {waiting}", highlight=False, markup=False)

@@ -65,6 +65,7 @@ def summary_of(
         "contributions": {key: sum(w["contributions"][key] for w in workers) for key in COUNTS},
         "reconnects": sum(w["reconnects"] for w in workers),
         "stopped": last.stop_reason,
+        "lost_progress": last.lost_progress,
         "method_options": method_options(config),
         **valley_width(distances_of(folder.worker_rounds(name) for name in names)),
     }

@@ -24,6 +24,9 @@ OPTION = "--writer"
 NAMES = ("tensorboard", "wandb")
 """The writers. Their packages, and the extras that install these, have the same names."""
 
+MIN_RELATIVE_INTERVAL = 0.001
+"""Records are at least this fraction of the run time apart, so that a month gives fewer than 9,000 of them."""
+
 
 class Writer(Protocol):
     """A destination of figures."""
@@ -76,6 +79,7 @@ class Writers:
     def __init__(self, writers: Mapping[str, Writer]) -> None:
         self._writers = dict(writers)
         self._round = 0
+        self._recorded_s = 0.0
 
     def settings(self, values: Mapping[str, Any]) -> None:
         """The run's options."""
@@ -84,7 +88,10 @@ class Writers:
     def record(self, status: RunStatus) -> None:
         """Write the figures of the server's present status."""
         self._round = status.round
-        self._write(scalars_of(status), self._round)
+        is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_RELATIVE_INTERVAL * status.elapsed_s
+        if not is_too_soon or status.phase == "finished":
+            self._recorded_s = status.elapsed_s
+            self._write(scalars_of(status), self._round)
 
     def evaluation(self, line: Mapping[str, Any]) -> None:
         """Write an evaluation: a line of evaluations.jsonl."""

@@ -309,6 +309,7 @@ class Simulation:
                     self._result.started_s = self._now - elapsed_s
                 case fx.RunFinished(why):
                     self._result.stopped = why
+                    self._result.lost_progress = self._server.lost_progress
                 case _:
                     pass
         self._schedule_tick()

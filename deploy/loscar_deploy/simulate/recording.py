@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from loscar_core.server.status import RunStatus
 from loscar_deploy.run.folder import RunFolder
-from loscar_wire.files import append, open_to_append, write_json
+from loscar_wire.bounded_files import append_to_series
+from loscar_wire.files import write_json
 from loscar_wire.model_file import save_model
 from loscar_worker.round_record import RoundRecord
 
@@ -73,5 +74,4 @@ class Recorder:
             self._write(name)
 
     def _write(self, name: str) -> None:
-        with open_to_append(self._folder.worker_rounds(name)) as file:
-            append(file, "".join(self._lines.pop(name, [])))
+        append_to_series(self._folder.worker_rounds(name), "".join(self._lines.pop(name, [])), "merged_s")

@@ -135,6 +135,7 @@ class SimulationResult:
     layout: Layout | None = None
     tuning: Tuning | None = None
     stopped: str = ""
+    lost_progress: dict[str, str] = field(default_factory=dict)
     together: bool = False
     distances: list[tuple[int, float]] = field(default_factory=list)
 
@@ -179,6 +180,7 @@ def summary_of(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]
             for e in result.evaluations
         ],
         "stopped": result.stopped,
+        "lost_progress": result.lost_progress,
         "method_options": method_options(config),
         **valley_width(result.distances),
     }

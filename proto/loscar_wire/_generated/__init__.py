@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "0d771a97fda16889c14c216565257ef359bf3ff21dfcda1e5963b3ee87041edc"
+SHA256 = "74cf6ed92bd8a57e49d20289e6172f12de50a9f8250f6a8105db418354f81101"

@@ -54,7 +54,7 @@ class WorkerMessage(_message.Message):
     def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., state_offer: _Optional[_Union[StateOffer, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("answer", "commit", "heartbeat_reply", "welcome", "vector", "catch_up", "open_round", "roster_change", "send_state", "goodbye", "stop_run", "more")
+    __slots__ = ("answer", "commit", "heartbeat_reply", "welcome", "vector", "catch_up", "open_round", "roster_change", "send_state", "goodbye", "stop_run", "log_message", "more")
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +66,7 @@ class ServerMessage(_message.Message):
     SEND_STATE_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
+    LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     answer: Answer
     commit: Commit
@@ -78,8 +79,9 @@ class ServerMessage(_message.Message):
     send_state: SendState
     goodbye: Goodbye
     stop_run: StopRun
+    log_message: LogMessage
     more: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., send_state: _Optional[_Union[SendState, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., more: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., send_state: _Optional[_Union[SendState, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., more: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class Segment(_message.Message):
     __slots__ = ("name", "shape", "dtype", "unsaved", "sketch")
@@ -96,14 +98,24 @@ class Segment(_message.Message):
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., dtype: _Optional[str] = ..., unsaved: bool = ..., sketch: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Layout(_message.Message):
-    __slots__ = ("parameters", "statistics", "frozen")
+    __slots__ = ("parameters", "statistics", "frozen", "metadata")
     PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     STATISTICS_FIELD_NUMBER: _ClassVar[int]
     FROZEN_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     parameters: _containers.RepeatedCompositeFieldContainer[Segment]
     statistics: _containers.RepeatedCompositeFieldContainer[Segment]
     frozen: _containers.RepeatedCompositeFieldContainer[Segment]
-    def __init__(self, parameters: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., statistics: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., frozen: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ...) -> None: ...
+    metadata: _containers.RepeatedCompositeFieldContainer[MetadataEntry]
+    def __init__(self, parameters: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., statistics: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., frozen: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., metadata: _Optional[_Iterable[_Union[MetadataEntry, _Mapping]]] = ...) -> None: ...
+
+class MetadataEntry(_message.Message):
+    __slots__ = ("key", "value")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    value: str
+    def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("term", "round")
@@ -168,7 +180,7 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "coordinates", "selection", "value_type", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "evaluate_every", "method", "shard", "name", "averaging")
+    __slots__ = ("seed", "density", "coordinates", "selection", "value_type", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "evaluate_every", "method", "shard", "name", "averaging", "generation", "generation_round")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     COORDINATES_FIELD_NUMBER: _ClassVar[int]
@@ -187,6 +199,8 @@ class RunConfig(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     AVERAGING_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_ROUND_FIELD_NUMBER: _ClassVar[int]
     seed: int
     density: float
     coordinates: int
@@ -205,7 +219,9 @@ class RunConfig(_message.Message):
     shard: Shard
     name: str
     averaging: str
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., value_type: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., evaluate_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., averaging: _Optional[str] = ...) -> None: ...
+    generation: int
+    generation_round: int
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., value_type: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., evaluate_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., averaging: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "lineage", "recent", "capabilities", "partial", "shard", "secret", "previous_checksum", "config", "elapsed_s", "included", "looked")
@@ -382,10 +398,12 @@ class Refresh(_message.Message):
     def __init__(self, round: _Optional[int] = ...) -> None: ...
 
 class StopRun(_message.Message):
-    __slots__ = ("why",)
+    __slots__ = ("why", "relayed")
     WHY_FIELD_NUMBER: _ClassVar[int]
+    RELAYED_FIELD_NUMBER: _ClassVar[int]
     why: str
-    def __init__(self, why: _Optional[str] = ...) -> None: ...
+    relayed: bool
+    def __init__(self, why: _Optional[str] = ..., relayed: bool = ...) -> None: ...
 
 class Leave(_message.Message):
     __slots__ = ("reason", "detail")
@@ -416,7 +434,7 @@ class StateOffer(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., lineage: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "roster", "elapsed_s", "waiting_for", "recovering", "steps")
+    __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "roster", "elapsed_s", "waiting_for", "recovering", "steps", "stop_denied")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -428,6 +446,7 @@ class Welcome(_message.Message):
     WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    STOP_DENIED_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     term: int
     slot: int
@@ -439,7 +458,8 @@ class Welcome(_message.Message):
     waiting_for: int
     recovering: bool
     steps: int
-    def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., waiting_for: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ...) -> None: ...
+    stop_denied: bool
+    def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., waiting_for: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ...) -> None: ...
 
 class SendState(_message.Message):
     __slots__ = ("purpose", "packed")
@@ -553,6 +573,12 @@ class HeartbeatReply(_message.Message):
     data: _containers.RepeatedCompositeFieldContainer[DataShare]
     def __init__(self, stamp_ns: _Optional[int] = ..., awaited: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataShare, _Mapping]]] = ...) -> None: ...
 
+class LogMessage(_message.Message):
+    __slots__ = ("text",)
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    text: str
+    def __init__(self, text: _Optional[str] = ...) -> None: ...
+
 class Goodbye(_message.Message):
     __slots__ = ("reason", "detail")
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -662,7 +688,14 @@ class AverageAnswer(_message.Message):
     def __init__(self, offered: _Optional[bytes] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "remainder_lost", "data")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "remainder_lost", "data", "lost_progress", "stop_requested")
+    class LostProgressEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -670,6 +703,8 @@ class SavedState(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     REMAINDER_LOST_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
+    LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    STOP_REQUESTED_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
@@ -677,7 +712,9 @@ class SavedState(_message.Message):
     state: StateOffer
     remainder_lost: int
     data: _containers.RepeatedCompositeFieldContainer[DataShare]
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[StateOffer, _Mapping]] = ..., remainder_lost: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataShare, _Mapping]]] = ...) -> None: ...
+    lost_progress: _containers.ScalarMap[str, str]
+    stop_requested: str
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[StateOffer, _Mapping]] = ..., remainder_lost: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataShare, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., stop_requested: _Optional[str] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
     __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "returned", "early", "term_began_s", "bytes_up", "bytes_down")

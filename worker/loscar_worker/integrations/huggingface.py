@@ -20,6 +20,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from loscar_core.errors import ConfigError
 from loscar_worker.joining import join
 from loscar_worker.loaders import SharedLoaders
+from loscar_worker.metadata import dataset_metadata, tokenizer_metadata
 from loscar_worker.session import PARTING_S, Session
 from loscar_worker.state_file import write_state
 
@@ -102,13 +103,15 @@ class LoscarCallback(TrainerCallback):
         elif saved is None and state.global_step:
             log.warning("%s is not there: this worker joins as a new one", file)
         model: nn.Module = kwargs["model"]
-        self.session = join(self._servers, model, state=saved, **self._options)
+        loader = kwargs["train_dataloader"]
+        metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
+        metadata |= self._options.get("metadata") or {}
+        self.session = join(self._servers, model, state=saved, **{**self._options, "metadata": metadata})
         self._over = False
         self._began, self._bar = (state.global_step, self.progress or 0.0), None
-        loader = kwargs["train_dataloader"]
         sampler = get_sampler(loader)
         if self._share_data:
-            shared = SharedLoaders(lambda: self.session)
+            shared = SharedLoaders(lambda: self.session, only_training=True)
             shared.share(loader)
             shared.require()
             args.ignore_data_skip = True  # the server knows what is trained

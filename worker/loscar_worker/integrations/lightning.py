@@ -15,6 +15,7 @@ from loscar_core.errors import ConfigError
 from loscar_worker.group import GroupSession
 from loscar_worker.joining import join
 from loscar_worker.loaders import SharedLoaders
+from loscar_worker.metadata import dataset_metadata, tokenizer_metadata
 from loscar_worker.session import Session
 
 
@@ -50,7 +51,7 @@ class LoscarCallback(Callback):
         self._servers = servers
         self._state: Mapping[str, Any] | None = options.pop("state", None)
         self._options = options
-        self._shared = SharedLoaders(lambda: self.session) if share_data else None
+        self._shared = SharedLoaders(lambda: self.session, only_training=True) if share_data else None
         self._sharing = ExitStack()
         self._optimizer_steps = 0
         self._lent = ExitStack()  # while the model has the run's values
@@ -73,7 +74,11 @@ class LoscarCallback(Callback):
         if self._shared is not None:
             self._shared.require()
         state, self._state = self._state, None
-        self.session = join(self._servers, pl_module, state=state, **self._options)
+        owners = (pl_module, getattr(trainer, "datamodule", None))
+        metadata = dataset_metadata(trainer.train_dataloader)
+        metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
+        metadata |= self._options.get("metadata") or {}
+        self.session = join(self._servers, pl_module, state=state, **{**self._options, "metadata": metadata})
         self._optimizer_steps = trainer.global_step
         trainer.should_stop = trainer.should_stop or self.session.finished
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
+from typing import NoReturn
 
 
 class AfterTorch:
@@ -35,6 +36,13 @@ class AfterTorch:
         return found
 
 
+def _exit(status: object = None, /) -> NoReturn:
+    """Replace `sys.exit`, which before Python 3.12 creates no exception object that `ExitWatcher` could observe."""
+    raise SystemExit(status)
+
+
+if sys.version_info < (3, 12):
+    sys.exit = _exit
 sys.meta_path.insert(0, AfterTorch())
 # This module hides the one that a machine may have.
 sys.path[:] = [place for place in sys.path if Path(place or ".").resolve() != Path(__file__).resolve().parent]

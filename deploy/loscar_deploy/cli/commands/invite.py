@@ -24,7 +24,9 @@ def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--name", help="tickets are withdrawn by name (default: print the server's own one again)")
     text = "no connection is taken with the ticket after this time; one that is open goes on (default: never)"
     parser.add_argument("--expires", metavar="TIME", help=text)
-    text = "let the tickets of this name open no connection any more; those that are open go on"
+    text = "let the tickets of this name stop the run; otherwise only the server's own ticket may"
+    parser.add_argument("--allow-stop", action="store_true", help=text)
+    text = "invalidate the tickets of this name, and disconnect their workers"
     parser.add_argument("--withdraw", metavar="NAME", help=text)
     o.add_json(parser)
 
@@ -41,11 +43,15 @@ def run(args: Namespace) -> int:
     if args.withdraw is not None:
         issuer.withdraw(args.withdraw)
         said = {"withdrawn": args.withdraw}
-        print_json(said) if args.json else print(f"tickets named {args.withdraw} open nothing any more")
+        print_json(said) if args.json else print(
+            f"withdrew the tickets named {args.withdraw}; their workers are disconnected"
+        )
         return 0
     if expires and args.name is None:
         raise ConfigError("--expires needs --name: the server's own ticket is everybody's")
-    ticket = issuer.ticket(args.name, expires)
+    if args.allow_stop and args.name is None:
+        raise ConfigError("--allow-stop needs --name: the server's own ticket may always stop the run")
+    ticket = issuer.ticket(args.name, expires, may_stop=args.allow_stop)
     if args.json:
         print_json({"join": ticket})
     else:

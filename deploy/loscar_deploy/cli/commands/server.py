@@ -28,7 +28,7 @@ _PROTECTION = ("checkpoints", "checkpoint_every", "keep", "resume")
 
 def declare(parser: ArgumentParser) -> None:
     o.add(parser, ServerOptions, without=_PROTECTION)
-    o.add(parser, ServerLimits, "workers")
+    o.add(parser, ServerLimits, "init_from_worker", "workers")
     o.add_json(parser, "say where it listens as JSON")
     parser.add_argument("--out", metavar="DIR", type=Path, help="write a run folder, for `loscar report`")
     o.add_dashboard(parser)
@@ -37,7 +37,7 @@ def declare(parser: ArgumentParser) -> None:
     o.add_patience(parser)
     protection = parser.add_argument_group("protection")
     o.add(protection, ServerOptions, *_PROTECTION)
-    o.add(protection, ServerLimits, without=("workers", *o.PATIENCE))
+    o.add(protection, ServerLimits, without=("workers", "init_from_worker", *o.PATIENCE))
     protection.add_argument(
         "--aggregate", metavar="HOW", default="mean", help="mean, median or trimmed:F (both are lossy)"
     )

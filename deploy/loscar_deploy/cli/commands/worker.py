@@ -20,14 +20,14 @@ from loscar_deploy.common import logs
 from loscar_deploy.common import options as o
 from loscar_deploy.common.extras import require_torch
 from loscar_deploy.common.streams import lenient
-from loscar_worker.options import WorkerOptions
+from loscar_worker.options import WorkerOptions, parse_metadata
 
 log = logging.getLogger("loscar")
 
 
 OF_COMMANDS = (
     *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
-    *("connect_timeout", "server_timeout", "rejoin", "server"),
+    *("connect_timeout", "server_timeout", "rejoin", "server", "metadata"),
 )
 """Options that concern a command's worker, too."""
 
@@ -118,16 +118,17 @@ def run_command(args: Namespace) -> int:
     from loscar_worker import startup
     from loscar_worker.attaching import VARIABLE, nothing_joined
 
-    others = {name for name in ("run_id", "out", "metrics", "download") if getattr(args, name) not in (None, False)}
+    others = {name for name in ("out", "metrics", "download") if getattr(args, name) not in (None, False)}
     if only := sorted((o.chosen(WorkerOptions, args).keys() | others) - {*OF_COMMANDS}):
         raise ConfigError(f"--{only[0].replace('_', '-')} concerns LOSCAR's own tasks, not a command")
     options: dict[str, Any] = o.read(WorkerOptions, args, *OF_COMMANDS)
     servers = options.pop("servers")
+    options["metadata"] = parse_metadata(options["metadata"])
     options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
     with tempfile.TemporaryDirectory(prefix="loscar-") as folder:
         joined = Path(folder) / "joined"
         told = {
-            "options": {**options, "insecure": args.insecure},
+            "options": {**options, "insecure": args.insecure, "run_id": o.given("--run-id", args.run_id)},
             "share_data": args.share_data,
             "stop": args.stop,
             "joined": str(joined),

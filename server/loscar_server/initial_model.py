@@ -1,0 +1,97 @@
+"""Reads the initial model of a new run from a file (`--init-from`), without PyTorch."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from safetensors import SafetensorError, safe_open
+
+from loscar_core.codec.whole_numbers import DIGITS, digits_of
+from loscar_core.errors import ConfigError, LoscarError, WrongModelError
+from loscar_core.protocol.layout import Layout, Segment, offsets, require_same, whole_tensor
+from loscar_core.protocol.replica import Floats
+from loscar_server.checkpoint import read
+
+_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
+    f"I{8 * size}": f"<i{size}" for size in (1, 2, 4, 8)
+}
+"""NumPy's types for those of safetensors. NumPy has no bfloat16, so the library cannot read such a file for it."""
+
+
+class InitialModelFile:
+    """A safetensors file with tensors under their names in the model, or a server's checkpoint.
+
+    Args:
+        path: The file, such as one that `loscar fetch` or `safetensors.torch.save_model` has written.
+
+    Raises:
+        ConfigError: The file cannot be read, or holds NaN or infinity.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.name = str(path)
+        self._path = path
+        try:
+            with safe_open(path, framework="numpy") as file:  # Validates the header.
+                is_checkpoint = "crc" in (file.metadata() or {})
+            self._checkpoint = read(path) if is_checkpoint else None
+            with path.open("rb") as raw:
+                header_size = int.from_bytes(raw.read(8), "little")
+                self._entries: dict[str, Any] = json.loads(raw.read(header_size))
+            # Mapped now, so that it does not matter if the file is replaced before the first worker joins.
+            self._data = np.memmap(path, np.uint8, "r")[8 + header_size :]
+        except (OSError, SafetensorError, LoscarError) as error:
+            raise ConfigError(f"--init-from {path} is not a readable safetensors file: {error}").with_hint(
+                "give a checkpoint, or a model that `loscar fetch` or safetensors.torch.save_model has written"
+            ) from None
+        self._entries.pop("__metadata__", None)
+        for name, entry in self._entries.items():
+            if not is_checkpoint and entry["dtype"] in _DTYPES and not np.isfinite(self._values(name)).all():
+                raise ConfigError(f"--init-from {path}: tensor {name} holds NaN or infinity")
+
+    def check(self, layout: Layout) -> None:
+        """Raise WrongModelError if the file lacks a trainable parameter, or a tensor has another shape."""
+        if self._checkpoint is not None:
+            require_same(self._checkpoint.layout, layout)
+            return
+        for segment in layout.parameters:
+            name = whole_tensor(segment)[0].name
+            if name not in self._entries:
+                examples = ", ".join(list(self._entries)[:3])
+                raise WrongModelError(f"wrong model: --init-from {self._path} has no {name}; it has {examples}, …")
+        for segment in (*layout.parameters, *layout.statistics):
+            tensor = whole_tensor(segment)[0]
+            entry = self._entries.get(tensor.name)
+            if entry is not None and (tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _DTYPES):
+                raise WrongModelError(
+                    f"wrong model: this worker has {tensor.describe()}, but in --init-from {self._path} it is "
+                    f"{entry['dtype']}{entry['shape']}"
+                )
+
+    def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
+        """Overwrite flat float32 vectors of a checked layout. Buffers that the file lacks keep their values."""
+        if self._checkpoint is not None:
+            parameters[:] = self._checkpoint.replica.vector
+            buffers[:] = self._checkpoint.replica.statistics
+            return
+        for segments, vector in ((layout.parameters, parameters), (layout.statistics, buffers)):
+            for segment, start in zip(segments, offsets(segments), strict=False):
+                if whole_tensor(segment)[0].name in self._entries:
+                    vector[start : start + segment.size] = self._values_of(segment)
+
+    def _values_of(self, segment: Segment) -> NDArray[Any]:
+        tensor, start, stop = whole_tensor(segment)
+        values = self._values(tensor.name)
+        if tensor.dtype in DIGITS:
+            return np.stack(digits_of(values.astype(np.int64), DIGITS[tensor.dtype]), axis=1).ravel()
+        return values[start:stop]
+
+    def _values(self, name: str) -> NDArray[Any]:
+        entry = self._entries[name]
+        start, stop = entry["data_offsets"]
+        values: NDArray[Any] = np.frombuffer(self._data[start:stop], _DTYPES[entry["dtype"]])
+        return np.left_shift(values, 16, dtype=np.uint32).view(np.float32) if entry["dtype"] == "BF16" else values

@@ -1,0 +1,222 @@
+"""Where a run's model comes from: the initial model, a rollback, an extension, and options that change on resuming."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from crew import free_address
+from processes import Processes, Server, status_of, wait_until
+from safetensors.torch import load_file, save_file
+from torch import nn
+
+import loscar
+from loscar_core.errors import ConfigError, WrongModelError
+from loscar_deploy.cli.main import main
+from loscar_server.checkpoint import most_redundant, read
+
+pytestmark = pytest.mark.timeout(120)
+
+
+def filled(value: float, dtype: torch.dtype = torch.float32) -> nn.Module:
+    model = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)).to(dtype)
+    for tensor in model.state_dict().values():
+        tensor.fill_(value)
+    return model
+
+
+def values_of(model: nn.Module) -> set[float]:
+    return {value for tensor in model.state_dict().values() for value in tensor.flatten().tolist()}
+
+
+def step_until(session: loscar.Session, condition: Callable[[], Any]) -> None:
+    wait_until(lambda: session.step() or condition(), "the worker's state")
+
+
+def test_chosen_worker_supplies_the_initial_model_although_it_joins_last(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = processes.server("--workers", "1", "--init-from-worker", "trained")
+    fresh, trained = filled(0), filled(3)
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(loscar.join, server.address, fresh, name="fresh")
+        server.says("waiting for worker trained")
+        sessions = [loscar.join(server.address, trained, name="trained"), first.result()]
+    assert values_of(fresh) == values_of(trained) == {3}
+    server.says("the initial model comes from worker trained; it replaces the different weights of fresh")
+    assert "the weights of worker fresh differed from the initial model and were replaced" in caplog.text
+    assert "worker trained differed" not in caplog.text
+    for session in sessions:
+        session.close()
+
+
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_file_supplies_the_initial_model(shards: int, processes: Processes, tmp_path: Path) -> None:
+    file = tmp_path / "trained.safetensors"
+    save_file(filled(3, torch.bfloat16).state_dict(), file)
+    flags = ["--workers", "1", "--run-id", "new", "--init-from", str(file)]
+    servers = [processes.server(*flags, "--shard", f"{index}/{shards}") for index in range(shards)]
+    address = ";".join(server.address for server in servers)
+    with pytest.raises(WrongModelError, match=r"0\.weight float32\[2x4\], but in --init-from .* BF16\[2, 3\]"):
+        loscar.join(address, nn.Sequential(nn.Linear(4, 2)))
+    with pytest.raises(WrongModelError, match="has no weight"):
+        loscar.join(address, nn.Linear(3, 2))
+    model = filled(0)
+    loscar.join(address, model).close()
+    assert values_of(model) == {3}
+    servers[0].says(f"the initial model comes from {file}")
+
+
+def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    text, broken = tmp_path / "model.pt", tmp_path / "nan.safetensors"
+    text.write_text("not a model")
+    save_file({"weight": torch.tensor([float("nan")])}, broken)
+    for flags, message in (
+        (["--init-from", str(text)], "is not a readable safetensors file"),
+        (["--init-from", str(tmp_path / "missing")], "is not a readable safetensors file"),
+        (["--init-from", str(broken)], "tensor weight holds NaN"),
+        (["--checkpoints", str(tmp_path), "--resume", "12"], "there is no such checkpoint"),
+        (["--checkpoints", str(tmp_path), "--resume", str(broken)], "not a checkpoint of loscar"),
+    ):
+        assert main(["server", "--listen", "127.0.0.1:0", *flags]) == ConfigError.exit_code
+        assert message in capsys.readouterr().err
+
+
+class Checkpointed:
+    """Starts one server after the other at the same address and with the same checkpoints."""
+
+    def __init__(self, processes: Processes, folder: Path) -> None:
+        self.folder = folder
+        self.address = free_address()
+        self.server: Server | None = None
+        self._processes = processes
+
+    def restart(self, *flags: str, ending: signal.Signals = signal.SIGTERM) -> Server:
+        if self.server is not None:
+            self.server.signal(ending)
+            self.server.wait()
+        common = ["--run-id", "mine", "--workers", "1", "--checkpoints", str(self.folder), "--start-grace", "0s"]
+        self.server = self._processes.server(*common, *flags, listen=self.address)
+        return self.server
+
+    @property
+    def newest(self) -> Path:
+        return max(self.folder.glob("state-*.safetensors"))
+
+
+@pytest.fixture
+def run(processes: Processes, tmp_path: Path) -> Checkpointed:
+    return Checkpointed(processes, tmp_path / "checkpoints")
+
+
+@pytest.mark.parametrize(
+    "how", ["round", *(pytest.param(how, marks=pytest.mark.slow) for how in ("file", "deleted checkpoints"))]
+)
+def test_rollback_wins_over_live_and_restarted_workers(
+    how: str, run: Checkpointed, caplog: pytest.LogCaptureFixture
+) -> None:
+    dense = ["--density", "1", "--wire-dtype", "float32", "--norm-bound", "off", "--sync-interval", "10ms"]
+    run.restart(*dense)
+    model, other = filled(1), filled(1)
+    live = loscar.join(run.address, model, name="live")
+    step_until(live, lambda: live.round > 2)
+    run.restart("--resume")
+    good = run.newest
+    good_round = read(good).replica.position.round
+    for tensor in model.state_dict().values():
+        tensor.fill_(5)
+    step_until(live, lambda: live.round > good_round + 5)
+    paused = loscar.join(run.address, other, name="paused")
+    later_state = paused.state_dict()
+    paused.close()
+    assert values_of(other) == {5}
+
+    if how == "deleted checkpoints":
+        assert run.server is not None
+        run.server.signal(signal.SIGTERM)
+        run.server.wait()
+        run.newest.unlink()
+        run.server = None
+    choice = {"round": [str(good_round)], "file": [good.name], "deleted checkpoints": []}[how]
+    run.restart("--resume", *choice).says(f"rolling the run back to round {good_round}")
+    assert len(list(run.folder.glob("abandoned/state-*"))) == (how != "deleted checkpoints")
+    step_until(live, lambda: values_of(model) == {1})
+    assert f"the run was restarted from round {good_round}: worker live discards its own state" in caplog.text
+    live.close()
+
+    # The rollback also holds if the server crashes, and a worker with the abandoned state is the first to return.
+    run.restart("--resume", ending=signal.SIGKILL)
+    with loscar.join(run.address, other, state=later_state) as restarted:
+        assert restarted.finish()
+    assert values_of(other) == {1}
+
+
+def test_finished_run_is_extended_only_by_a_higher_limit(
+    run: Checkpointed, processes: Processes, tmp_path: Path
+) -> None:
+    model, state = tmp_path / "model.safetensors", tmp_path / "worker.state"
+    worker = ["worker", "--server", run.address, "--run-id", "mine", "--save-model", str(model), "--state", str(state)]
+    run.restart("--rounds", "3")
+    assert processes.loscar(*worker).wait() == 0
+    first = load_file(model)
+
+    run.restart("--resume", "--rounds", "2", "--seed", "7").says("To continue it, raise --rounds")
+    assert run.server is not None
+    run.server.says("--seed 7 (the run has 0)")
+    assert status_of(run.address).phase == "finished"
+
+    server = run.restart("--resume", "--rounds", "12")
+    assert processes.loscar(*worker).wait() == 0
+    server.says("--rounds changes from 3 to 12")
+    assert status_of(run.address).round == 13
+    assert not torch.equal(first["0.weight"], load_file(model)["0.weight"])
+
+
+def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -> None:
+    run.restart("--checkpoint-every", "50ms", "--recover-after", "0s")
+    session = loscar.join(run.address, filled(1))
+    step_until(session, lambda: session.round > 1)
+    session.close()
+
+    def is_saved() -> bool:
+        status = status_of(run.address)
+        return not status.members and any(run.folder.glob(f"state-*-{status.round:012d}.safetensors"))
+
+    wait_until(is_saved, "a checkpoint of the last round")
+    assert main(["stop", "--server", run.address]) == 0
+    wait_until(lambda: read(max(run.folder.glob("state-*.safetensors"))).over, "a checkpoint of the run's end")
+    run.restart("--resume", ending=signal.SIGKILL)
+    assert status_of(run.address).phase == "finished"
+
+
+def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported(
+    processes: Processes, tmp_path: Path
+) -> None:
+    server, state = processes.server("--workers", "1"), tmp_path / "worker.state"
+    for flags in (["--name", "old", "--lr", "0.1"], ["--name", "new", "--lr", "0.001", "--seed", "1"]):
+        worker = processes.loscar("worker", "--server", server.address, "--state", str(state), "--parting", "0", *flags)
+        worker.says("joined run")
+        worker.signal(signal.SIGTERM)
+        assert worker.wait() == 0, worker.err
+    assert torch.load(state)["optimizer"]["param_groups"][0]["lr"] == 0.001
+    for line in ("--lr changes from 0.1 in the saved state to 0.001", "ignoring name 'new'", "this worker --seed 1"):
+        assert line in worker.err
+
+
+@pytest.mark.parametrize("num_written", [30, 1000, 40_000])
+def test_retention_keeps_a_checkpoint_not_much_older_than_any_moment(num_written: int) -> None:
+    rounds: list[int] = []
+    for newest in range(num_written):
+        rounds.insert(0, newest)
+        if len(rounds) > 10:
+            del rounds[most_redundant(rounds)]
+    ages = [rounds[0] - round_ for round_ in rounds]
+    assert ages[:3] == [0, 1, 2]
+    assert ages[-1] == num_written - 1
+    assert max(older / newer for newer, older in pairwise(ages[2:])) < 16
