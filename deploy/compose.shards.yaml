@@ -1,6 +1,6 @@
 # Over compose.yaml: the model is spread over two servers, each with a disk of its own, which average half of the
-# coordinates each. Both wait for LOSCAR_WORKERS workers: as many as there are, counted over all services. With TLS add
-# compose.shards.tls.yaml as well; not together with compose.standby.yaml.
+# coordinates each. Both wait for LOSCAR_WORKERS workers: as many as there are, counted over all services. It cannot be
+# combined with compose.standby.yaml.
 
 x-shard: &shard
   image: ${LOSCAR_SERVER_IMAGE:-loscar-server}

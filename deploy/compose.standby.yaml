@@ -1,6 +1,5 @@
 # Over compose.yaml: a second server of the same run, with a disk of its own, to which the workers go when the first is
-# gone. It waits until a majority of them is there. With TLS add compose.standby.tls.yaml as well; not together with
-# compose.shards.yaml.
+# gone. It waits until a majority of them is there. It cannot be combined with compose.shards.yaml.
 
 x-worker: &worker
   environment:

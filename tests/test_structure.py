@@ -47,7 +47,7 @@ REPLACED = re.compile(
 def test_sizes_are_handed_in() -> None:
     """Nothing replaces a constant of another module, since those that have imported it would not notice: see `Sizes`.
     Times may be replaced, and these, which only their own module reads."""
-    others = {"BACKDATED", "LEAST_BYTES", "LEAST_DISK_BYTES", "LEAST_TABLE_ENTRIES", "PROTOCOL_VERSION", "RETRIES"}
+    others = {"LEAST_BYTES", "LEAST_DISK_BYTES", "LEAST_TABLE_ENTRIES", "PROTOCOL_VERSION", "RETRIES"}
     others |= {"ROUNDING", "SHARED_MEMORY"}
     folders = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]
     found = set()

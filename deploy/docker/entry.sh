@@ -14,11 +14,6 @@
 #   LOSCAR_OVERLAY_…   which of the files deploy/compose.*.yaml a worker was started with
 set -euf
 
-wrong_files() {
-    echo "loscar: $1" >&2
-    exit 3
-}
-
 case ${1:-} in
 server)
     # shellcheck disable=SC2086  # these are split on purpose
@@ -30,15 +25,8 @@ esac
 
 # Compose itself puts any files together. Left alone, these would have servers that no worker can reach.
 if [ -n "${LOSCAR_OVERLAY_SHARDS:-}" ] && [ -n "${LOSCAR_OVERLAY_STANDBY:-}" ]; then
-    wrong_files "compose.shards.yaml and compose.standby.yaml do not go together"
-fi
-if [ -n "${LOSCAR_OVERLAY_TLS:-}" ]; then
-    if [ -n "${LOSCAR_OVERLAY_SHARDS:-}" ] && [ -z "${LOSCAR_OVERLAY_SHARDS_TLS:-}" ]; then
-        wrong_files "compose.tls.yaml and compose.shards.yaml need compose.shards.tls.yaml too"
-    fi
-    if [ -n "${LOSCAR_OVERLAY_STANDBY:-}" ] && [ -z "${LOSCAR_OVERLAY_STANDBY_TLS:-}" ]; then
-        wrong_files "compose.tls.yaml and compose.standby.yaml need compose.standby.tls.yaml too"
-    fi
+    echo "loscar: compose.shards.yaml and compose.standby.yaml do not go together" >&2
+    exit 3
 fi
 
 name=${LOSCAR_NAME:-$(loscar-name || hostname)}

@@ -154,7 +154,7 @@ class Stack(Watched):
 
     Args:
         engine: what runs them.
-        overlays: names of the files over compose.yaml, such as "tls".
+        overlays: names of the files over compose.yaml, such as "links".
         settings: what the files read from the environment.
     """
 

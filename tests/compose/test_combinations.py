@@ -19,8 +19,7 @@ from stack import Stack
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
-OVERLAYS = ("tls", "links", "monitoring", "standby", "shards")
-JOINTS = {frozenset(("tls", "standby")): "standby.tls", frozenset(("tls", "shards")): "shards.tls"}
+OVERLAYS = ("links", "monitoring", "standby", "shards")
 APART = frozenset(("standby", "shards"))
 STAND_IN = '#!/bin/sh\necho loscar "$@" | tee /dev/stderr\n'
 
@@ -28,11 +27,6 @@ STAND_IN = '#!/bin/sh\necho loscar "$@" | tee /dev/stderr\n'
 def subsets() -> list[tuple[str, ...]]:
     found = [chosen for size in range(len(OVERLAYS) + 1) for chosen in combinations(OVERLAYS, size)]
     return [chosen for chosen in found if not APART < set(chosen) < set(OVERLAYS)]
-
-
-def files(chosen: tuple[str, ...]) -> list[str]:
-    """The overlays and what joins them, as docs/deploy.md has it."""
-    return [*chosen, *(joint for pair, joint in JOINTS.items() if pair <= set(chosen))]
 
 
 @pytest.fixture
@@ -86,7 +80,7 @@ def test_the_documented_table() -> None:
             elif pair == APART:
                 expected = "no"
             else:
-                expected = f"add `{JOINTS[pair]}`" if pair in JOINTS else "yes"
+                expected = "yes"
             assert cells[row, column] == expected, (row, column)
 
 
@@ -96,7 +90,7 @@ def test_a_combination_fits_together_or_is_refused_by_name(
     engine: Engine,
     entry: Callable[..., subprocess.CompletedProcess[str]],
 ) -> None:
-    services = resolved(engine, files(chosen))
+    services = resolved(engine, list(chosen))
     workers = {name: found for name, found in services.items() if name.startswith("worker")}
     assert len(workers) == 3
     if set(chosen) >= APART:
@@ -112,19 +106,16 @@ def test_a_combination_fits_together_or_is_refused_by_name(
         done = entry(server["command"], server["environment"])
         assert done.returncode == 0, done.stderr
         words = done.stdout.split()
-        assert ("--tls-client-ca" in words) == ("tls" in chosen)
-        assert ("--insecure" in words) == ("tls" not in chosen)
-        assert ("LOSCAR_PROBE" in server["environment"]) == ("tls" in chosen), "for the health check"
+        assert "--insecure" in words
         if "monitoring" in chosen:
             assert words[words.index("--metrics") + 1] == "0.0.0.0:9500"
         assert ("--shard" in words) == ("shards" in chosen)
-        assert bool(server.get("ports")) == ("tls" in chosen and server is not servers.get("standby"))
+        assert not server.get("ports"), "a server without TLS must not publish its port"
     separator = ";" if "shards" in chosen else ","
     for worker in workers.values():
         done = entry(worker["command"], worker["environment"])
         assert done.returncode == 0, done.stderr
         words = done.stdout.splitlines()[-1].split()
-        assert ("--tls-ca" in words) == ("tls" in chosen)
         assert ("--metrics" in words) == ("monitoring" in chosen)
         to = words[words.index("--server") + 1].split(separator)
         if "links" in chosen:
@@ -137,14 +128,3 @@ def test_a_combination_fits_together_or_is_refused_by_name(
         scraped = yaml.safe_load((ROOT / "deploy/monitoring/prometheus.yml").read_text(encoding="utf-8"))
         names = {name for job in scraped["scrape_configs"] for name in job["dns_sd_configs"][0]["names"]}
         assert {*servers, *workers} <= names
-
-
-@pytest.mark.parametrize("kind", ["shards", "standby"])
-def test_tls_without_its_second_file_is_refused_by_name(
-    kind: str, engine: Engine, entry: Callable[..., subprocess.CompletedProcess[str]]
-) -> None:
-    """The second server would be without TLS, and its workers would never get there."""
-    worker = resolved(engine, ["tls", kind])["worker"]
-    done = entry(worker["command"], worker["environment"])
-    assert done.returncode == 3
-    assert done.stderr == f"loscar: compose.tls.yaml and compose.{kind}.yaml need compose.{kind}.tls.yaml too\n"

@@ -1,43 +1,24 @@
-"""The overlays, many at once: mutual TLS, emulated links, a standby or a second shard, figures for Prometheus."""
+"""The overlays, many at once: emulated links, a standby or a second shard, figures for Prometheus."""
 
 from __future__ import annotations
 
 import json
-import os
-import shutil
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from engine import SERVER_IMAGE, call, wait_until
+from engine import call, wait_until
 from stack import Stack, inspect, kill_process, member, name_of
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
-OVERLAYS = ("tls", "links", "monitoring", "standby", "standby.tls")
-SHARDED = ("tls", "links", "monitoring", "shards", "shards.tls")
+OVERLAYS = ("links", "monitoring", "standby")
+SHARDED = ("links", "monitoring", "shards")
 LOOK = """
 import socket, sys, urllib.request
 for host in sorted({found[4][0] for found in socket.getaddrinfo(sys.argv[1], None, socket.AF_INET)}):
     print(urllib.request.urlopen(f"http://{host}:{sys.argv[2]}/metrics", timeout=60).read().decode())
 """
 """Prints the figures of every container of a service."""
-
-
-@pytest.fixture(scope="module")
-def pki(engine: object, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Certificates as docs/deploy.md makes them."""
-    folder = tmp_path_factory.mktemp("pki")
-    hosts = "server,standby,shard,localhost,127.0.0.1"
-    call(
-        "docker", "run", "--rm", "--user", str(os.getuid()), "-v", f"{folder}:/pki", SERVER_IMAGE,
-        "certs", "/pki", "--hosts", hosts, "--workers", "worker,probe",
-    )  # fmt: skip
-    (folder / "token").write_text("a long random text", encoding="ascii")
-    for file in folder.iterdir():
-        file.chmod(0o644)
-    folder.chmod(0o700)
-    return folder
 
 
 def figures(stack: Stack, service: str, metric: str) -> list[float]:
@@ -48,11 +29,9 @@ def figures(stack: Stack, service: str, metric: str) -> list[float]:
     return [float(line.split()[1]) for line in found.stdout.splitlines() if line.startswith(f"{metric} ")]
 
 
-def test_a_standby_takes_over_under_tls_and_over_links(stacks: Callable[..., Stack], pki: Path) -> None:
+def test_a_standby_takes_over_over_links(stacks: Callable[..., Stack]) -> None:
     stack = stacks(
         *OVERLAYS,
-        LOSCAR_PKI=str(pki),
-        LOSCAR_PUBLISH="127.0.0.1:0",
         LOSCAR_ROUNDS="100000",
         LOSCAR_LINK="rtt=20ms,rate=20mbit",
         LOSCAR_LINK_SLOW="rtt=60ms,rate=10mbit",
@@ -71,8 +50,6 @@ def test_a_standby_takes_over_under_tls_and_over_links(stacks: Callable[..., Sta
     assert figures(stack, "standby", "loscar_server_round") == [0]
     for service, metric in (("server", "loscar_server_round"), ("worker", "loscar_worker_steps_total")):
         assert [value > 0 for value in figures(stack, service, metric)] == [True]
-    without = "loscar status --server server:50051 --tls-ca /etc/loscar/ca.pem"
-    assert stack.execute(workers[0], *without.split()).returncode != 0, "without a certificate of its own"
     before = stack.rounds_go_on()
     call("docker", "kill", stack.container("server"))
     after = stack.status_when(lambda s: s["phase"] == "running" and s["term"] == 2, "the standby has it", "standby")
@@ -86,13 +63,10 @@ def test_a_standby_takes_over_under_tls_and_over_links(stacks: Callable[..., Sta
     assert [stack.ended(container) for container in (standby, *workers)] == [0, 0, 0]
 
 
-def test_a_model_over_two_servers(stacks: Callable[..., Stack], pki: Path) -> None:
-    """Under TLS. One of them is killed and comes back, while the other one's rounds go on."""
+def test_a_model_over_two_servers(stacks: Callable[..., Stack]) -> None:
+    """One of them is killed and comes back, while the other one's rounds go on."""
     stack = stacks(
         *SHARDED,
-        LOSCAR_PKI=str(pki),
-        LOSCAR_PUBLISH="127.0.0.1:0",
-        LOSCAR_PUBLISH_SHARD="127.0.0.1:0",
         LOSCAR_WORKERS="2",
         LOSCAR_ROUNDS="100000",
         LOSCAR_LINGER="1s",
@@ -122,16 +96,6 @@ def test_a_model_over_two_servers(stacks: Callable[..., Stack], pki: Path) -> No
     assert stack.execute(workers[0], "loscar-health", "worker").returncode == 0
     stack.end_run()
     assert [stack.ended(c) for c in (stack.container("server"), stack.container("shard"), *workers)] == [0, 0, 0, 0]
-
-
-@pytest.mark.parametrize("name", ["token", "ca.pem", "server.pem", "server-key.pem", "probe.pem", "probe-key.pem"])
-def test_a_missing_certificate_is_named(stacks: Callable[..., Stack], pki: Path, tmp_path: Path, name: str) -> None:
-    """One at a time: of several the engine names the first, and Compose 1.29 hands them over in no fixed order."""
-    shutil.copytree(pki, tmp_path, ignore=shutil.ignore_patterns(name), dirs_exist_ok=True)
-    stack = stacks("tls", LOSCAR_PKI=str(tmp_path), LOSCAR_PUBLISH="127.0.0.1:0")
-    done = stack.compose("up", "-d", "--no-build", "server", check=False)
-    assert done.returncode != 0
-    assert f"{tmp_path}/{name}" in done.stderr
 
 
 def test_a_link_that_cannot_be_ends_the_container(stacks: Callable[..., Stack]) -> None:

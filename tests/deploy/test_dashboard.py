@@ -19,10 +19,11 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
+from certificates import make_certificates
 from processes import DEADLINE_S, Processes, wait_until
 
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_deploy.common.certs import make_certificates, make_identity
+from loscar_deploy.common.certs import make_identity
 from loscar_deploy.common.invitation import how_to_reach
 from loscar_deploy.watch.dashboard import http as pages
 from loscar_deploy.watch.dashboard.app import Dashboard, dashboard_at

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import errno
 import importlib.util
 import json
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from certificates import make_certificates
 from processes import Processes
 
 from loscar_core import PROTOCOL_VERSION
@@ -21,8 +21,6 @@ from loscar_core.errors import ConfigError, all_errors
 from loscar_deploy.cli.commands import doctor
 from loscar_deploy.cli.commands.doctor import Doubt, certificate
 from loscar_deploy.cli.main import main
-from loscar_deploy.common import certs
-from loscar_deploy.common.certs import make_certificates
 from loscar_wire.errors import ADD_TLS
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -59,11 +57,8 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     make_certificates(folder / "good", ["127.0.0.1"], ["w"])
     make_certificates(folder / "other", ["127.0.0.1"], [])
     make_certificates(folder / "soon", ["127.0.0.1"], [], days=7)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certs, "BACKDATED", datetime.timedelta(days=9))
-        make_certificates(folder / "past", ["127.0.0.1"], [], days=-1)
-        patch.setattr(certs, "BACKDATED", datetime.timedelta(days=-2))
-        make_certificates(folder / "future", ["127.0.0.1"], [])
+    make_certificates(folder / "past", ["127.0.0.1"], [], days=-1, starts_in_days=-9)
+    make_certificates(folder / "future", ["127.0.0.1"], [], starts_in_days=2)
     return folder
 
 

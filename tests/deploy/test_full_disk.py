@@ -21,7 +21,7 @@ from safetensors.numpy import load_file
 from loscar_core.errors import LoscarError, SystemRefusedError
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.server.status import RunStatus
-from loscar_deploy.common.certs import make_certificates, make_identity
+from loscar_deploy.common.certs import make_identity
 from loscar_deploy.lab import plots
 from loscar_deploy.run.folder import RunFolder
 from loscar_server.app import ServerProcess
@@ -69,10 +69,6 @@ def identity(folder: Path) -> None:
     make_identity(folder / Issuer.IDENTITY)
 
 
-def certificates(folder: Path) -> None:
-    make_certificates(folder / f"of-{len(list(folder.iterdir()))}", ["localhost"], ["w"])
-
-
 def picture(folder: Path) -> None:
     figure = plots.new_figure(2, 3)
     figure.text(0.1, 0.5, str(np.random.rand()))
@@ -94,7 +90,7 @@ def evaluation(folder: Path) -> None:
 
 @pytest.mark.parametrize(
     "write",
-    [state, model, figures, identity, certificates, picture, summary, status, evaluation],
+    [state, model, figures, identity, picture, summary, status, evaluation],
     ids=lambda w: w.__name__,
 )
 def test_a_file_stays_what_it_was(write: Callable[[Path], None], tmp_path: Path) -> None:

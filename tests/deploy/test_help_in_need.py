@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import signal
 import socket
 import subprocess
@@ -13,6 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
+from certificates import make_certificates
 from processes import DEADLINE_S, Process, Processes, descendants
 from torch import nn
 
@@ -27,7 +27,6 @@ from loscar_core.errors import (
 )
 from loscar_core.server.status import RunStatus
 from loscar_deploy.cli.main import main
-from loscar_deploy.common import certs
 from loscar_deploy.run import folder as run_folder
 from loscar_deploy.run.data import NO_RUN_FOLDER
 from loscar_deploy.run.folder import RunFolder
@@ -129,13 +128,9 @@ def test_tls_to_a_server_without_it_names_both_ways_out() -> None:
     )
 
 
-def test_a_clock_that_is_off_is_asked_about(
-    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_clock_that_is_off_is_asked_about(processes: Processes, tmp_path: Path) -> None:
     """Certificates of a machine whose clock is days ahead; or this machine's is behind."""
-    with monkeypatch.context() as patch:
-        patch.setattr(certs, "BACKDATED", datetime.timedelta(days=-2))
-        certs.make_certificates(tmp_path, ["127.0.0.1"], [])
+    make_certificates(tmp_path, ["127.0.0.1"], [], starts_in_days=2)
     pair = ["--tls-cert", str(tmp_path / "server.pem"), "--tls-key", str(tmp_path / "server-key.pem")]
     server = processes.server(*pair)
     ask = processes.loscar("status", "--server", server.address, "--tls-ca", str(tmp_path / "ca.pem"))

@@ -14,13 +14,13 @@ from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
+from certificates import make_certificates
 from processes import Processes, wait_until
 
 from loscar_core import errors
 from loscar_core.errors import LoscarError, all_errors
 from loscar_deploy.cli.main import build_parser
 from loscar_deploy.common import options
-from loscar_deploy.common.certs import make_certificates
 
 UNITS = Path(__file__).resolve().parent.parent.parent / "deploy" / "systemd"
 SUPPORT = Path(__file__).resolve().parent.parent / "support"

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from certificates import make_certificates
 from processes import DEADLINE_S, Processes, Server, status_of
 
 import loscar
@@ -22,7 +23,6 @@ from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import engine as worker_engine
 from loscar_deploy.cli.main import build_parser, main
-from loscar_deploy.common.certs import make_certificates
 from loscar_deploy.run.data import NO_RUN_FOLDER
 from loscar_deploy.run.folder import RunFolder
 from loscar_worker.tasks import load_task
@@ -307,9 +307,6 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
     assert "unknown item 'sloth'" in refused(3, "link", "sloth", "--to", NOBODY)
     assert "--server 'x': expected HOST:PORT" in refused(3, "status", "--json", "--server", "x")
     assert "--server-key needs --server-cert" in refused(3, "doctor", "--json", "--server-key", tmp_path)
-    assert "'a b' is neither a host name nor an address" in refused(3, "certs", tmp_path, "--hosts", "a b")
-    assert "the worker's name '../a'" in refused(3, "certs", tmp_path, "--workers", "../a")
-    assert "--days '1e9' is above 36500" in refused(3, "certs", tmp_path, "--days", "1e9")
     assert not list(tmp_path.iterdir())
     assert "--seconds '-1' is below 0" in refused(3, "chaos", "--json", "--seconds", "-1")
     assert "--faults 0 is outside (0, ∞)" in refused(3, "chaos", "--json", "--faults", "0")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
 import re
 import shutil
 import signal
@@ -17,13 +16,13 @@ import grpc
 import psutil
 import pytest
 import torch
+from certificates import make_certificates
+from pages import ROOT, shown_commands
 from processes import DEADLINE_S, Processes, Server, wait_until
 
 import loscar
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
 from loscar_deploy.cli.main import main
-from loscar_deploy.common import certs
-from loscar_deploy.common.certs import make_certificates
 from loscar_deploy.run.client import Client
 from loscar_server.app import ServerProcess
 from loscar_server.options import ServerOptions
@@ -47,9 +46,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for file in ("ca.pem", "ca-key.pem"):
             shutil.copy(folder / "good" / file, folder / name / file)
     make_certificates(folder / "elsewhere", ["example.org", "10.1.2.3"], [])
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certs, "BACKDATED", datetime.timedelta(days=9))
-        make_certificates(folder / "expired", HOST.split(","), ["w"], days=-1)
+    make_certificates(folder / "expired", HOST.split(","), ["w"], days=-1, starts_in_days=-9)
     return folder
 
 
@@ -360,3 +357,17 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     assert main(["status", "--server", free_address(), "--token", "t"]) == ConfigError.exit_code
     assert "or --insecure if that is meant" in capsys.readouterr().err
     assert main(["status", "--server", free_address(), "--token", "t", "--insecure"]) == ConnectError.exit_code
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+def test_documented_openssl_recipe_gives_mutual_tls(processes: Processes, tmp_path: Path) -> None:
+    recipe = [line for line in shown_commands(ROOT / "docs" / "deploy.md") if line.startswith("openssl req")]
+    assert len(recipe) == 3
+    for line in recipe:
+        command = processes.line(line.replace("HOST", "localhost"), tmp_path)
+        assert command.wait() == 0, command.err
+    ca = tmp_path / "ca.pem"
+    server = processes.server(*FLAGS, *as_server(tmp_path), "--tls-client-ca", str(ca))
+    address = server.address.replace("127.0.0.1", "localhost")
+    assert ask(address, ClientSecurity(None, ca, tmp_path / "worker.pem", tmp_path / "worker-key.pem")).round == 0

@@ -25,7 +25,6 @@ COMMANDS = {
     "loadtest": "measure a server under many synthetic workers",
     "evaluate": "a saved model on the task's test data",
     "invite": "a ticket for another machine, or the end of one",
-    "certs": "a certificate authority of one's own, and certificates",
     "doctor": "looks for what usually goes wrong, and names it",
     "chaos": "kills, stops and cuts off the processes of a run, and balances its books",
 }
