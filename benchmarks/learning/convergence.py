@@ -37,7 +37,7 @@ LEGEND = 0.75
 """Height of the room below the curves, in heights of the curves."""
 # (selection, value type), in two groups that share a picture: what a value is, and which are sent.
 TYPES = [("sweep", dtype) for dtype in ("float32", "bfloat16", "float16", "int8")] + [("all", "int8")]
-KINDS = [(selection, "float32") for selection in ("all", "random", "block", "topk")]
+KINDS = [(selection, "float32") for selection in ("all", "random", "topk")]
 CASES = list(dict.fromkeys([("all", "float32"), ("all", "int8"), *TYPES, *KINDS]))
 # rounds, and the test loss whose bytes are compared
 SETTINGS = {"digits": (400, 0.3), "cifar10": (300, 1.7)}

@@ -20,7 +20,7 @@ from loscar_core.selection.select import SelectionKind, select
 
 DIMENSION = 25_000_000
 COUNTS = (250_000, 1_250_000)
-KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM, SelectionKind.BLOCK)
+KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM)
 TARGET = 8.0
 
 
@@ -46,7 +46,7 @@ def main() -> int:
         turns = [[measure(vector, kind, turn, count) for kind in KINDS] for turn in range(1, arguments.turns + 1)]
         medians = np.median(turns, axis=0).round(1).tolist()
         rows += [[kind.value, f"{count:,}", *map(str, taken)] for kind, taken in zip(KINDS, medians, strict=True)]
-        ratios.append(float(np.median([random[0] / sweep[0] for sweep, random, _ in turns])))
+        ratios.append(float(np.median([random[0] / sweep[0] for sweep, random in turns])))
     headings = ["selection", "coordinates", "choose ms", "gather ms", "scatter ms"]
     target = _bench.Target("ratio", round(min(ratios), 1), "at least", TARGET)
     return _bench.finish("selection", arguments, {}, headings, rows, [target])

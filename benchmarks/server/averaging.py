@@ -43,7 +43,6 @@ CASES = {
     "dense int8": ("all", 1.0, "int8"),
     "0.01 random": ("random", 0.01, "float32"),
     "0.01 sweep": ("sweep", 0.01, "float32"),
-    "0.01 block": ("block", 0.01, "float32"),
 }
 
 

@@ -3,8 +3,7 @@
 A merge (read K of d values, add what has arrived, write) for a model of 124 million coordinates in the host's memory,
 against one bare `index_select` and one bare `index_copy_` of the same K on the same vector; one thread. Both take turns
 and are measured in processor time; the figure is the median of their ratios (target: at most 1.3 for each density and
-selection). Selections by block copy whole rows: at density 0.1 they are to be at least five times as fast as random
-ones.
+selection).
 
     python benchmarks/worker/training_thread.py                    about two minutes, 2 GB of memory
     python benchmarks/worker/training_thread.py --params 1e7
@@ -30,8 +29,8 @@ from loscar_worker.mailbox import ReadyUpdate
 from loscar_worker.model import ModelView
 
 DENSITIES = (0.001, 0.01, 0.05, 0.1)
-KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM, SelectionKind.BLOCK)
-TARGET, BLOCK_TARGET = 1.3, 5.0
+KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM)
+TARGET = 1.3
 TURNS = 31
 
 
@@ -82,16 +81,12 @@ def main() -> int:
         for kind in KINDS:
             cases.append(measure(view, kind, density))
             print(cases[-1], file=sys.stderr, flush=True)
-    dense = {case["selection"]: case["ours_ms"] for case in cases if case["density"] == DENSITIES[-1]}
     headings = ["density", "selection", "coordinates", "bare ms", "ours ms", "ratio"]
     rows = [
         [c["density"], c["selection"], f"{c['coordinates']:,}", c["bare_ms"], c["ours_ms"], f"{c['ratio']:.2f}"]
         for c in cases
     ]
-    targets = [
-        _bench.Target("ratio", max(case["ratio"] for case in cases), "at most", TARGET),
-        _bench.Target("block", round(dense["random"] / dense["block"], 2), "at least", BLOCK_TARGET),
-    ]
+    targets = [_bench.Target("ratio", max(case["ratio"] for case in cases), "at most", TARGET)]
     result = {"params": int(arguments.params), "cases": cases}
     return _bench.finish("training_thread", arguments, result, headings, rows, targets)
 

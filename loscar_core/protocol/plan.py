@@ -127,7 +127,7 @@ class RoundPlan:
         return as_indices(self.where(seed, dimension))
 
     def size(self, seed: int, dimension: int) -> int:
-        """Exactly how many coordinates `indices` returns (a sweep's rounds and last blocks differ a little)."""
+        """Exactly how many coordinates `indices` returns (a sweep's rounds differ a little)."""
         return selection_size(self.selection, seed, self.round, dimension, self.count)
 
     def parts(self, seed: int, dimension: int, statistics: int = 0, sizes: Sizes = Sizes()) -> tuple[Part, ...]:

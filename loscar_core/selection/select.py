@@ -26,8 +26,6 @@ Indices = NDArray[np.int64]
 Where = Indices | slice
 """Coordinates, ascending; a slice if they are a range, so that no large array is made."""
 
-BLOCK_SIZE: Final = 64
-
 _MAX_UINT64: Final = (1 << 64) - 1
 # A dense selection is sorted by a mask of the whole range, if that takes at most so many bytes per index.
 _BYTES_PER_INDEX: Final = 32
@@ -37,8 +35,7 @@ class Selector:
     """A way to select K = `count` of d = `dimension` coordinates for a round, from 1 on.
 
     Attributes:
-        code: on the wire, in the checksum, and in the keys of its permutations. Earlier versions had 6 and 7, and the
-            order of data has 4.
+        code: on the wire, in the checksum, and in the keys of its permutations. The order of data uses 4.
         explicit: each worker selects for itself, so that indices travel.
         takes_turns: L = `sweep_length` rounds carry each coordinate exactly once, again and again in the same order.
     """
@@ -94,36 +91,6 @@ class Sweep(Selector):
         return whole + (rest > 0 and int(one_of_each(range(whole, whole + 1), length, seed, round)[0]) < dimension)
 
 
-class Block(Selector):
-    """Runs of 64 neighbours, chosen uniformly, which are copied faster. The model's last one may be short."""
-
-    code = 3
-
-    def carried(self, dimension: int, count: int) -> int:
-        return min(dimension, BLOCK_SIZE * self._runs(dimension, count))
-
-    def where(self, seed: int, round: int, dimension: int, count: int) -> Where:
-        runs = self._chosen(seed, round, dimension, count)
-        coordinates = (runs[:, np.newaxis] * BLOCK_SIZE + np.arange(BLOCK_SIZE, dtype=np.int64)).reshape(-1)
-        # Sorted, so that only the last run can be the model's short one.
-        excess = max(0, (int(runs[-1]) + 1) * BLOCK_SIZE - dimension)
-        return coordinates[: coordinates.size - excess]
-
-    def size(self, seed: int, round: int, dimension: int, count: int) -> int:
-        """O(K / 64) time if the model has a short run, which may be among the chosen."""
-        size, excess = BLOCK_SIZE * self._runs(dimension, count), -dimension % BLOCK_SIZE
-        if excess and int(self._chosen(seed, round, dimension, count)[-1]) == dimension // BLOCK_SIZE:
-            return size - excess
-        return size
-
-    def _runs(self, dimension: int, count: int) -> int:
-        return min(-(-dimension // BLOCK_SIZE), max(1, (count + BLOCK_SIZE // 2) // BLOCK_SIZE))
-
-    def _chosen(self, seed: int, round: int, dimension: int, count: int) -> Indices:
-        """The chosen runs' numbers, sorted."""
-        return _permuted(self._runs(dimension, count), -(-dimension // BLOCK_SIZE), seed, self.code, round)
-
-
 class Range(Selector):
     """One of L nearly equal ranges, the next one in each round."""
 
@@ -163,7 +130,6 @@ class SelectionKind(Enum):
 
     RANDOM = "random", Random()
     SWEEP = "sweep", Sweep()
-    BLOCK = "block", Block()
     RANGE = "range", Range()
     TOPK = "topk", TopK()
     ALL = "all", All()
@@ -214,7 +180,7 @@ def sweep_length(dimension: int, count: int) -> int:
 def where_of(kind: SelectionKind, seed: int, round: int, dimension: int, count: int) -> Where:
     """The coordinates of `round` (from 1), all in [0, dimension); with an explicit selection all.
 
-    `count` is K as from `count_for`. Memory and time are O(result), for `random` and `block` and a sort, whatever the
+    `count` is K as from `count_for`. Memory and time are O(result), plus a sort for `random`, whatever the
     dimension.
 
     Raises ConfigError for a dimension outside [1, 2^40], a count outside [1, dimension], a round outside [1, 2^64) or a

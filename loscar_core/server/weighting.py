@@ -17,8 +17,6 @@ from loscar_core.server.work import WorkTracker
 MIN_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
-CONTIGUOUS = frozenset((SelectionKind.RANGE, SelectionKind.BLOCK))
-
 
 class Weighting:
     """Weights of one run on one server.
@@ -70,7 +68,7 @@ class Weighting:
             updates = {name: size * self.work.late_scale(name) for name, size in sizes.items() if size > 0}
             fraction = selected / self._dimension
             # A scattered selection samples all tensors in every round.
-            coverage = fraction if plan.selection in CONTIGUOUS else selected / plan.count
+            coverage = fraction if plan.selection is SelectionKind.RANGE else selected / plan.count
             self.guard.check_bucket(updates, workers, round(selected), fraction, coverage)
         quarantined = self.guard.quarantined
         trusted = [name for name in workers if name not in quarantined]

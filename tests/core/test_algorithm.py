@@ -59,7 +59,7 @@ def last_of(run: Cluster) -> np.ndarray:
 
 
 @pytest.mark.parametrize("density", [0.1, 0.4, 1.0])
-@pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.BLOCK])
+@pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.SWEEP])
 def test_a_corrected_merge_preserves_the_mean_and_leaves_the_drift(density: float, selection: SelectionKind) -> None:
     run = cluster_of(4, averaging=Averaging.MEAN, density=density, selection=selection)
     for _ in range(5):

@@ -20,7 +20,6 @@ from loscar_core.errors import ConfigError, MalformedError, NonFiniteError
 from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.selection.permutation import derive_key, permute
 from loscar_core.selection.select import (
-    BLOCK_SIZE,
     SelectionKind,
     as_indices,
     count_for,
@@ -35,7 +34,7 @@ from loscar_core.selection.sweep import one_of_each
 from loscar_core.selection.top_k import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "selection.md"
-SEEDED = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.BLOCK, SelectionKind.RANGE, SelectionKind.ALL]
+SEEDED = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]
 MAX64 = (1 << 64) - 1
 
 
@@ -74,10 +73,7 @@ def test_what_is_carried_is_what_is_selected(kind: SelectionKind, density: float
     count = kind.selector.carried(dimension, asked)
     assert count == kind.selector.carried(dimension, count)
     sizes = {selection_size(kind, 1, round_, dimension, count) for round_ in range(1, 5)}
-    if kind is SelectionKind.BLOCK:
-        assert count - BLOCK_SIZE < min(sizes) <= max(sizes) <= count
-    else:
-        assert count - 1 <= min(sizes) <= max(sizes) <= count
+    assert count - 1 <= min(sizes) <= max(sizes) <= count
     if kind in (SelectionKind.SWEEP, SelectionKind.RANGE):
         assert count <= asked
 
@@ -115,7 +111,7 @@ def test_sorted_in_range_and_of_the_announced_size(
         assert selected.size <= count
 
 
-@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.BLOCK])
+@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
 def test_depends_on_seed_and_round(kind: SelectionKind) -> None:
     base = select(kind, 1, 1, 10_000, 500)
     assert not np.array_equal(base, select(kind, 2, 1, 10_000, 500))
@@ -150,7 +146,7 @@ def test_topk_is_no_function_of_the_seed() -> None:
     assert selection_size(SelectionKind.TOPK, 1, 1, 10, 2) == 2
 
 
-@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.BLOCK])
+@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
 def test_a_huge_dimension_costs_what_the_count_costs(kind: SelectionKind) -> None:
     tracemalloc.start()
     try:
@@ -158,7 +154,7 @@ def test_a_huge_dimension_costs_what_the_count_costs(kind: SelectionKind) -> Non
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert abs(selected.size - 1000) < BLOCK_SIZE
+    assert selected.size == 1000
     assert peak < 300_000
     assert selected[-1] > 10**8
 
@@ -259,30 +255,6 @@ def test_places_are_uniform_and_unrelated(length: int) -> None:
         expected, freedom = counts.sum() / counts.size, counts.size - 1
         chi_square = float(((counts - expected) ** 2).sum()) / expected
         assert abs(chi_square - freedom) < 4.5 * math.sqrt(2 * freedom)
-
-
-# --- block
-
-
-@settings(max_examples=50, deadline=None)
-@given(shape=shapes(), seed=st.integers(0, MAX64), round=st.integers(1, 1000))
-def test_blocks_are_whole_runs(shape: tuple[int, int], seed: int, round: int) -> None:
-    dimension, count = shape
-    selected = select(SelectionKind.BLOCK, seed, round, dimension, count)
-    total = -(-dimension // BLOCK_SIZE)
-    runs = np.unique(selected // BLOCK_SIZE)
-    assert runs.size == min(total, max(1, (count + 32) // BLOCK_SIZE))
-    expected = [c for run in runs.tolist() for c in range(run * 64, min(run * 64 + 64, dimension))]
-    assert selected.tolist() == expected
-
-
-def test_every_run_is_chosen_equally_often() -> None:
-    dimension, rounds = 64 * 10 - 7, 1000
-    chosen = np.zeros(10)
-    for round in range(1, rounds + 1):
-        selected = select(SelectionKind.BLOCK, 3, round, dimension, 192)
-        chosen += np.bincount(np.unique(selected // 64), minlength=10)
-    assert np.all(np.abs(chosen / rounds - 0.3) < 4.5 * math.sqrt(0.21 / rounds))
 
 
 # --- checksums
@@ -439,10 +411,10 @@ def test_those_who_ask_for_the_same_selection_share_it() -> None:
     assert not np.array_equal(replace(plan, round=4).indices(7, 1000), first)
 
 
-@pytest.mark.parametrize("kind", [SelectionKind.ALL, SelectionKind.RANGE, SelectionKind.BLOCK])
+@pytest.mark.parametrize("kind", [SelectionKind.ALL, SelectionKind.RANGE, SelectionKind.RANDOM])
 def test_a_range_is_the_same_selection(kind: SelectionKind) -> None:
     plan = RoundPlan(3, RoundKind.TRAIN, kind, 1000 if kind is SelectionKind.ALL else 300, ValueType.FLOAT32)
     where = plan.where(5, 1000)
-    assert isinstance(where, slice) == (kind is not SelectionKind.BLOCK)
+    assert isinstance(where, slice) == (kind is not SelectionKind.RANDOM)
     np.testing.assert_array_equal(as_indices(where), plan.indices(5, 1000))
     assert size_of(where) == plan.size(5, 1000)

@@ -30,7 +30,7 @@ from loscar_worker.options import WorkerOptions
 CHANGED: dict[type, dict[str, Any]] = {
     RunConfig: {
         "density": 1e-5,
-        "selection": SelectionKind.BLOCK,
+        "selection": SelectionKind.RANGE,
         "value_type": ValueType.INT8,
         "local_steps": 7,
         "sync_interval_s": 0.0125,

@@ -203,7 +203,7 @@ def test_more_workers_than_samples() -> None:
 
 
 def test_both_merges_and_every_selection_run() -> None:
-    for selection in (SelectionKind.RANDOM, SelectionKind.BLOCK, SelectionKind.ALL, SelectionKind.TOPK):
+    for selection in (SelectionKind.RANDOM, SelectionKind.ALL, SelectionKind.TOPK):
         assert Simulation(_plan(selection=selection, merge=MergeKind.OVERWRITE)).run().rounds == 7
 
 

@@ -27,7 +27,7 @@ from loscar_worker.model import ModelView
 from loscar_worker.places import HostCopy
 from loscar_worker.training_log import TrainingLog
 
-KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM, SelectionKind.BLOCK
+KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM
 SUPPORT = Path(__file__).parents[1] / "support"
 KIND = torch.accelerator.current_accelerator()
 FIRST, SECOND = (torch.device(str(KIND), index) for index in range(2))

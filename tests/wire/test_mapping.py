@@ -436,7 +436,7 @@ def test_a_seeded_round_costs_what_it_may(
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["early", "late"])
-@pytest.mark.parametrize("kind", [SelectionKind.SWEEP, SelectionKind.BLOCK, SelectionKind.ALL], ids=lambda k: k.value)
+@pytest.mark.parametrize("kind", [SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL], ids=lambda k: k.value)
 def test_other_selections_and_statistics(kind: SelectionKind, late: bool) -> None:
     """Statistics are parts of their own: what they cost comes on top, by the same rule."""
     workers, dimension, statistics = 9, 5000, 70

@@ -22,7 +22,7 @@ import loscar
 from loscar_core.codec.values import ValueType
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind, select
+from loscar_core.selection.select import SelectionKind
 from loscar_core.selection.sweep import one_of_each
 from loscar_worker.app import choose_device
 from loscar_worker.device_sweep import one_of_each_on
@@ -86,7 +86,6 @@ SELECTIONS: dict[str, np.ndarray | range | None] = {
     "all": None,
     "range": range(90, 110),  # from the first device's into the second's
     "some": np.sort(rng.choice(DIMENSION, DIMENSION // 3, replace=False)),
-    "runs": select(SelectionKind.BLOCK, 1, 1, DIMENSION, DIMENSION // 2),
     "of one device": np.arange(100, 120),
     "one": np.array([DIMENSION - 1]),
 }

@@ -12,10 +12,9 @@ from torch import Tensor, nn
 from loscar_core.codec.buffers import Buffers
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind, select
 from loscar_worker import model
 from loscar_worker.model import ModelView
-from loscar_worker.places import RUN, HostCopy, Runs
+from loscar_worker.places import HostCopy
 
 
 class Mixed(nn.Module):
@@ -165,25 +164,16 @@ def test_models_that_cannot_be_averaged() -> None:
         ModelView(nn.Linear(2, 2, dtype=torch.complex64))
 
 
-# --- in passes, rows and ranges: the same values as one by one ----------------------------------------------
+# --- in passes and ranges: the same values as one by one ----------------------------------------------------
 
 
 def selections(dimension: int) -> list[tuple[str, np.ndarray | range | None]]:
     rng = np.random.default_rng(0)
     some = np.sort(rng.choice(dimension, dimension // 3, replace=False))
-    runs = [select(SelectionKind.BLOCK, 1, r, dimension, dimension // 4) for r in range(1, 30)]
-    last = next(r for r in runs if r[-1] == dimension - 1)  # with the model's last, short run
-    inner = next(r for r in runs if r[-1] != dimension - 1)
-    torn = np.delete(inner, 70)
-    shifted = inner + 1
     return [
         ("all", None),
         ("range", range(5, dimension - 3)),
         ("some", some),
-        ("runs", inner),
-        ("short run", last),
-        ("torn run", torn),
-        ("shifted runs", shifted),
         ("one", np.array([dimension - 1])),
     ]
 
@@ -191,7 +181,7 @@ def selections(dimension: int) -> list[tuple[str, np.ndarray | range | None]]:
 @pytest.mark.parametrize("dtypes", [(torch.float32,), (torch.bfloat16,), (torch.float32, torch.bfloat16)], ids=str)
 @pytest.mark.parametrize("kind", [name for name, _ in selections(1000)])
 def test_every_way_to_reach_coordinates_reaches_the_same(dtypes: tuple[torch.dtype, ...], kind: str) -> None:
-    at_once = 2 * RUN
+    at_once = 128
     torch.manual_seed(0)
     module = nn.Module()
     share = 1000 // len(dtypes)
@@ -202,10 +192,6 @@ def test_every_way_to_reach_coordinates_reaches_the_same(dtypes: tuple[torch.dty
     at = np.arange(1000) if indices is None else np.array(indices)
     plain = plain_vector(module).numpy()
     selected = view.select(indices)
-    if len(dtypes) == 1 and kind in ("runs", "short run"):
-        assert isinstance(selected.pieces[0][1], Runs), "it is not copied by rows"
-    else:
-        assert not any(isinstance(where, Runs) for _, where, _ in selected.pieces)
     assert selected.size == at.size
     assert np.array_equal(view.gather(selected).values(), plain[at])
     copied = view.gather(selected)

@@ -32,7 +32,7 @@ from loscar_wire.memory import return_freed_memory
 from loscar_worker.constraints import WeightConstraints
 from loscar_worker.copies import OptimizerCopies
 from loscar_worker.model_watch import ModelWatch
-from loscar_worker.places import GPUS, HostCopy, Selected, Swept, in_runs, part_on, passes, read_at, uploaded, write_at
+from loscar_worker.places import GPUS, HostCopy, Selected, Swept, part_on, passes, read_at, uploaded, write_at
 from loscar_worker.untrained import Statistics, describe, sketched, sort_out
 
 FLOATING = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
@@ -194,7 +194,7 @@ class ModelView:
         if self.in_order:
             if isinstance(span, range):
                 return Selected(len(span), ((0, slice(span.start, span.stop), None),))
-            return Selected(span.size, in_runs(span) or ((0, torch.from_numpy(span), None),))
+            return Selected(span.size, ((0, torch.from_numpy(span), None),))
         if isinstance(span, range):
             return self._select_range(span)
         logical = span

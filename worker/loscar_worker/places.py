@@ -12,12 +12,8 @@ from torch import Tensor
 
 from loscar_core.codec.buffers import Buffers
 from loscar_core.protocol.replica import Floats
-from loscar_core.selection.select import BLOCK_SIZE, Indices
 from loscar_core.worker.updates import Halves
 from loscar_worker.device_sweep import one_of_each_on
-
-RUN = BLOCK_SIZE
-"""Size of the blocks that a selection by block consists of."""
 
 HOST = torch.device("cpu")
 
@@ -28,13 +24,6 @@ to PyTorch, such as `npu`. Not `mps`: its copies that do not wait may deliver wr
 
 MOST_ON_DEVICE = 1 << 19
 """Coordinates that take memory beside the model at a time if it is on a GPU."""
-
-
-@dataclass(frozen=True, slots=True)
-class Runs:
-    """Whole blocks of `RUN` coordinates of a storage, by their numbers, so that a gather copies rows."""
-
-    numbers: Tensor
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +43,7 @@ class Swept:
     first: int
 
 
-Places = Tensor | slice | Runs
+Places = Tensor | slice
 Where = Places | Swept
 
 
@@ -158,28 +147,8 @@ def uploaded(values: Tensor, device: torch.device) -> Tensor:
     return values.pin_memory().to(device, non_blocking=True) if device.type in GPUS else values.to(device)
 
 
-def in_runs(indices: Indices) -> tuple[tuple[int, Where, slice | None], ...] | None:
-    """The pieces of a selection that consists of whole runs (the model's last may be shorter); None for any
-    other."""
-    whole = indices.size // RUN * RUN
-    starts, ends = indices[:whole:RUN], indices[RUN - 1 : whole : RUN]
-    # The indices ascend: if the ends of a run are RUN - 1 apart, it has everything in between.
-    if whole == 0 or (starts % RUN).any() or not np.array_equal(ends - starts, np.full(starts.size, RUN - 1)):
-        return None
-    runs = Runs(torch.from_numpy(starts // RUN))
-    if whole == indices.size:
-        return ((0, runs, None),)
-    rest = indices[whole:]
-    if rest[-1] - rest[0] != rest.size - 1:
-        return None
-    short = slice(int(rest[0]), int(rest[-1]) + 1)
-    return ((0, runs, slice(0, whole)), (0, short, slice(whole, indices.size)))
-
-
 def read_at(storage: Tensor, where: Places) -> Tensor:
     """The values in the storage's dtype; a view if `where` is a range."""
-    if isinstance(where, Runs):
-        return _rows(storage).index_select(0, where.numbers).view(-1)
     return storage[where] if isinstance(where, slice) else storage.index_select(0, where)
 
 
@@ -189,20 +158,11 @@ def write_at(storage: Tensor, where: Places, values: Tensor) -> None:
         return
     if values.dtype is not storage.dtype or values.device != storage.device:
         values = values.to(storage)
-    if isinstance(where, Runs):
-        _rows(storage).index_copy_(0, where.numbers, values.view(-1, RUN))
-    else:
-        storage.index_copy_(0, where, values)
-
-
-def _rows(storage: Tensor) -> Tensor:
-    return storage[: storage.numel() // RUN * RUN].view(-1, RUN)
+    storage.index_copy_(0, where, values)
 
 
 def _size(where: Where) -> int:
     match where:
-        case Runs(numbers):
-            return numbers.numel() * RUN
         case Swept(runs):
             return len(runs)
         case slice():
@@ -219,10 +179,8 @@ def passes(storage: Tensor, where: Where, most: int) -> Iterator[slice]:
 
 
 def part_on(where: Where, here: slice, device: torch.device = HOST) -> Places:
-    """The part `here` of a piece's coordinates, on a device; runs are taken whole."""
+    """The part `here` of a piece's coordinates, on a device."""
     match where:
-        case Runs(numbers):
-            return Runs(uploaded(numbers[here.start // RUN : here.stop // RUN], device))
         case Swept(runs, length, seed, round_, first):
             return one_of_each_on(device, runs[here], length, seed, round_).add_(first)
         case slice():

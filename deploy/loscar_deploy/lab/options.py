@@ -70,7 +70,7 @@ class LoadPlan:
     workers: int = option(16, "synthetic workers, all in this process", "N", least=1, most=1024)
     dimension: int = option(25_000_000, "coordinates of the model", "N", name="params", least=1)
     density: float = option(0.001, "share of them that a round carries", "F", above=0, most=1)
-    selection: SelectionKind = option(SelectionKind.SWEEP, "sweep, random, block or all", "NAME")
+    selection: SelectionKind = option(SelectionKind.SWEEP, "sweep, random or all", "NAME")
     rounds: int = option(200, "rounds to measure", "N", least=1)
     link: LinkSpec = option(LinkSpec(), "what lies between each worker and the server", "SPEC", parse=LinkSpec.parse)
     pause_s: float = option(0.0, "from a commit to a worker's next contribution", "TIME")

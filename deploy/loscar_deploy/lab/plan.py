@@ -72,9 +72,7 @@ class Question:
 
     def __post_init__(self) -> None:
         if self.config.selection in EXPLICIT:
-            raise ConfigError(
-                f"--selection {self.config.selection.value} cannot be planned: use sweep, random, block or all"
-            )
+            raise ConfigError(f"--selection {self.config.selection.value} cannot be planned: use sweep, random or all")
 
     @property
     def workers(self) -> int:
