@@ -19,7 +19,7 @@ from benchmarks import _bench
 from loscar_core.codec.values import ValueType
 from loscar_core.methods import parse_method, settle
 from loscar_core.methods.merge import MergeKind
-from loscar_core.protocol.config import Averaging, FinalRound, RunConfig
+from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.select import SelectionKind
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
@@ -68,7 +68,7 @@ def simulate(
         selection=SelectionKind(selection),
         value_type=ValueType(value_type),
         merge=MergeKind(merge),
-        averaging=Averaging.MEAN,
+        aggregation=Aggregation.MEAN,
         local_steps=local_steps,
         overlap_steps=overlap_steps,
         rounds=rounds,
@@ -101,7 +101,7 @@ def simulate_method(
         "evaluate_every": evaluate_every,
         "final_round": FinalRound.NONE,
         "method": chosen.text(),
-        "averaging": Averaging.MEAN,
+        "aggregation": Aggregation.MEAN,
         **settings,
     }
     config = RunConfig(**settle(chosen, values, list(settings)))

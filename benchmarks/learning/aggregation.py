@@ -20,7 +20,7 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_worker.tasks.digits import Digits
 
 STEP_S, STEPS = 0.1, 300
@@ -49,12 +49,12 @@ class DigitsWith(Digits):
 
 
 def final_loss(
-    speeds: tuple[float, ...], optimizer: str, partition: str, pace: str, averaging: Averaging, seed: int
+    speeds: tuple[float, ...], optimizer: str, partition: str, pace: str, aggregation: Aggregation, seed: int
 ) -> float:
     """Return the test loss at the end of one simulated run."""
     torch.set_num_threads(1)
     link, settings = PACES[pace]
-    config = RunConfig(seed=seed, duration_s=STEPS * STEP_S, averaging=averaging, **settings)
+    config = RunConfig(seed=seed, duration_s=STEPS * STEP_S, aggregation=aggregation, **settings)
     plan = {"partition": partition, "separate": True}
     task = DigitsWith(optimizer)
 
@@ -66,7 +66,7 @@ def final_loss(
     loss = simulation.evaluate().loss
     if alarms := simulation.logged("may be diverging"):
         raise RuntimeError(f"the divergence guard was triggered in a healthy run: {alarms[0]}")
-    print(len(speeds), optimizer, partition, pace, averaging, seed, f"{loss:.4f}", file=sys.stderr, flush=True)
+    print(len(speeds), optimizer, partition, pace, aggregation, seed, f"{loss:.4f}", file=sys.stderr, flush=True)
     return loss
 
 
@@ -85,12 +85,12 @@ def main() -> int:
             ]
 
         stability = {
-            (count, *case): [submit((1.0,) * count, *case, rule) for rule in (Averaging.ADAPTIVE, Averaging.MEAN)]
+            (count, *case): [submit((1.0,) * count, *case, rule) for rule in (Aggregation.ADAPTIVE, Aggregation.MEAN)]
             for count in map(int, options.workers.split(","))
             for case in product(OPTIMIZERS, PARTITIONS, PACES)
         }
         weights = {
-            (speed, partition): [submit((1.0, speed), "AdamW", partition, "automatic", rule) for rule in Averaging]
+            (speed, partition): [submit((1.0, speed), "AdamW", partition, "automatic", rule) for rule in Aggregation]
             for partition, speed in product(PARTITIONS, (0.5, 0.25, 0.1))
         }
 
@@ -106,7 +106,7 @@ def main() -> int:
         [f"1, {speed:g}", partition, *(f"{loss:.3f}" for loss in mean_losses(runs))]
         for (speed, partition), runs in weights.items()
     ]
-    weight_table = {"headings": ["speeds", "data", *(f"`{rule}`" for rule in Averaging)], "rows": weight_rows}
+    weight_table = {"headings": ["speeds", "data", *(f"`{rule}`" for rule in Aggregation)], "rows": weight_rows}
     headings = ["workers", "optimizer", "data", "rounds", "default", "plain mean", "ratio"]
     target = _bench.Target("highest loss against the mean", max(ratios), "at most", MAX_LOSS_RATIO)
     text = _bench.table(weight_table["headings"], weight_rows)

@@ -35,7 +35,7 @@ def measure(task: str, workers: int, target: float, overlap: str, seed: int, mor
     with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
         flags = ["--task", task, "--workers", str(workers), "--slowdown", "1", "--density", f"{DENSITY}"]
         flags += ["--local-steps", str(LOCAL), "--overlap-steps", overlap, "--step-time", f"{STEP_MS}ms"]
-        flags += ["--averaging", "mean"]  # the paper's
+        flags += ["--aggregation", "mean"]  # the paper's
         flags += ["--link", f"rtt={ROUND_TRIP_MS}ms,rate=10mbit", "--target-loss", str(target)]
         flags += ["--duration", "180s", "--evaluate-every", "1", "--seed", str(seed), *more]
         summary = _bench.run_summary(flags, Path(scratch) / "run")

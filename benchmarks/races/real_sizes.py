@@ -7,7 +7,7 @@ settings itself. The ways of averaging, each with the learning rate that is best
 
     alone       one machine
     agreement   LOSCAR
-    mean        LOSCAR with `--averaging mean`
+    mean        LOSCAR with `--aggregation mean`
     diloco      DiLoCo (arXiv 2311.08105): everything as float32 after 500 steps, while all machines wait
     streaming   Streaming DiLoCo (arXiv 2501.18512): eight fragments in four bits, each after 100 steps or when the link
                 has time for it; training goes on, and a fragment becomes half the average and half the machine's own
@@ -39,7 +39,7 @@ from benchmarks.races.gain import reached_s
 from benchmarks.races.virtual_race import EVALUATED, Characters, Curve, simulated, steps_of
 from loscar_core.codec.values import ValueType, decode_into, encode
 from loscar_core.methods import parse_method
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.limits import ServerLimits
 from loscar_deploy.lab import plots
@@ -78,11 +78,11 @@ def sizes_of(weight: float) -> Sizes:
     return Sizes(**{name: max(256, int(getattr(usual, name) / weight)) for name in names})
 
 
-def product(options: argparse.Namespace, averaging: Averaging, machines: int, seed: int) -> dict[str, Any]:
+def product(options: argparse.Namespace, aggregation: Aggregation, machines: int, seed: int) -> dict[str, Any]:
     """One run of LOSCAR, or of one machine."""
     weight = options.params / sum(p.numel() for p in new_model().parameters())
     seconds, steps_s = options.steps * STEP_S, steps_of(machines, STEP_S, SLOW)
-    config = RunConfig(seed=seed, averaging=averaging, duration_s=seconds, evaluate_every=options.evaluate_every)
+    config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, evaluate_every=options.evaluate_every)
     limits = ServerLimits(machines, lease_s=1e9, round_cap_s=1e9, sizes=sizes_of(weight))
     large = {"limits": limits, "max_virtual_s": 1e9, "value_weight": weight}
     result, curve = simulated(config, options.lr, steps_s, parse_links(options.link, machines), **large)
@@ -182,8 +182,8 @@ def race(options: argparse.Namespace, way: str, seed: int) -> dict[str, Any]:
     if way in ("diloco", "streaming"):
         found = Rival(options, options.machines, seed, streaming=way == "streaming").run()
     else:
-        averaging = Averaging.MEAN if way == "mean" else Averaging.ADAPTIVE
-        found = product(options, averaging, 1 if way == "alone" else options.machines, seed)
+        aggregation = Aggregation.MEAN if way == "mean" else Aggregation.ADAPTIVE
+        found = product(options, aggregation, 1 if way == "alone" else options.machines, seed)
     print(f"{way}, seed {seed}: {found['curve'][-1][1]:.4f}", file=sys.stderr, flush=True)
     return {"way": way, "seed": seed, **found}
 

@@ -48,7 +48,7 @@ class FinalRound(StrEnum):
     NONE = "none"
 
 
-class Averaging(StrEnum):
+class Aggregation(StrEnum):
     """How the server combines the contributions to a round; see `loscar_core.server.aggregation`."""
 
     ADAPTIVE = "adaptive"
@@ -67,7 +67,7 @@ class RunConfig:
         density, value_type, sync_interval_s: None lets the server choose, and change its choice. That needs rounds
             whose length depends on the links alone. So with a fixed N or Q they are DENSITY, float32 and INTERVAL_S
             instead, and the density also if workers select for themselves.
-        averaging: None is ADAPTIVE with LOSCAR-SGD, and MEAN with other methods, which are defined by the mean.
+        aggregation: None is ADAPTIVE with LOSCAR-SGD, and MEAN with other methods, which are defined by the mean.
         local_steps: N; None contributes as soon as the round's pause is over.
         overlap_steps: Q; 0 blocks; None merges when the answer is there.
         name: the run's, as it was given; empty when it has only a number.
@@ -91,7 +91,7 @@ class RunConfig:
         auto=True,
     )
     merge: MergeKind = option(MergeKind.DELAY_CORRECTED, "delay-corrected or overwrite", "KIND")
-    averaging: Averaging | None = option(
+    aggregation: Aggregation | None = option(
         None,
         "how updates are combined: adaptive (weighted by work), equal (for different data), mean, or auto",
         "KIND",
@@ -146,9 +146,11 @@ class RunConfig:
         return (self.local_steps, self.overlap_steps) != (None, None)
 
     @property
-    def averaging_rule(self) -> Averaging:
+    def aggregation_rule(self) -> Aggregation:
         """The aggregation rule, with `auto` resolved."""
-        return self.averaging or (Averaging.ADAPTIVE if self.method.partition(":")[0] == "loscar" else Averaging.MEAN)
+        return self.aggregation or (
+            Aggregation.ADAPTIVE if self.method.partition(":")[0] == "loscar" else Aggregation.MEAN
+        )
 
     @property
     def length_limits(self) -> dict[str, float | None]:

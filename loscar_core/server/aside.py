@@ -25,7 +25,6 @@ from loscar_core.protocol.replica import Floats, Replica, part_of
 from loscar_core.selection.select import EXPLICIT, SelectionKind
 from loscar_core.server.lane import Lane
 from loscar_core.server.members import Member
-from loscar_core.server.robust import Aggregate
 from loscar_core.server.rounds import Rounds
 from loscar_core.server.sums import PartSum, ServerRound
 
@@ -56,8 +55,6 @@ def why_no_stragglers(rounds: Rounds) -> str | None:
         return "fixed local or overlap steps ask for rounds in which all workers take part"
     if config.selection in EXPLICIT:
         return "top-k rounds carry only the coordinates that their own workers select"
-    if rounds.limits.aggregate is not Aggregate.MEAN:
-        return "a median or trimmed mean needs all contributions in the same round"
     return None
 
 

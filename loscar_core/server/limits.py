@@ -9,13 +9,10 @@ from typing import Protocol
 
 from loscar_core.errors import ConfigError
 from loscar_core.option import check_bounds, option
-from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position, parse_position
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import EXPLICIT
-from loscar_core.server.robust import Aggregate
 
 
 def _factor(text: str) -> float:
@@ -46,7 +43,6 @@ class ServerLimits:
         workers: None opens round 1 `start_grace_s` after the last join.
         heartbeat_s: interval of the members' heartbeats.
         deadline_cycles: a member's deadline in units of its own median cycle.
-        trim: for `aggregate`, see `loscar_core.server.robust`.
         max_backlog_rounds: unsent rounds after which a member is sent values instead of answers.
         minority: a position from which a minority may resume the run here, although the members know other addresses
             (R5). If the run also goes on elsewhere, the progress of one of the two is lost.
@@ -78,8 +74,6 @@ class ServerLimits:
     heartbeat_s: float = 2.0
     deadline_cycles: float = 4.0
     slot_reserve_s: float = option(600.0, "keep a member's slot this long after it has left", "TIME", least=0)
-    aggregate: Aggregate = Aggregate.MEAN
-    trim: float = 0.1
     max_backlog_rounds: int = 8
     consolidation_share: float = 0.0
     spill: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
@@ -99,12 +93,3 @@ class ServerLimits:
             raise ConfigError(f"consolidation_share {self.consolidation_share} is outside 0..1")
         if self.heartbeat_s * 2 > self.lease_s:
             raise ConfigError(f"a lease of {self.lease_s} s needs heartbeats at least every {self.lease_s / 2} s")
-
-
-def require_fit(config: RunConfig, limits: ServerLimits) -> None:
-    """Raises ConfigError if a server with these limits cannot serve the run."""
-    if config.selection in EXPLICIT and limits.aggregate is not Aggregate.MEAN:
-        raise ConfigError(
-            f"aggregate {limits.aggregate} with selection {config.selection.value}: workers that select for themselves "
-            "have no coordinates in common to take it over; use the mean, or another selection"
-        )

@@ -52,7 +52,7 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
 from loscar_core.server.attendance import Attendance
-from loscar_core.server.limits import ServerLimits, require_fit
+from loscar_core.server.limits import ServerLimits
 from loscar_core.server.members import Caller, Member
 from loscar_core.server.rounds import Rounds
 from loscar_core.server.search import Search
@@ -95,7 +95,6 @@ class ServerMachine(Server):
 
     def _resume(self, saved: SavedState) -> None:
         """Go on from a checkpoint, unless workers hold a later state."""
-        require_fit(saved.config, self.limits)
         self.run_id, self.layout = saved.run_id, saved.layout
         self.terms = Terms(self.limits, saved.term)
         self.attendance = Attendance(self.limits, self.terms)

@@ -16,7 +16,7 @@ import numpy as np
 
 from loscar_core.codec.values import ValueType, payload_size
 from loscar_core.errors import WrongRoundError
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.history import Included, worker_of
 from loscar_core.protocol.layout import LAST_BIT
 from loscar_core.protocol.messages import RECENT_SENT, Answer, Contribution
@@ -38,7 +38,6 @@ from loscar_core.server.lane import Lane
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.members import CYCLE_SAMPLES, Member, MemberState, MemberTable
 from loscar_core.server.missing import MissingWorkers
-from loscar_core.server.robust import Aggregate
 from loscar_core.server.sums import ServerRound, Weigh
 from loscar_core.server.sums_explicit import ExplicitRound
 from loscar_core.server.weighting import Weighting
@@ -109,9 +108,8 @@ class Rounds(Lane):
         self.members = members
         self._attendance = attendance
         self._first_opened_s = 0.0  # server clock when the open round was opened for the first time
-        averaging = config.averaging_rule if limits.aggregate is Aggregate.MEAN else Averaging.MEAN
         merge_precision = LAST_BIT["bfloat16" if limits.sizes.is_very_large(replica.vector.size) else "float32"]
-        self.weighting = Weighting(averaging, limits.norm_bound, replica.vector.size, merge_precision)
+        self.weighting = Weighting(config.aggregation_rule, limits.norm_bound, replica.vector.size, merge_precision)
         self._spare: Floats | None = None  # memory of the last round, for the next one
         self._stretch = 1.0  # size of the open round in units of those that members' cycles were measured with
         self._bytes: deque[int] = deque(maxlen=CYCLE_SAMPLES)  # sizes of the last rounds
@@ -386,7 +384,7 @@ class Rounds(Lane):
     def is_idle(self, member: Member) -> bool:
         """Return whether the member has no weight because it has taken no steps recently."""
         work = self.weighting.work
-        if self.weighting.averaging is not Averaging.ADAPTIVE or not work.is_idle(member.name):
+        if self.weighting.aggregation is not Aggregation.ADAPTIVE or not work.is_idle(member.name):
             return False
         # A straggler needs much longer than the window to deliver its last steps.
         return member.lane is None or work.records[member.name].update_steps == 0

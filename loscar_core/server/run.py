@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from loscar_core.errors import DivergedError, LoscarError
-from loscar_core.protocol.config import Averaging, FinalRound, RunConfig
+from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.history import Position, worker_of
 from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, Refresh, WorkerMessage
 from loscar_core.protocol.plan import RoundKind, RoundPlan, selection_of
@@ -326,7 +326,7 @@ class Run(Stage):
         for member, rate in rates:
             if rate is not None and rate < SLOW_WORKER_SPEED * fastest and not member.reported_as_slow:
                 member.reported_as_slow = True
-                adaptive = self.rounds.weighting.averaging is Averaging.ADAPTIVE
+                adaptive = self.rounds.weighting.aggregation is Aggregation.ADAPTIVE
                 effect = "its updates get little weight" if adaptive else "with equal weights it slows down learning"
                 self.server.note(
                     f"worker {member.name} takes {rate:.3g} steps/s and the fastest worker {fastest:.3g}; {effect}"

@@ -28,7 +28,6 @@ from loscar_core.protocol.saved import SavedState
 from loscar_core.selection.select import sweep_length
 from loscar_core.server import effects as fx
 from loscar_core.server.claims import Choice, Claim, Point, abandoned_last, agreed, choose
-from loscar_core.server.limits import require_fit
 from loscar_core.server.members import Member
 from loscar_core.server.provisional import ProvisionalRun
 from loscar_core.server.run import Run
@@ -268,7 +267,6 @@ class Search(Stage):
             raise RefusedError(f"a state at {offer.position} with the lineage {spans}")
         try:
             offer.config.count(layout.dimension)
-            require_fit(offer.config, self.limits)
         except ConfigError as error:
             raise RefusedError(f"this server cannot hold the run: {error}") from None
         return replace(

@@ -28,7 +28,7 @@ from loscar_core.protocol.replica import Replica
 from loscar_core.server import effects as fx
 from loscar_core.server.attendance import Attendance
 from loscar_core.server.claims import Point
-from loscar_core.server.limits import ServerLimits, require_fit
+from loscar_core.server.limits import ServerLimits
 from loscar_core.server.members import Member, MemberTable
 from loscar_core.server.rounds import Rounds
 from loscar_core.server.shares import ShareBook
@@ -97,7 +97,6 @@ class Server:
     stage: Stage
 
     def __init__(self, config: RunConfig, limits: ServerLimits, run_id: bytes, now: float) -> None:
-        require_fit(config, limits)
         self.config = config
         self.limits = limits
         self.run_id = run_id

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import compress
 
 import numpy as np
 
@@ -25,7 +24,6 @@ from loscar_core.protocol.statistics import MAX_MAGNITUDE, from_bytes, mean_of, 
 from loscar_core.selection.select import Where
 from loscar_core.server.aggregation import BucketWeights, aggregate, block_norms
 from loscar_core.server.limits import ServerLimits
-from loscar_core.server.robust import Aggregate, combine
 
 Weigh = Callable[[Part, Mapping[int, float]], BucketWeights]
 """Returns the weights of a part's contributions, given the root mean square of each by slot, in slot order."""
@@ -67,7 +65,7 @@ class ServerRound:
         replica: the state that the round builds on; never changed here.
         remainder: the quantisation errors of earlier answers, d float32, or None with float32 answers.
         slots: the active members at the round's opening, slot -> incarnation.
-        limits: has the rule by which contributions are combined, and the sizes of parts.
+        limits: has the sizes of parts.
         weigh: provides the weights of a part's contributions when the part is closed.
         spare: memory of an earlier round; allocating new pages of that size would cost more than the sums.
     """
@@ -103,7 +101,6 @@ class ServerRound:
         self._open = len(self._sums)
         self._replica = replica
         self._remainder = remainder
-        self._limits = limits
         self._weigh = weigh
         # Decoded, the waiting contributions of 32 workers would take as much memory as the model.
         self._waits_encoded = limits.sizes.is_very_large(dimension) and plan.value_type is not ValueType.FLOAT32
@@ -319,9 +316,6 @@ class ServerRound:
     def _aggregate(self, state: PartSum) -> Floats:
         """Combine the contributions to a part into the update of the global model; a new array."""
         assert state.weights is not None
-        if self._limits.aggregate is not Aggregate.MEAN and any(state.weights.scales):
-            trusted = list(compress(self._updates(state), state.weights.scales))
-            return combine(self._limits.aggregate, self._limits.trim, trusted)
         return aggregate(state.weights, self._updates(state), state.part.size)
 
     def _close_values(self, state: PartSum, message_bytes: int, included: bytes) -> list[Answer]:
@@ -371,11 +365,8 @@ class ServerRound:
         if not weights:
             return None
         changed = [state.waiting[slot] for slot in weights]
-        if self._limits.aggregate is Aggregate.MEAN:
-            total_weight = sum(weight for _, weight in weighted)
-            return mean_of(changed, list(weights.values()), total_weight, known)
-        values = [np.where(np.isnan(v), known, v) for v in changed] + [known] * (len(weighted) - len(changed))
-        return combine(self._limits.aggregate, self._limits.trim, values)
+        total_weight = sum(weight for _, weight in weighted)
+        return mean_of(changed, list(weights.values()), total_weight, known)
 
 
 def _count_in(payload: Payload, kind: ValueType, most: int) -> int:

@@ -49,7 +49,7 @@ class _Answered:
 
 class ExplicitRound(ServerRound):
     """The sums of a round with an explicit selection; arguments as for `ServerRound`. The changed coordinates are known
-    once the round is complete. The aggregate is always the mean, see `limits.require_fit`."""
+    once the round is complete."""
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
         super().__init__(plan, *args)

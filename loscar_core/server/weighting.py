@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from loscar_core.protocol.config import Averaging
+from loscar_core.protocol.config import Aggregation
 from loscar_core.protocol.plan import Part, RoundKind, RoundPlan
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server.aggregation import LENGTH_EXPONENT, BucketWeights
@@ -22,14 +22,14 @@ class Weighting:
     """Weights of one run on one server.
 
     Args:
-        averaging: The run's aggregation rule.
+        aggregation: The run's aggregation rule.
         norm_bound: Factor of the divergence guard.
         dimension: Number of parameters of the model.
         merge_precision: Relative error with which workers merge an average.
     """
 
-    def __init__(self, averaging: Averaging, norm_bound: float, dimension: int, merge_precision: float) -> None:
-        self.averaging = averaging
+    def __init__(self, aggregation: Aggregation, norm_bound: float, dimension: int, merge_precision: float) -> None:
+        self.aggregation = aggregation
         self.work = WorkTracker()
         self.guard = DivergenceGuard(norm_bound, self.work, merge_precision)
         self._dimension = dimension
@@ -72,7 +72,7 @@ class Weighting:
             self.guard.check_bucket(updates, workers, round(selected), fraction, coverage)
         quarantined = self.guard.quarantined
         trusted = [name for name in workers if name not in quarantined]
-        if self.averaging is Averaging.MEAN:
+        if self.aggregation is Aggregation.MEAN:
             return BucketWeights(tuple(float(name not in quarantined) for name in sizes), max(1, len(trusted)))
 
         speeds = self._relative_speeds(trusted)
@@ -80,7 +80,7 @@ class Weighting:
             if size > 0 and name in speeds:
                 speeds[name] = max(speeds[name], MIN_SPEED)
         sharing = trusted
-        if self.averaging is Averaging.ADAPTIVE and not plan.kind.aside:
+        if self.aggregation is Aggregation.ADAPTIVE and not plan.kind.aside:
             # Stale updates are worth less than fresh ones, so reserving weight for stragglers would slow down learning.
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
@@ -97,6 +97,6 @@ class Weighting:
         """Return each worker's recent steps as a fraction of the fastest worker's. An unknown speed counts as 1."""
         steps = {name: self.work.recent_steps(name) for name in workers}
         fastest = max((count for count in steps.values() if count is not None), default=0.0)
-        if self.averaging is Averaging.EQUAL or fastest == 0:
+        if self.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)
         return {name: 1.0 if count is None else count / fastest for name, count in steps.items()}

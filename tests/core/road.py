@@ -43,7 +43,6 @@ class Road(Cluster):
         seed: int = 0,
         sizes: Sizes = Sizes(),
         limits: dict[str, Any] | None = None,
-        booked: bool = True,
         **config: object,
     ) -> None:
         patient = ServerLimits(
@@ -58,7 +57,7 @@ class Road(Cluster):
         settings: Any = {"seed": 5} | config
         made = RunConfig(**settings)
         given: Any = {"limits": patient, "sizes": sizes, "identical": identical, "seed": seed}
-        super().__init__(workers, made, dimension=dimension, booked=booked, **given)
+        super().__init__(workers, made, dimension=dimension, **given)
         self.watchful = False  # these runs are long
         self.connect_all()
         for worker in self.workers:

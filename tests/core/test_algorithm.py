@@ -8,7 +8,7 @@ from cluster import Cluster, cluster_of
 
 from loscar_core.codec.values import ValueType, decode, encode
 from loscar_core.methods.merge import MergeKind, merge
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.selection.select import SelectionKind, select
 from loscar_core.worker.updates import Averaged
 
@@ -61,7 +61,7 @@ def last_of(run: Cluster) -> np.ndarray:
 @pytest.mark.parametrize("density", [0.1, 0.4, 1.0])
 @pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.SWEEP])
 def test_a_corrected_merge_preserves_the_mean_and_leaves_the_drift(density: float, selection: SelectionKind) -> None:
-    run = cluster_of(4, averaging=Averaging.MEAN, density=density, selection=selection)
+    run = cluster_of(4, aggregation=Aggregation.MEAN, density=density, selection=selection)
     for _ in range(5):
         rounds = round_of(run, in_flight=5)
         y, z, x = (np.array(each, np.float64) for each in zip(*rounds, strict=True))
@@ -74,7 +74,7 @@ def test_a_corrected_merge_preserves_the_mean_and_leaves_the_drift(density: floa
 
 
 def test_an_overwriting_merge_loses_what_was_done_in_flight() -> None:
-    run = cluster_of(3, averaging=Averaging.MEAN, density=1.0, merge=MergeKind.OVERWRITE)
+    run = cluster_of(3, aggregation=Aggregation.MEAN, density=1.0, merge=MergeKind.OVERWRITE)
     rounds = round_of(run, in_flight=6)
     y, z, x = (np.array(each, np.float64) for each in zip(*rounds, strict=True))
     np.testing.assert_allclose(x, np.broadcast_to(y.mean(0), x.shape), atol=1e-5)
@@ -126,7 +126,9 @@ def test_the_steady_disagreement_is_the_theory_s(kind: MergeKind, in_flight: int
 
 @pytest.mark.parametrize("value_type", NARROW)
 def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(value_type: ValueType) -> None:
-    run = cluster_of(3, averaging=Averaging.MEAN, density=0.5, selection=SelectionKind.RANDOM, value_type=value_type)
+    run = cluster_of(
+        3, aggregation=Aggregation.MEAN, density=0.5, selection=SelectionKind.RANDOM, value_type=value_type
+    )
     start = run.workers[0].engine.anchor.vector.astype(np.float64)
     total = np.zeros(start.size)
     for _ in range(6):

@@ -14,7 +14,7 @@ from road import LEASE_S, QUICK_S, SLOW_S, Road, Steady
 from small import SMALL
 
 from loscar_core.codec.values import ValueType
-from loscar_core.protocol.config import Averaging, FinalRound
+from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.history import worker_of
 from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
 from loscar_core.protocol.plan import RoundKind
@@ -22,14 +22,13 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server.effects import Notice, TakenIn
 from loscar_core.server.members import MemberState
-from loscar_core.server.robust import Aggregate
 from loscar_core.server.stage import Phase
 from loscar_wire.memory import in_file
 
 
 def test_rounds_go_on_without_a_slow_link_and_lose_nothing() -> None:
     """What the rounds have carried, and what they still have to carry, is all that anybody contributed."""
-    road = Road(averaging=Averaging.MEAN)
+    road = Road(aggregation=Aggregation.MEAN)
     first = road.workers[0].live.copy()
     road.until_aside()
     rounds, own = road.replica.position.round, road.thin.engine.anchor.position.round
@@ -104,7 +103,7 @@ def test_without_a_final_round_it_keeps_its_model() -> None:
 @pytest.mark.slow
 def test_after_its_stream_broke_it_goes_on_with_what_it_lacks() -> None:
     """Whatever the server had of its contribution."""
-    road = Road(dimension=1 << 13, averaging=Averaging.MEAN)
+    road = Road(dimension=1 << 13, aggregation=Aggregation.MEAN)
     road.thin.engine.message_bytes = 64
     first = road.workers[0].live.copy()
     road.until_aside()
@@ -223,7 +222,7 @@ def test_if_only_it_is_left_the_run_begins_again_with_its_model() -> None:
 )
 def test_a_new_server_counts_nothing_twice(later_s: float) -> None:
     """Of what it contributed aside, no inclusion table tells. Each step adds 1 to every coordinate."""
-    road = Road(averaging=Averaging.MEAN, value_type=ValueType.FLOAT32)
+    road = Road(aggregation=Aggregation.MEAN, value_type=ValueType.FLOAT32)
     first = road.workers[0].live.copy()
     for worker in road.workers:
         worker.rng = Steady(1.0)
@@ -380,7 +379,6 @@ def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_
     [
         ({"selection": SelectionKind.TOPK}, "top-k"),
         ({"overlap_steps": 1}, "fixed local or overlap steps"),
-        ({"limits": {"aggregate": Aggregate.MEDIAN}, "booked": False}, "median"),
         ({"sizes": Sizes(aside=39)}, "no disk space"),
     ],
 )
@@ -423,7 +421,7 @@ def test_the_open_round_carries_what_comes_from_aside() -> None:
 
 
 def test_once_its_link_is_good_again_it_takes_part_in_the_rounds() -> None:
-    road = Road(averaging=Averaging.MEAN, value_type=ValueType.FLOAT32)
+    road = Road(aggregation=Aggregation.MEAN, value_type=ValueType.FLOAT32)
     first = road.workers[0].live.copy()
     road.until_aside()
     road.slow_s = 2 * QUICK_S
@@ -457,7 +455,7 @@ def test_its_next_exchange_may_have_the_numbers_of_the_last_one() -> None:
 
 
 def test_the_end_waits_for_its_last_progress() -> None:
-    road = Road(averaging=Averaging.MEAN, value_type=ValueType.FLOAT32)
+    road = Road(aggregation=Aggregation.MEAN, value_type=ValueType.FLOAT32)
     first = road.workers[0].live.copy()
     road.until_aside()
     road.go(5)

@@ -9,9 +9,8 @@ import pytest
 from desk import Desk
 
 from loscar_core.codec.values import ValueType, encode
-from loscar_core.protocol.config import Averaging
+from loscar_core.protocol.config import Aggregation
 from loscar_core.server.aggregation import EXTRAPOLATION_EXPONENT
-from loscar_core.server.robust import Aggregate
 
 EAST, NORTH, NOWHERE = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
 DIFFERENT = 2 ** (EXTRAPOLATION_EXPONENT / 2)
@@ -63,13 +62,8 @@ def test_who_has_nothing_to_say_does_not_differ() -> None:
 
 @pytest.mark.parametrize(
     "plain",
-    [{"averaging": Averaging.MEAN}, {"method": "cocod"}, {"method": "dppf:alpha=0.1"}, {"stops": True}],
+    [{"aggregation": Aggregation.MEAN}, {"method": "cocod"}, {"method": "dppf:alpha=0.1"}, {"stops": True}],
     ids=["asked for", "cocod", "dppf", "the final round"],
 )
 def test_elsewhere_it_is_the_mean(plain: dict[str, Any]) -> None:
     np.testing.assert_allclose(moved(EAST, NORTH, **plain), (EAST + NORTH) / 2, rtol=1e-6)
-
-
-def test_a_trimmed_mean_stays_as_it_is() -> None:
-    desk = Desk(dimension=2, limits={"aggregate": Aggregate.TRIMMED}).start(0, 1)
-    np.testing.assert_allclose(change(desk, EAST, NORTH), (EAST + NORTH) / 2, rtol=1e-6)

@@ -12,7 +12,7 @@ from small import SMALL
 
 from loscar_core.codec.values import ValueType
 from loscar_core.errors import WrongModelError, WrongRoundError
-from loscar_core.protocol.config import Averaging, FinalRound, RunConfig
+from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.history import Lineage, Position
 from loscar_core.protocol.messages import (
     Commit,
@@ -40,7 +40,7 @@ from loscar_core.server.stage import Phase
 )
 @pytest.mark.parametrize(("at_once", "rounds"), [(40, 1), (7, 6), (2, 20)])
 def test_the_last_rounds_bring_everything_in(value_type: ValueType, last: ValueType, at_once: int, rounds: int) -> None:
-    run = cluster_of(3, sizes=Sizes(large=at_once), density=0.1, value_type=value_type, averaging=Averaging.MEAN)
+    run = cluster_of(3, sizes=Sizes(large=at_once), density=0.1, value_type=value_type, aggregation=Aggregation.MEAN)
     run.run(until=lambda: all(w.session.in_final_round for w in run.workers))
     mean, steps = np.mean([w.live for w in run.workers], axis=0), [w.steps for w in run.workers]
     run.run()

@@ -27,7 +27,7 @@ from loscar_core.errors import (
 )
 from loscar_core.methods import METHODS, parse_method, settle
 from loscar_core.methods.merge import MergeKind
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.history import Included, bits
 from loscar_core.protocol.messages import Answer, CatchUp, Commit, Contribution, Purpose, SendState, StateOffer
 from loscar_core.protocol.plan import Part, RoundKind, RoundPlan, missed_coordinates, plan_round
@@ -35,9 +35,6 @@ from loscar_core.protocol.replica import checksum_of
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.protocol.sparse import SparsePart
 from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits, require_fit
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.robust import Aggregate
 from loscar_core.server.sums_explicit import ExplicitRound
 from loscar_core.worker.open_round import worker_round
 from loscar_core.worker.saved import export_worker
@@ -74,7 +71,7 @@ def test_a_round_is_what_a_plain_implementation_makes_of_it(kind: ValueType) -> 
     """Bit for bit: each worker's largest, summed by slot whatever order they come in, and what is lost to quantisation
     stays on the server where it was lost."""
     rng = np.random.default_rng(3)
-    desk = desk_of(1, 2, 3, value_type=kind, averaging=Averaging.MEAN)
+    desk = desk_of(1, 2, 3, value_type=kind, aggregation=Aggregation.MEAN)
     consensus, remainder = desk.vector.copy(), np.zeros(D, np.float32)
     for _ in range(6):
         deltas = {slot: rng.normal(size=D).astype(np.float32) for slot in range(3)}
@@ -289,16 +286,6 @@ def test_what_a_broken_stream_left_unfinished_is_sent_again() -> None:
     state = desk.machine.replica
     assert state is not None
     assert state.inclusion.of(told.incarnation).parts == 0b111
-
-
-def test_medians_need_a_selection_in_common() -> None:
-    config, limits = RunConfig(**TOPK), ServerLimits(aggregate=Aggregate.MEDIAN)
-    with pytest.raises(ConfigError, match="median with selection topk"):
-        require_fit(config, limits)
-    with pytest.raises(ConfigError, match="median with selection topk"):
-        ServerMachine(config, limits, b"r" * 16, 0.0)
-    require_fit(config, ServerLimits())
-    require_fit(RunConfig(), limits)
 
 
 @pytest.mark.parametrize("name", METHODS)
@@ -577,10 +564,10 @@ def test_who_parts_comes_to_an_end_with_every_value_type(kind: ValueType) -> Non
 
 
 def test_a_server_that_cannot_hold_the_run_does_not_cost_it_its_workers() -> None:
-    """Its operator has given it another aggregate: the worker is turned away, and may come back to a better one."""
-    config = RunConfig(**TOPK | {"coordinates": 3})
+    """The offered configuration does not fit the model: the worker is rejected, but may try again."""
+    config = RunConfig(**TOPK | {"coordinates": 10**6})
     held = claimed(after(5, 1, 2, 3, value=1.0)) | {"config": config}
-    desk = Desk(limits={"aggregate": Aggregate.MEDIAN})
+    desk = Desk()
     desk.hello(1, "w1", **held)
     desk.tick(desk.now + desk.machine.limits.recover_after_s)
     assert desk.last(1, SendState) == SendState(Purpose.ANCHOR)
@@ -598,4 +585,4 @@ def test_a_server_that_cannot_hold_the_run_does_not_cost_it_its_workers() -> Non
     error = desk.error(1)
     assert isinstance(error, RefusedError)
     assert error.retriable
-    assert "median with selection topk" in str(error)
+    assert "cannot hold the run" in str(error)

@@ -12,7 +12,7 @@ from sim_worker import SimWorker
 
 from loscar_core.errors import ConfigError
 from loscar_core.protocol import history as state_module
-from loscar_core.protocol.config import Averaging, FinalRound, RunConfig
+from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.history import FORGOTTEN, Included, InclusionTable, bitmap
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server.limits import ServerLimits
@@ -88,7 +88,7 @@ def cluster_of(n: int) -> Cluster:
     config = RunConfig(
         density=1.0,
         selection=SelectionKind.ALL,
-        averaging=Averaging.MEAN,
+        aggregation=Aggregation.MEAN,
         local_steps=2,
         final_round=FinalRound.NONE,
     )

@@ -11,7 +11,7 @@ from fleets import LINK, STEP_S, THIN_LINK, Imitation, Run
 
 from benchmarks._fleet import Fleet
 from loscar_core.errors import DivergedError
-from loscar_core.protocol.config import Averaging
+from loscar_core.protocol.config import Aggregation
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server.limits import ServerLimits
@@ -47,7 +47,7 @@ def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: st
 
 
 def test_the_plain_mean_is_diluted_by_a_slow_worker_and_the_log_says_so() -> None:
-    run = Run(task(), [1, 0.1], config={"averaging": Averaging.MEAN})
+    run = Run(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
     assert run.loss() > 1.2 * loss_alone()
     [line] = run.logged("worker w1 takes")
     assert "slows down learning" in line
@@ -83,8 +83,8 @@ def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None
 @pytest.mark.slow
 def test_equal_weights_are_better_when_the_slow_worker_has_other_classes() -> None:
     adaptive, equal = (
-        Run(task("adam"), [1, 0.25], partition="by-label", config={"averaging": averaging}).loss()
-        for averaging in (Averaging.ADAPTIVE, Averaging.EQUAL)
+        Run(task("adam"), [1, 0.25], partition="by-label", config={"aggregation": aggregation}).loss()
+        for aggregation in (Aggregation.ADAPTIVE, Aggregation.EQUAL)
     )
     assert equal < adaptive
 
@@ -94,8 +94,8 @@ def test_many_workers_with_momentum_and_different_data_are_not_worse_than_the_me
     aggressive = Imitation()
     aggressive.configure(lr=0.1)
     adaptive, mean = (
-        Run(aggressive, [1] * 32, steps=150, partition="by-label", separate=False, config={"averaging": rule}).loss()
-        for rule in (None, Averaging.MEAN)
+        Run(aggressive, [1] * 32, steps=150, partition="by-label", separate=False, config={"aggregation": rule}).loss()
+        for rule in (None, Aggregation.MEAN)
     )
     assert adaptive <= 1.03 * mean
 
@@ -149,7 +149,7 @@ def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
     assert run.loss() > 1.5 * loss_alone()
 
 
-@pytest.mark.parametrize("config", [{}, {"averaging": Averaging.MEAN}, {"selection": SelectionKind.TOPK}], ids=str)
+@pytest.mark.parametrize("config", [{}, {"aggregation": Aggregation.MEAN}, {"selection": SelectionKind.TOPK}], ids=str)
 @pytest.mark.slow
 def test_a_worker_recovers_after_a_burst_and_counts_again(config: dict[str, Any]) -> None:
     run = Run(task(), [1, 1], lr_factor=burst, config=config)

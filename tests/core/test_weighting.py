@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from desk import Desk
 
-from loscar_core.protocol.config import Averaging
+from loscar_core.protocol.config import Aggregation
 from loscar_core.server import effects as fx
 from loscar_core.server.status import status_of
 from loscar_core.worker.unsent_steps import UnsentSteps
@@ -55,9 +55,9 @@ def test_workers_that_agree_move_the_model_as_far_as_the_fastest_one_from_the_fi
     assert Workers(4).play((100, 10.0), slower, slower, slower) == pytest.approx(10)
 
 
-@pytest.mark.parametrize("averaging", [Averaging.EQUAL, Averaging.MEAN])
-def test_equal_weights_and_the_mean_ignore_step_counts(averaging: Averaging) -> None:
-    assert Workers(2, config={"averaging": averaging}).play((100, 10.0), (10, 1.0)) == pytest.approx(5.5)
+@pytest.mark.parametrize("aggregation", [Aggregation.EQUAL, Aggregation.MEAN])
+def test_equal_weights_and_the_mean_ignore_step_counts(aggregation: Aggregation) -> None:
+    assert Workers(2, config={"aggregation": aggregation}).play((100, 10.0), (10, 1.0)) == pytest.approx(5.5)
 
 
 def test_an_idle_worker_has_no_weight_until_it_works_again() -> None:

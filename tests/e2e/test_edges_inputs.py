@@ -138,11 +138,6 @@ def test_every_duration_and_size_is_read_by_the_same_rules(refused: Refused, com
             assert f"{option} 'soon' is not {kind}" in refused(3, command, *TRIED[command], option, "soon")
 
 
-def test_what_does_not_go_together_on_a_server(refused: Refused) -> None:
-    said = refused(3, "server", "--json", "--selection", "topk", "--aggregate", "median")
-    assert said.startswith("aggregate median with selection topk")
-
-
 @pytest.mark.parametrize("command", ["run --json", "simulate --json"])
 @pytest.mark.parametrize(
     ("options", "said"),
@@ -180,7 +175,6 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--checkpoints DIR --checkpoint-every 0s", "--checkpoint-every '0s' must be above 0"),
         ("--events DIR", "--events DIR cannot be written: Is a directory"),
         ("--lease 0s", "--lease '0s' must be above 0"),
-        ("--aggregate trimmed:0.9", "only trimmed takes a share, between 0 and 0.5"),
         ("--norm-bound 1", "norm bound 1.0 is outside (1, ∞)"),
         ("--norm-bound large", "norm bound must be a number above 1 or 'off', got 'large'"),
         ("--run-id=", "--run-id is empty: give a value or leave it out"),

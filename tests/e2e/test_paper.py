@@ -195,7 +195,7 @@ def server_flags(case: Case) -> list[str]:
         "--workers": str(len(case.local)),
     }
     if case.method == "loscar":
-        flags |= {"--merge": case.merge, "--averaging": "mean", "--local-steps": "7", "--overlap-steps": "7"}
+        flags |= {"--merge": case.merge, "--aggregation": "mean", "--local-steps": "7", "--overlap-steps": "7"}
     return [word for pair in flags.items() for word in pair]
 
 

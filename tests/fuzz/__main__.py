@@ -43,7 +43,7 @@ HANG_S = 20.0
 """An input that takes longer hangs; most take a millisecond."""
 
 MAX_INPUT_BYTES = 8192
-ARITHMETIC = {"values", "select", "permutation", "indices", "robust", "replica"}
+ARITHMETIC = {"values", "select", "permutation", "indices", "replica"}
 """Not instrumented: of each comparison of arrays that atheris traces, it keeps the result for good."""
 
 FLAT = 1.05

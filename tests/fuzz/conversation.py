@@ -24,7 +24,6 @@ from loscar_core.selection.select import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.robust import Aggregate
 from loscar_core.worker import updates as we
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.saved import export_worker
@@ -59,7 +58,7 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     (
         PLAIN,
         RunConfig(coordinates=9, local_steps=1, selection=SelectionKind.RANDOM, value_type=ValueType.BFLOAT16),
-        ServerLimits(start_grace_s=0.5, aggregate=Aggregate.MEDIAN, max_members=3),
+        ServerLimits(start_grace_s=0.5, max_members=3),
     ),
     (
         NORMALISED,

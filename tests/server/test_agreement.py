@@ -16,7 +16,7 @@ from pages import ROOT
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.codec.indices import encode_indices
 from loscar_core.codec.values import ValueType, decode, encode
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.selection.select import SelectionKind
@@ -63,7 +63,7 @@ class Overheard(Cluster):
             coordinates=10,
             selection=selection,
             value_type=ValueType.INT8,
-            averaging=Averaging.MEAN,  # processors differ in the last bit of a length
+            aggregation=Aggregation.MEAN,  # processors differ in the last bit of a length
             local_steps=2,
         )
         super().__init__(2, config, statistics=3)

@@ -22,7 +22,7 @@ from loscar_core.codec.values import ValueType
 from loscar_core.methods import Arrival
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
-from loscar_core.protocol.config import Averaging, RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import StopRun, WorkerMessage
 from loscar_core.protocol.replica import Floats
@@ -105,7 +105,10 @@ class Bench:
     ) -> None:
         self.now_s, self.tick_s = 0.0, tick_s
         self.config = RunConfig(
-            **({"seed": 5, "local_steps": 1, "selection": SelectionKind.SWEEP, "averaging": Averaging.MEAN} | config)
+            **(
+                {"seed": 5, "local_steps": 1, "selection": SelectionKind.SWEEP, "aggregation": Aggregation.MEAN}
+                | config
+            )
         )
         self.limits = ServerLimits(workers=workers, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e6, sizes=sizes)
         # In some tests only one worker moves, while the others send rounding errors and nobody reports a loss.

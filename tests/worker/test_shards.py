@@ -104,7 +104,7 @@ def final_of(processes: Processes, count: int) -> tuple[np.ndarray, list[Session
         "1",
         "--selection",
         "all",
-        "--averaging",
+        "--aggregation",
         "mean",
         "--local-steps",
         "2",

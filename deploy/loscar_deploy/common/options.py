@@ -404,15 +404,11 @@ def member(kind: type[E], option: str, text: str) -> E:
 def server_limits(args: Namespace) -> ServerLimits:
     """The server's limits. Raises ConfigError for a wrong value."""
     from loscar_core.server.limits import ServerLimits
-    from loscar_core.server.robust import parse_aggregate
 
     values = read(ServerLimits, args)
-    aggregate, trim = parse_aggregate(getattr(args, "aggregate", "mean"))
     return ServerLimits(
         **values,
         heartbeat_s=min(2.0, values["lease_s"] / 4),
-        aggregate=aggregate,
-        trim=trim,
         consolidation_share=CONSOLIDATION_SHARE if getattr(args, "checkpoints", None) is not None else 0.0,
     )
 

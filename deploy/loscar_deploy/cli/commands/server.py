@@ -38,9 +38,6 @@ def declare(parser: ArgumentParser) -> None:
     protection = parser.add_argument_group("protection")
     o.add(protection, ServerOptions, *_PROTECTION)
     o.add(protection, ServerLimits, without=("workers", "init_from_worker", *o.PATIENCE))
-    protection.add_argument(
-        "--aggregate", metavar="HOW", default="mean", help="mean, median or trimmed:F (both are lossy)"
-    )
     o.add(protection, options.StreamLimits)
     o.add_server_security(parser)
 
