@@ -22,7 +22,6 @@ from enum import StrEnum
 import numpy as np
 
 from loscar_core.codec.codings import Floats
-from loscar_core.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,23 +48,6 @@ class MergeKind(StrEnum):
 
     DELAY_CORRECTED = "delay-corrected"
     OVERWRITE = "overwrite"
-
-
-class RejoinKind(StrEnum):
-    """What a worker does with its unsent progress after a long absence (ours; no paper describes it)."""
-
-    PROJECT = "project"
-    """Leave out the part that the others have learned as well: see `projection`."""
-    KEEP = "keep"
-    DROP = "drop"
-
-
-def parse_rejoin(text: str) -> RejoinKind:
-    """Raises: ConfigError: naming the known rules."""
-    try:
-        return RejoinKind(text)
-    except ValueError:
-        raise ConfigError(f"rejoin {text!r} is not one of {', '.join(RejoinKind)}") from None
 
 
 def projection(progress_dot_gain: float, gain_dot_gain: float) -> float:

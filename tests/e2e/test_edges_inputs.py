@@ -209,7 +209,6 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
         ("--device abacus", "--device abacus: "),
         ("--threads 1e9", "--threads '1e9' is above 4096"),
         ("--seed 1e30", "--seed '1e30' is above"),
-        ("--rejoin maybe", "rejoin 'maybe' is not one of project, keep, drop"),
         ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
         ("--connect-timeout soon", "--connect-timeout 'soon' is not a duration"),
         ("--name=", "--name is empty: give a value or leave it out"),

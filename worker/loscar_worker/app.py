@@ -59,7 +59,7 @@ OUTPUTS = ("result", "rounds_log", "save_model", "save_last", "state", "evaluati
 """Options that name an output file."""
 
 JOINING = (
-    *("token", "name", "slot", "run_id", "local_steps", "sync_interval_s", "overlap_steps", "rejoin"),
+    *("token", "name", "slot", "run_id", "local_steps", "sync_interval_s", "overlap_steps"),
     *("tls_ca", "tls_cert", "tls_key", "insecure", "connect_timeout_s", "server_timeout_s"),
 )
 """Options that are passed on to `loscar.join`."""

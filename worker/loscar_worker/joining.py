@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 
 from loscar_core.codec.buffers import Buffers
 from loscar_core.errors import ConfigError
-from loscar_core.methods.merge import parse_rejoin
 from loscar_core.protocol.config import run_id_bytes
 from loscar_core.protocol.history import MAX_SLOTS, incarnation_of
 from loscar_core.protocol.layout import Shard
@@ -116,7 +115,6 @@ def join(
     server_timeout_s: float = 600.0,
     on_round: Callable[[RoundRecord], None] | None = None,
     on_evaluation: Callable[[Session, int], None] | None = None,
-    rejoin: str = "project",
     state: Mapping[str, Any] | None = None,
     observer: Observer | None = None,
     group: ProcessGroup | str | None = "auto",
@@ -151,8 +149,6 @@ def join(
         connect_timeout_s: how long to look for a server.
         server_timeout_s: how long the server may stay away later, while training goes on.
         on_round: called in the training thread after every merge.
-        rejoin: what becomes of own unsent progress after an absence of more than 1/density rounds: `project`
-            leaves out what the others have done too, `keep` keeps all of it, `drop` none.
         state: from `Session.state_dict`: come back as the worker that saved it (its name and slot count), with its
             parameters and its unsent progress.
         on_evaluation: called right after each `evaluate_every`-th round was merged, with the session and the round.
@@ -232,7 +228,6 @@ def join(
             pace,
             on_round=on_round,
             on_evaluation=on_evaluation,
-            rejoin=parse_rejoin(rejoin),
             observer=observer,
         )
         if state is not None:

@@ -48,9 +48,6 @@ class WorkerOptions:
     state: Path | None = option(None, "save the worker's whole state here, and resume from it", "FILE")
     state_every_s: float = option(60.0, "how often", "TIME", least=0)
     parting_s: float = option(5.0, "longest time to contribute its progress before it leaves", "TIME", least=0)
-    rejoin: str = option(
-        "project", "what to do with its own progress after a long absence: project, keep or drop", "HOW"
-    )
     metadata: str | None = option(
         None, "further settings that all workers must share; KEY= excludes one from the comparison", "KEY=VALUE[,…]"
     )

@@ -36,7 +36,6 @@ from loscar_core.errors import (
     SessionFailedError,
     StopDeniedError,
 )
-from loscar_core.methods.merge import RejoinKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.layout import require_same
 from loscar_core.protocol.messages import Reason
@@ -89,7 +88,6 @@ class Session(BaseSession):
         pace: overrides the servers' pace.
         on_round: called in the training thread after every merged round.
         on_evaluation: called right after each `evaluate_every`-th round was merged, with this object and the round.
-        rejoin: how to treat own progress after a long absence.
         observer: see `Observer`.
 
     Attributes:
@@ -113,7 +111,6 @@ class Session(BaseSession):
         *,
         on_round: Callable[[RoundRecord], None] | None = None,
         on_evaluation: Callable[[Session, int], None] | None = None,
-        rejoin: RejoinKind = RejoinKind.PROJECT,
         observer: Observer | None = None,
     ) -> None:
         changed, training = threading.Condition(), TrainingLog(time.monotonic)
@@ -126,7 +123,7 @@ class Session(BaseSession):
             report = partial(training.report, engine)
             background = Background(engine, part, options, report, changed, observer)
             self._backgrounds.append(background)
-            halves.append(TrainingHalf(part, background.half, pace, training, hooks, rejoin))
+            halves.append(TrainingHalf(part, background.half, pace, training, hooks))
         super().__init__(view, halves, training)
         self._shares = self._backgrounds[0].connection.shares
         self.name = self.engine.name

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from loscar_core.methods.merge import RejoinKind
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.pace import Action
@@ -28,7 +27,7 @@ class SimulatedSession(BaseSession):
         view: its model.
         engine: its half of the protocol.
         send: takes a message to the server.
-        pace, hooks, rejoin: as for `TrainingHalf`.
+        pace, hooks: as for `TrainingHalf`.
         clock: the virtual one, in seconds.
         later: calls a function after so many of them.
         post: calls a function as the background thread of a real session does: in order, and perhaps later.
@@ -48,7 +47,6 @@ class SimulatedSession(BaseSession):
         later: Callable[[float, Callable[[], None]], None] = lambda _, what: what(),
         post: Callable[[Callable[[], None]], None] = lambda what: what(),
         hooks: Hooks = Hooks(),
-        rejoin: RejoinKind = RejoinKind.PROJECT,
     ) -> None:
         def send_all(messages: Iterable[WorkerMessage]) -> None:
             for message in messages:
@@ -57,7 +55,7 @@ class SimulatedSession(BaseSession):
         training = TrainingLog(clock)
         self.loop = LoopHalf(engine, view, send_all, post, later, clock=clock, observer=hooks.observer)
         self.mailbox = self.loop.mailbox
-        super().__init__(view, [TrainingHalf(view, self.loop, pace, training, hooks, rejoin)], training)
+        super().__init__(view, [TrainingHalf(view, self.loop, pace, training, hooks)], training)
         self.started = False
         self._send = send
 

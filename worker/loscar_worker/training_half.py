@@ -18,7 +18,7 @@ from torch import Tensor
 
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
-from loscar_core.methods.merge import RejoinKind, projection
+from loscar_core.methods.merge import projection
 from loscar_core.protocol.config import INTERVAL_S
 from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.protocol.replica import Floats
@@ -80,7 +80,6 @@ class TrainingHalf:
         pace: overrides of the server's pace.
         training: the worker's training log, which all halves share.
         hooks: see there.
-        rejoin: how to treat own progress after a long absence.
 
     Attributes:
         finished: whether no round follows for this half; its model is the run's once `settle` was called.
@@ -98,7 +97,6 @@ class TrainingHalf:
         pace: Pace,
         training: TrainingLog,
         hooks: Hooks = Hooks(),
-        rejoin: RejoinKind = RejoinKind.PROJECT,
     ) -> None:
         self.loop = loop
         self.mailbox = loop.mailbox
@@ -112,7 +110,6 @@ class TrainingHalf:
         self._pace = pace
         self._training = training
         self._hooks = hooks
-        self._rejoin = rejoin
         self._cycle = Cycle(1, 1.0, None, 0.0)
         self._snapshot_s: float | None = None
         self._snapshot_steps = 0
@@ -418,22 +415,20 @@ class TrainingHalf:
 
     def _rejoin_after_absence(self, ready: ReadyUpdate) -> None:
         """x = c + u − β(c − a), so that progress that other workers have made too is not added twice."""
-        keep, beta = float(self._rejoin is not RejoinKind.DROP), 0.0
-        if self._rejoin is RejoinKind.PROJECT:
-            dot = norm = 0.0
-            for live, piece, here in self._view.read(ready.selected):
-                anchor, gain = ready.moved(piece, here)
-                gain = gain.double()  # on the host, since not all devices have float64
-                dot += float(((live.cpu() - anchor).double() * gain).sum())
-                norm += float(gain.square().sum())
-            beta = projection(dot, norm)
+        dot = norm = 0.0
+        for live, piece, here in self._view.read(ready.selected):
+            anchor, gain = ready.moved(piece, here)
+            gain = gain.double()  # on the host, since not all devices have float64
+            dot += float(((live.cpu() - anchor).double() * gain).sum())
+            norm += float(gain.square().sum())
+        beta = projection(dot, norm)
 
         def rejoined(live: Tensor, piece: int, here: slice) -> Tensor:
             anchor, gain = (uploaded(each, live.device) for each in ready.moved(piece, here))
-            return anchor + gain * (1 - beta) + (live - anchor) * keep
+            return anchor + gain * (1 - beta) + (live - anchor)
 
         self._view.change(ready.selected, rejoined)
-        log.info("%s is back after a long absence: rejoin %s, beta %.3f", self.engine.name, self._rejoin.value, beta)
+        log.info("%s is back after a long absence (projection beta %.3f)", self.engine.name, beta)
 
     def _note_round(self, ready: ReadyUpdate, average: Averaged, own: bool, merge_s: float) -> None:
         training, plan, shard = self._training, average.plan, self.engine.shard.index

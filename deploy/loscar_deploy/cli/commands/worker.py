@@ -27,7 +27,7 @@ log = logging.getLogger("loscar")
 
 OF_COMMANDS = (
     *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
-    *("connect_timeout", "server_timeout", "rejoin", "server", "metadata"),
+    *("connect_timeout", "server_timeout", "server", "metadata"),
 )
 """Options that concern a command's worker, too."""
 
