@@ -152,6 +152,15 @@ def decode(data: bytes, kind: str, most: int) -> np.ndarray:
     return LEVELS[kind][codes.reshape(-1)[:most]] * np.repeat(decode(scales, "bfloat16", 0), 128)[:most]
 
 
+def unpack(chunk: pb.VectorChunk) -> np.ndarray:
+    """Return the float32 values of a chunk. On a slow link the server sends them as byte planes."""
+    if not chunk.deflated:
+        return np.frombuffer(chunk.values, "<f4")
+    highest = zlib.decompress(chunk.values[: chunk.deflated], -zlib.MAX_WBITS)
+    planes = (highest + chunk.values[chunk.deflated :]).ljust(4 * len(highest), b"\0")
+    return np.frombuffer(np.frombuffer(planes, "u1").reshape(4, -1)[::-1].T.tobytes(), "<f4")
+
+
 # --- one stream: a worker whose stream breaks begins again as a newcomer ---
 
 
@@ -186,6 +195,8 @@ class Member:
         body = message.WhichOneof("body")
         if hasattr(self, f"on_{body}"):  # heartbeats' replies tell it nothing
             getattr(self, f"on_{body}")(getattr(message, body))
+        for following in message.more:
+            self.hear(following)
 
     def on_welcome(self, m: pb.Welcome) -> None:  # may come twice: the last one counts
         self.term, self.slot, self.config, self.roster = m.term, m.slot, m.config, list(m.roster)
@@ -207,7 +218,7 @@ class Member:
 
     def on_vector(self, m: pb.VectorChunk) -> None:
         if m.purpose == pb.PURPOSE_CATCH_UP:
-            values = np.frombuffer(m.values, "<f4")
+            values = unpack(m)
             self.anchor[m.offset : m.offset + values.size] = values
             if m.offset + values.size == m.total:
                 self.x[:] = self.anchor
@@ -261,8 +272,9 @@ class Member:
     def on_answer(self, m: pb.Answer) -> None:
         size = part_of(self.sent.size)
         start, left = m.part * size, min(size, self.sent.size - m.part * size) - m.offset
-        values = decode(m.values, self.plan.value_type, left)
-        self.average[start + m.offset : start + m.offset + values.size] = values
+        if m.values:  # empty if the snapshot that is being received will cover this part
+            values = decode(m.values, self.plan.value_type, left)
+            self.average[start + m.offset : start + m.offset + values.size] = values
         if m.offset == 0:  # a slot's bit is this worker's only while the roster says so
             bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
             mine = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation

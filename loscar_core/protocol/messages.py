@@ -77,23 +77,6 @@ the model were sent last."""
 # --- worker to server ---------------------------------------------------------------------------------------
 
 
-JOINED = "joined"
-"""Capability: the worker reads several messages in one."""
-OTHER_SERVERS = "other-servers"
-"""Capability: the worker knows several addresses, so the run may go on elsewhere (R9)."""
-ANY_RUN = "any-run"
-"""The worker holds no round of the run that it names, and also joins another one."""
-
-PACKED = "packed"
-"""Capability: the worker reads packed vectors, see `VectorChunk`."""
-
-SKIPS = "skips"
-"""Capability: while a whole state arrives, the worker needs no answers for coordinates that are still to come."""
-
-FURTHER_ADDRESS = "further-address"
-"""Capability: this server is not the first of the worker's addresses, so no run begins here."""
-
-
 @dataclass(frozen=True, slots=True)
 class Partial:
     """The part of a whole state that a worker received before its stream broke.
@@ -127,7 +110,9 @@ class Hello:
         digest: the anchor's digest.
         lineage: which terms closed the rounds below `position`.
         recent: the last rounds that it committed, oldest first.
-        capabilities: optional features: `OTHER_SERVERS`, `FURTHER_ADDRESS`, `ANY_RUN`, `JOINED`, `PACKED`, `SKIPS`.
+        other_servers: Whether the worker knows several addresses, so that the run may continue elsewhere (R9).
+        further_address: Whether this server is not the worker's first address. No run starts on such a server.
+        any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial: of a state that was being sent to it when the last stream broke.
         shard: the shard that it expects here.
         secret: for `history.incarnation_of`. Without one, any process can take over its incarnation and name.
@@ -151,7 +136,9 @@ class Hello:
     digest: int = 0
     lineage: Lineage = Lineage()
     recent: tuple[HistoryEntry, ...] = ()
-    capabilities: tuple[str, ...] = ()
+    other_servers: bool = False
+    further_address: bool = False
+    any_run: bool = False
     partial: Partial | None = None
     shard: Shard = Shard()
     secret: bytes = b""
@@ -390,14 +377,9 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class SendState:
-    """Ask a worker for a vector: the initial model, or (with its state) the anchor.
-
-    Attributes:
-        packed: whether the server reads packed vectors.
-    """
+    """Ask a worker for a vector: the initial model, or (with its state) the anchor."""
 
     purpose: Purpose
-    packed: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,7 +446,7 @@ class Answer:
 
     Attributes:
         round, part, offset: as in `Contribution`.
-        values: encoded values; none for statistics that are as they were, and for a part that the worker `SKIPS`.
+        values: encoded values; none for unchanged statistics, and for a part that a snapshot will cover.
         included: with the first slice: the slots in the sum, one bit each.
         indices, base, total: see `loscar_core.protocol.sparse`; not used with a seeded selection.
     """

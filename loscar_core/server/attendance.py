@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 
 from loscar_core.errors import RefusedError
 from loscar_core.protocol.history import Position, worker_of
-from loscar_core.protocol.messages import FURTHER_ADDRESS, OTHER_SERVERS, Hello
+from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.members import Member
@@ -118,11 +118,11 @@ class Attendance:
         """
         if hello.position.round > 0:
             return
-        if FURTHER_ADDRESS in hello.capabilities:
+        if hello.further_address:
             raise RefusedError("no run is here, and none begins here: this is not the first of your addresses")
         if hello.looked is not None and hello.looked.term > 0:
             raise RefusedError("no run is here: it is at another one of your addresses")
-        has_to_look = OTHER_SERVERS in hello.capabilities and hello.looked is None
+        has_to_look = hello.other_servers and hello.looked is None
         if has_to_look and first and hello.incarnation not in self._told_to_look:
             if len(self._told_to_look) >= TOLD_REMEMBERED:
                 self._told_to_look.clear()

@@ -13,7 +13,6 @@ from loscar_core.errors import WrongRoundError
 from loscar_core.protocol.history import Lineage, Position
 from loscar_core.protocol.messages import (
     RECENT_SENT,
-    SKIPS,
     Answer,
     CatchUp,
     Hello,
@@ -268,7 +267,7 @@ class Feeds:
         stream, current = member.stream, self._rounds.open
         if stream is None or stream.indices is not None or member.lane is not None:
             return False
-        return current is not None and not current.plan.explicit and SKIPS in member.hello.capabilities
+        return current is not None and not current.plan.explicit
 
     def answers(self, answers: Sequence[Answer]) -> list[ServerEffect]:
         """Parts of the open round were closed: send these answers to all that follow and do not skip."""

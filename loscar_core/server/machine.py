@@ -32,8 +32,6 @@ from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import require_same, require_same_metadata
 from loscar_core.protocol.messages import (
-    ANY_RUN,
-    OTHER_SERVERS,
     Contribution,
     Heartbeat,
     HeartbeatReply,
@@ -396,7 +394,7 @@ class ServerMachine(Server):
                 self.welcome(member)
         member = self.members.add(peer, hello, self.now, caller)
         member.contributes = self.replica is not None and self.replica.inclusion.of(member.incarnation).round > 0
-        self.attendance.elsewhere |= OTHER_SERVERS in hello.capabilities
+        self.attendance.elsewhere |= hello.other_servers
         self.count_lost()
         self.out.append(fx.MemberJoined(member.name, member.slot, caller))
         recovers = hello.position.round > 0 and not self.holds_run and not self.stage.recovers
@@ -412,7 +410,7 @@ class ServerMachine(Server):
         if hello.protocol_version != PROTOCOL_VERSION:
             theirs = hello.protocol_version
             raise VersionMismatchError(f"the worker speaks protocol {theirs}, this server {PROTOCOL_VERSION}")
-        if hello.run_id and hello.run_id != self.run_id and ANY_RUN not in hello.capabilities:
+        if hello.run_id and hello.run_id != self.run_id and not hello.any_run:
             raise WrongRunError(f"this server holds run {self.run_name}, not the worker's")
         if hello.shard != self.config.shard:
             shard = self.config.shard

@@ -14,7 +14,6 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.messages import (
     COMEBACK,
-    OTHER_SERVERS,
     Goodbye,
     Hello,
     Reason,
@@ -199,7 +198,7 @@ class Server:
     def look_elsewhere(self, detail: str) -> None:
         """Send workers that know other addresses there (R9). If they find no server, they come back."""
         for member in self.members.workers():
-            if OTHER_SERVERS in member.hello.capabilities:
+            if member.hello.other_servers:
                 self.dismiss(member, Reason.CUT_OFF, detail)
 
     # --- time -----------------------------------------------------------------------------------------------

@@ -30,11 +30,7 @@ from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout, Shard
 from loscar_core.protocol.messages import (
-    ANY_RUN,
-    FURTHER_ADDRESS,
-    OTHER_SERVERS,
     RECENT_SENT,
-    SKIPS,
     Answer,
     CatchUp,
     Commit,
@@ -196,12 +192,6 @@ class WorkerEngine:
         self.disconnected()
         anchor = self.anchor
         checksum, previous = anchor.checksums()
-        known = (
-            (OTHER_SERVERS, self.other_servers),
-            (FURTHER_ADDRESS, self.further_address),
-            (ANY_RUN, self._is_free),
-            (SKIPS, True),
-        )
         return Hello(
             protocol_version=PROTOCOL_VERSION,
             run_id=self.run_id,
@@ -216,7 +206,9 @@ class WorkerEngine:
             digest=anchor.claimed_digest,
             lineage=anchor.lineage,
             recent=anchor.history.last(RECENT_SENT),
-            capabilities=tuple(name for name, has in known if has),
+            other_servers=self.other_servers,
+            further_address=self.further_address,
+            any_run=self._is_free,
             partial=self.transfer.partial(anchor.vector.size),
             shard=self.shard,
             secret=self.secret,

@@ -25,8 +25,8 @@ MAX_URGENT = 64
 
 SMALL_BYTES = 4 << 10
 JOINED_BYTES = 128 << 10
-"""Messages up to SMALL_BYTES are joined to the one before, up to JOINED_BYTES in all, if the receiver can read that:
-the copy costs less than another message."""
+"""The server joins messages up to SMALL_BYTES to the one before, up to JOINED_BYTES in all: the copy costs less than
+another message."""
 
 PACK_BELOW = 60e6
 """Bytes per second: packing takes a third of a core then."""
@@ -96,7 +96,7 @@ class Outbox:
         clock: returns seconds.
 
     Attributes:
-        join: joins several messages into one; None if the receiver cannot read that.
+        join: joins several messages into one; None on a worker, which sends each message separately.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

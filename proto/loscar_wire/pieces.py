@@ -29,7 +29,7 @@ MAX_SLOT = (1 << 31) - 1
 MAX_SPANS = 1 << 14
 MAX_RECENT = 256
 MAX_MISSED = 2 * MAX_RECENT
-MAX_CAPABILITIES = 64
+MAX_DATA_SETS = 64
 MAX_ENDS = 1 << 16
 MAX_TEXT = 500
 
@@ -237,11 +237,6 @@ def pause_from_pb(ms: int) -> int:
     return at_most(ms, "a pause in ms:", int(1000 * MAX_ELAPSED_S))
 
 
-def _capability(name: str) -> str:
-    at_most(len(name), "the length of a capability:", MAX_NAME)
-    return name
-
-
 def _committed(entry: pb.CommittedRound) -> HistoryEntry:
     return HistoryEntry(position_from_pb(entry.position), plan_from_pb(entry.plan), entry.digest)
 
@@ -283,9 +278,8 @@ BY_FIELDS = ByFields(
         "pause_ms": pause_from_pb,
         (m.Welcome, "elapsed_s"): _elapsed,
         (m.OpenRound, "elapsed_s"): _elapsed,
-        "capabilities": _some(MAX_CAPABILITIES, _capability, "capabilities"),
         "plans": _some(MAX_MISSED, plan_from_pb, "missed rounds"),
-        "data": _some(MAX_CAPABILITIES, share_from_pb, "data sets"),
+        "data": _some(MAX_DATA_SETS, share_from_pb, "data sets"),
         "recent": _some(MAX_RECENT, _committed, "committed rounds"),
     },
     messages={HistoryEntry: pb.CommittedRound},

@@ -18,7 +18,7 @@ import grpc
 
 from loscar_core.errors import LoscarError, MalformedError, NoModelError, StopDeniedError
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.messages import JOINED, PACKED, HeartbeatReply, Hello, StopRun, VectorChunk
+from loscar_core.protocol.messages import HeartbeatReply, Hello, StopRun, VectorChunk
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
@@ -71,7 +71,6 @@ class _Stream:
     outbox: Outbox
     name: str = ""
     closing: asyncio.Event = field(default_factory=asyncio.Event)
-    unpacks: bool = False
 
 
 class ParameterService:
@@ -147,7 +146,9 @@ class ParameterService:
     async def train(self, _: AsyncIterator[bytes], context: Context) -> None:
         """Serve one member's stream, from its hello to its end."""
         async with self._door.member(context):
-            await self._member_stream(_Stream(await self._door.caller(context), Outbox(self.clock)), context)
+            outbox = Outbox(self.clock)
+            outbox.join = _join
+            await self._member_stream(_Stream(await self._door.caller(context), outbox), context)
 
     async def _member_stream(self, stream: _Stream, context: Context) -> None:
         self._peers += 1
@@ -200,9 +201,6 @@ class ParameterService:
             message = decode_worker_message(data)
             if isinstance(message, Hello):
                 stream.name = message.name
-                if JOINED in message.capabilities:
-                    stream.outbox.join = _join
-                stream.unpacks = PACKED in message.capabilities
             effects = self.machine.received(peer, message, now, stream.caller)
             if isinstance(message, StopRun) and self.machine.end_is_known:
                 self._end_known.set()
@@ -257,7 +255,7 @@ class ParameterService:
     def _send(self, effect: fx.Send) -> None:
         streams, message = [self._streams[p] for p in effect.peers if p in self._streams], effect.message
         if streams:
-            if isinstance(message, VectorChunk) and all(s.unpacks and s.outbox.rate.is_slow for s in streams):
+            if isinstance(message, VectorChunk) and all(s.outbox.rate.is_slow for s in streams):
                 message = message.packed()
             payload = encode_server_message(message)
             for stream in streams:

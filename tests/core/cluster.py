@@ -26,7 +26,7 @@ from loscar_core.codec.values import ValueType
 from loscar_core.errors import LoscarError, WrongRoundError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import incarnation_of
-from loscar_core.protocol.messages import SKIPS, Goodbye, WorkerMessage
+from loscar_core.protocol.messages import Goodbye, WorkerMessage
 from loscar_core.protocol.saved import SavedState
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
@@ -126,10 +126,7 @@ class Cluster(Audit):
         worker.stream = stream
         worker.error = None
         self.streams[self._peers] = stream
-        hello = worker.engine.hello()
-        if (self.seed + self._peers) % 3 == 0:  # as older workers, which are sent every answer at once
-            hello = replace(hello, capabilities=tuple(each for each in hello.capabilities if each != SKIPS))
-        stream.up.append(hello)
+        stream.up.append(worker.engine.hello())
         return stream
 
     def connect_all(self) -> None:

@@ -14,7 +14,7 @@ from desk import Desk, incarnation
 from loscar_core.codec.values import ValueType
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import SKIPS, Answer, CatchUp, Commit, Contribution, VectorChunk
+from loscar_core.protocol.messages import Answer, CatchUp, Commit, Contribution, VectorChunk
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.select import SelectionKind
 from loscar_core.server import feeds as server_feeds
@@ -76,21 +76,20 @@ def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
 
 
 def test_a_newcomer_is_not_sent_answers_for_coordinates_that_are_still_to_come() -> None:
-    """They would take its link from the state. Workers that do not say that they can do without get them."""
+    """These answers would take bandwidth from the snapshot transfer."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 8}
     desk = Desk(dimension=1 << 12, config=config, sizes=Sizes(stream=1 << 6, stream_growth=1)).start(1)
     desk.contribute(1)
-    desk.hello(2, capabilities=(SKIPS,))
+    desk.hello(2)
     desk.hello(3)
-    desk.hello(4, capabilities=(SKIPS,))
     while desk.member(2).stream is not None:
         desk.contribute(1)
-        for peer in (1, 2, 3, 4):
+        for peer in (1, 2, 3):
             desk.drained(peer)
-    new, old = (sum(len(answer.values) for answer in desk.got(peer, Answer)) for peer in (2, 3))
-    assert old == 4 * 512 * len(desk.got(3, Commit))
-    assert new / old == pytest.approx(0.5, abs=0.1)
-    assert all(a is b for a, b in zip(desk.got(2, Answer), desk.got(4, Answer), strict=True))  # encoded once
+    received = sum(len(answer.values) for answer in desk.got(2, Answer))
+    all_answers = 4 * 512 * len(desk.got(2, Commit))
+    assert received / all_answers == pytest.approx(0.5, abs=0.1)
+    assert all(a is b for a, b in zip(desk.got(2, Answer), desk.got(3, Answer), strict=True))  # encoded once
 
 
 @pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP, SelectionKind.TOPK])

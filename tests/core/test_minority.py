@@ -16,7 +16,7 @@ from test_state_saving import counted, save
 from loscar_core.errors import RefusedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.messages import FURTHER_ADDRESS, OTHER_SERVERS, Leave, Reason
+from loscar_core.protocol.messages import Leave, Reason
 from loscar_core.server.effects import MemberGone, Notice
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.stage import Phase
@@ -97,7 +97,7 @@ def test_the_operator_may_name_the_state_from_which_a_minority_goes_on() -> None
         assert (run.machine.phase is Phase.RUNNING) == (named == held)
 
 
-OTHERS = {"capabilities": (OTHER_SERVERS,)}
+OTHERS = {"other_servers": True}
 
 
 def found_nothing_elsewhere(desk: Desk, *peers: int) -> Desk:
@@ -134,7 +134,7 @@ def test_a_server_that_most_have_left_closes_no_round(stopping: bool) -> None:
 def test_a_run_does_not_begin_at_a_further_address() -> None:
     desk = Desk()
     for peer in (1, 2):
-        desk.hello(peer, "w", capabilities=(OTHER_SERVERS, FURTHER_ADDRESS))
+        desk.hello(peer, "w", other_servers=True, further_address=True)
         assert isinstance(desk.error(peer), RefusedError)
     desk.tick(desk.now + 1000)
     assert desk.machine.phase is Phase.WAITING

@@ -12,7 +12,6 @@ from loscar_core.errors import ConfigError, WrongRunError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
-    ANY_RUN,
     COMEBACK,
     Goodbye,
     Heartbeat,
@@ -213,7 +212,7 @@ def test_a_term_of_another_run_says_nothing() -> None:
     """A worker that has met many servers of a run that never began comes to one whose run is on."""
     desk = Desk().start(1)
     desk.drop(1)
-    desk.hello(2, run_id=b"another run's id", term=9, position=Position(9, 0), capabilities=(ANY_RUN,))
+    desk.hello(2, run_id=b"another run's id", term=9, position=Position(9, 0), any_run=True)
     assert desk.error(2) is None
     told = desk.last(2, Welcome)
     assert told is not None

@@ -24,10 +24,10 @@ from loscar_core.selection.top_k import top_k
 from loscar_wire._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "7ca17cd6",
+    "messages": "b037dbf1",
     "values": "3fa97871",
     "indices": "fb9d4a83",
-    "selections": "b22a5e71",
+    "selections": "734574ae",
     "conversation": "4d84a4b4",
 }
 

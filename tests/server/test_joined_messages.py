@@ -1,4 +1,4 @@
-"""Messages that ride along: for workers that can read them, and only for those."""
+"""The server sends small messages together with the message before them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ import pytest
 from processes import Processes, Server
 from raw import HandWorker, RawStream, engine_of
 
-from loscar_core.protocol.messages import JOINED
-
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
@@ -25,7 +23,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
         processes.kill_all()
 
 
-def test_a_commit_rides_along_with_its_answer_for_whoever_can_read_that(server: Server) -> None:
+def test_commit_is_sent_together_with_its_answer(server: Server) -> None:
     def live(worker: HandWorker) -> list[int]:
         digests = []
         for value in range(1, 7):
@@ -41,9 +39,9 @@ def test_a_commit_rides_along_with_its_answer_for_whoever_can_read_that(server: 
         RawStream(channel) as second,
         ThreadPoolExecutor(2) as threads,
     ):
-        able, plain = HandWorker(first, engine_of("able", 64), [JOINED]), HandWorker(second, engine_of("plain", 64))
-        one, other = threads.map(live, [able, plain])
+        workers = [HandWorker(first, engine_of("first", 64)), HandWorker(second, engine_of("second", 64))]
+        one, other = threads.map(live, workers)
         assert one == other
         assert len(set(one)) == 6
         assert max(first.together) > 1
-        assert set(second.together) == {1}
+        assert max(second.together) > 1

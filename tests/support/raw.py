@@ -9,7 +9,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self
 
@@ -195,15 +195,14 @@ class HandWorker:
     Args:
         stream: to the server.
         engine: its half of the protocol.
-        capabilities: what it says it can do.
     """
 
-    def __init__(self, stream: RawStream, engine: WorkerEngine, capabilities: Sequence[str] = ()) -> None:
+    def __init__(self, stream: RawStream, engine: WorkerEngine) -> None:
         self.stream = stream
         self.engine = engine
         self.opened: RoundOpen | None = None
         self.received: list[ServerMessage] = []
-        stream.send(replace(engine.hello(), capabilities=tuple(capabilities)))
+        stream.send(engine.hello())
 
     def pump(self) -> list[WorkerEffect]:
         """Take one message in and answer it; returns what else it asks for."""

@@ -26,9 +26,9 @@ TICK_S, THIN_S = 0.1, 1.0
 COORDINATES = 8
 HEARTBEAT_S = 2.0
 LEFT_OUT = {
-    *("protocol_version", "run_id", "secret", "incarnation", "capabilities", "layout", "heartbeat_s", "lease_s"),
+    *("protocol_version", "run_id", "secret", "incarnation", "layout", "heartbeat_s", "lease_s"),
     *("checksum", "vector_checksum", "previous_checksum", "elapsed_s", "elapsed_ms", "pause_ms"),
-    *("local_steps", "overlap_steps", "steps"),
+    *("local_steps", "overlap_steps", "steps", "any_run"),
 }
 """Fields among which nobody would see the others."""
 

@@ -55,8 +55,6 @@ BENT: dict[str, Callable[[pb.Hello], object]] = {
     "a plan for more coordinates than a model has": lambda h: h.recent.add(
         plan=pb.Plan(count=HUGE, selection=1, value_type="float32")
     ),
-    "a capability that is a novel": lambda h: h.capabilities.append("x" * 10_000),
-    "more capabilities than there are": lambda h: h.capabilities.extend(["x"] * 10_000),
     "a tensor of many dimensions": lambda h: h.layout.parameters[0].shape.extend([HUGE] * 300_000),
     "a tensor of a huge dimension": lambda h: h.layout.parameters[0].shape.append(1 << 62),
     "more tensors than a model has": lambda h: h.layout.parameters.extend([pb.Segment()] * 1_000_000),

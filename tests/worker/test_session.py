@@ -132,7 +132,7 @@ def test_a_worker_that_is_told_of_further_addresses_says_so() -> None:
             asyncio.run_coroutine_threadsafe(
                 session._backgrounds[0].connection.run(lambda _: None), shared_loop()
             ).result(DEADLINE_S)
-        assert ("other-servers" in engine.hello().capabilities) is several
+        assert engine.hello().other_servers is several
 
 
 def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> Session:

@@ -92,15 +92,13 @@ class Batches:
                 found = self._share.take()
                 if self._share.is_short():
                     background.report_now()
-                if found is None and not shares.unheard:
+                if found is None:
                     patient = time.monotonic() < started + PATIENCE_S and not session.finished
                     if patient and background.connection.connected:
                         waited = True
                         shares.changed.wait(SLICE_S)
                     else:
                         self._share.choose()
-            if shares.unheard:
-                raise ConfigError("this server is of an earlier version, which hands out no data")
             if found is not None:
                 if waited:
                     session.note_wait(time.monotonic() - started)

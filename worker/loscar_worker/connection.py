@@ -36,14 +36,11 @@ from loscar_core.errors import (
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
     COMEBACK,
-    JOINED,
-    PACKED,
     Contribution,
     Goodbye,
     Heartbeat,
     Leave,
     Reason,
-    SendState,
     StopRun,
     VectorChunk,
     Welcome,
@@ -128,7 +125,6 @@ class Connection:
         self._outbox: Outbox | None = None
         self._leaving = asyncio.Event()
         self._welcomes = 0
-        self._packs = False  # whether the server reads packed vectors
         self._run_ended = False
         self._reported: type[LoscarError] | None = None  # why there is no server, as the log last said
 
@@ -183,7 +179,7 @@ class Connection:
             self._outbox.put(payload, urgent=urgent, round_=round_)
 
     def _encode(self, chunk: VectorChunk, rate: RateMeter) -> bytes:
-        return encode_worker_message(chunk.packed() if self._packs and rate.is_slow else chunk)
+        return encode_worker_message(chunk.packed() if rate.is_slow else chunk)
 
     # --- the loop -------------------------------------------------------------------------------------------
 
@@ -262,8 +258,7 @@ class Connection:
         opened, metadata = self.opened = await self._connect()
         call = opened.stream_stream(TRAIN)(metadata=metadata)
         outbox = self._outbox = Outbox()
-        hello = self.engine.hello()
-        self._send(replace(hello, capabilities=(*hello.capabilities, JOINED, PACKED)))
+        self._send(self.engine.hello())
         tasks = [
             asyncio.create_task(self._read(call, min(patience_s, DEFAULT_LEASE_S)), name="read"),
             asyncio.create_task(self._write(call, outbox), name="write"),
@@ -365,8 +360,6 @@ class Connection:
     async def _take(self, call: Any, data: bytes) -> bool:
         """Process a message; returns whether the server has ended the membership."""
         for message in await self._accept(call, decode_server_messages, data):
-            if isinstance(message, SendState):
-                self._packs = message.packed
             effects = await self._accept(call, self.engine.received, message)
             if isinstance(message, Welcome) and not self.connected:  # after a recovery there is another one
                 self.connected, self._reported = True, None

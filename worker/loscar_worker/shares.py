@@ -15,13 +15,11 @@ class Shares:
     Attributes:
         changed: guards them.
         by_name: one for each data set.
-        unheard: whether the server has answered without a word about them.
     """
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
         self.by_name: dict[str, Share] = {}
-        self.unheard = False
         self._asked_ns = 0  # the heartbeat whose answer is on its way
 
     def share(self, told: DataShare, size: int) -> Share:
@@ -62,7 +60,7 @@ class Shares:
         with self.changed:
             if stamp_ns != self._asked_ns:
                 return False
-            self._asked_ns, self.unheard = 0, not answers
+            self._asked_ns = 0
             for answer in answers:
                 self.by_name[answer.name].hear(answer)
             self.changed.notify_all()

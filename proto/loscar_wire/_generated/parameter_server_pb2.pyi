@@ -224,7 +224,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., value_type: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., evaluate_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "lineage", "recent", "capabilities", "partial", "shard", "secret", "previous_checksum", "config", "elapsed_s", "included", "looked")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "lineage", "recent", "other_servers", "further_address", "any_run", "partial", "shard", "secret", "previous_checksum", "config", "elapsed_s", "included", "looked")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -238,7 +238,9 @@ class Hello(_message.Message):
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     RECENT_FIELD_NUMBER: _ClassVar[int]
-    CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_SERVERS_FIELD_NUMBER: _ClassVar[int]
+    FURTHER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    ANY_RUN_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SECRET_FIELD_NUMBER: _ClassVar[int]
@@ -260,7 +262,9 @@ class Hello(_message.Message):
     digest: int
     lineage: _containers.RepeatedCompositeFieldContainer[Span]
     recent: _containers.RepeatedCompositeFieldContainer[CommittedRound]
-    capabilities: _containers.RepeatedScalarFieldContainer[str]
+    other_servers: bool
+    further_address: bool
+    any_run: bool
     partial: Partial
     shard: Shard
     secret: bytes
@@ -269,7 +273,7 @@ class Hello(_message.Message):
     elapsed_s: float
     included: InclusionTable
     looked: Position
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., lineage: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., recent: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., capabilities: _Optional[_Iterable[str]] = ..., partial: _Optional[_Union[Partial, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., included: _Optional[_Union[InclusionTable, _Mapping]] = ..., looked: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., lineage: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., recent: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial: _Optional[_Union[Partial, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., included: _Optional[_Union[InclusionTable, _Mapping]] = ..., looked: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class Partial(_message.Message):
     __slots__ = ("position", "digest", "filled")
@@ -462,12 +466,10 @@ class Welcome(_message.Message):
     def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., waiting_for: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ...) -> None: ...
 
 class SendState(_message.Message):
-    __slots__ = ("purpose", "packed")
+    __slots__ = ("purpose",)
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
-    PACKED_FIELD_NUMBER: _ClassVar[int]
     purpose: Purpose
-    packed: bool
-    def __init__(self, purpose: _Optional[_Union[Purpose, str]] = ..., packed: bool = ...) -> None: ...
+    def __init__(self, purpose: _Optional[_Union[Purpose, str]] = ...) -> None: ...
 
 class CatchUp(_message.Message):
     __slots__ = ("position", "digest", "lineage", "base_round", "plans", "full", "inclusion", "recent", "members", "resume", "statistics", "remainder_lost")
