@@ -62,12 +62,12 @@ def run_summary(arguments: Sequence[str], folder: Path) -> dict[str, Any]:
     return summary
 
 
-def service_shares(folder: Path, workers: int) -> list[float]:
+def overhead_fractions(folder: Path, workers: int) -> list[float]:
     """Per worker, the share of its run that its training thread spent in `session.step()`, waits apart."""
     shares = []
     for i in range(workers):
         figures = json.loads((folder / "workers" / f"w{i}.json").read_text(encoding="utf-8"))
-        shares.append(round(figures["service_seconds"] / figures["run_seconds"], 5))
+        shares.append(round(figures["overhead_seconds"] / figures["run_seconds"], 5))
     return shares
 
 
@@ -87,7 +87,7 @@ def run_seeds(arguments: argparse.Namespace, options: Sequence[str] = ()) -> lis
                     "steps": summary["steps"],
                     "wall_seconds": round(summary["wall_seconds"], 2),
                     "idle_fraction": [round(f, 5) for f in summary["idle_fraction"]],
-                    "service_share": service_shares(folder, summary["workers"]),
+                    "overhead_fraction": overhead_fractions(folder, summary["workers"]),
                     "bytes_up": summary["bytes_up"],
                     "bytes_down": summary["bytes_down"],
                     "contributions": summary["contributions"],

@@ -46,7 +46,7 @@ def figures() -> str:
         row(
             "main job: share of the run in which a training thread waited for the service",
             f"≤ {job['targets']['idle_fraction_max']:.0%}",
-            f"{job['idle_fraction_max']:.2%} (and {job['service_share_max']:.2%} inside `session.step()`)",
+            f"{job['idle_fraction_max']:.2%} (and {job['overhead_fraction_max']:.2%} inside `session.step()`)",
             "main_job",
         ),
         row(

@@ -49,7 +49,7 @@ FIGURES = """\
 
 `loscar status --json` prints them, and each line of [metrics.jsonl](run-folder.md#metricsjsonl) has them. Those with
 something under "shown as" are also on [the page](dashboard.md) and in the tables, in [Prometheus](metrics.md), and in
-[TensorBoard and Weights & Biases](writers.md). `_s` are seconds, `bytes_` bytes, `_share` a share of 1. Numbers that
+[TensorBoard and Weights & Biases](writers.md). `_s` are seconds, `bytes_` bytes, `_fraction` a fraction of 1. Numbers that
 are not finite are null.
 """
 
@@ -172,7 +172,7 @@ def figures() -> str:
         (RunStatus, "The run"),
         (MemberStatus, "Each of `members`"),
         (DepartureStatus, "Each of `departures`"),
-        (RefusalStatus, "Each of `refusals`"),
+        (RefusalStatus, "Each of `rejections`"),
         (AverageStatus, "Each of `averages`"),
     ):
         rows = [f"| `{each.name}` | {each.metadata['heading']} | {each.metadata['text']} |" for each in fields(kind)]

@@ -46,7 +46,7 @@ def all_families() -> list[Metric]:
 
 def test_the_page_has_every_metric_and_no_other() -> None:
     """Apart from figures of the status, which have names by a rule."""
-    by_rule = {f"loscar_server_{of}{_unit(name)}" for of in ("mean_", "largest_") for name in numbers(MemberStatus())}
+    by_rule = {f"loscar_server_{of}{_unit(name)}" for of in ("mean_", "max_") for name in numbers(MemberStatus())}
     by_rule |= {f"loscar_server_{_unit(name)}" for name in numbers(RunStatus())}
     described = {name: (kind, tuple(sorted(labels))) for name, (kind, labels) in documented().items()}
     found = exposed(all_families())
@@ -65,7 +65,7 @@ def test_what_is_mentioned_exists() -> None:
     kinds = exposed(all_families())
     samples = {name + suffix for name, (kind, _) in kinds.items() for suffix in ("", *SAMPLES.get(kind, ()))}
     mentioned = set(re.findall(r"\b(?:loscar_(?:server|worker)|process)_[a-z_]+\b", PAGE))
-    assert mentioned - {"loscar_server_mean_", "loscar_server_largest_"} <= samples
+    assert mentioned - {"loscar_server_mean_", "loscar_server_max_"} <= samples
     queries = re.findall(r"^\| .+ \| `(.*loscar_.*)` \|$", PAGE, re.MULTILINE)
     assert len(queries) > 5
     for query in queries:

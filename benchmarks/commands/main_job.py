@@ -4,7 +4,7 @@ Four workers, one of them half as fast, train the digits perceptron over links o
 0.05. Targets, for every seed: the saved consensus has a test accuracy of at least 0.95, and no worker's training
 thread spent more than 3 % of the run waiting for the service (`idle_fraction`). With these options a worker
 waits for the final round only; what the service costs it besides is the time inside `session.step()`: that is shown
-too (`service_share`).
+too (`overhead_fraction`).
 
     python benchmarks/commands/main_job.py                    five seeds, about four minutes
     python benchmarks/commands/main_job.py --seeds 0,1
@@ -25,7 +25,7 @@ def main() -> int:
     runs = _bench.run_seeds(arguments)
     result = {
         "accuracy_mean": round(sum(r["accuracy"] for r in runs) / len(runs), 4),
-        "service_share_max": max(max(r["service_share"]) for r in runs),
+        "overhead_fraction_max": max(max(r["overhead_fraction"]) for r in runs),
         "runs": runs,
     }
     rows = [
@@ -36,7 +36,7 @@ def main() -> int:
             r["rounds"],
             "/".join(map(str, r["steps"])),
             f"{max(r['idle_fraction']):.2%}",
-            f"{max(r['service_share']):.2%}",
+            f"{max(r['overhead_fraction']):.2%}",
             sum(r["bytes_up"]),
         )
         for r in runs

@@ -42,7 +42,7 @@ def main() -> int:
             f"{r['loss']:.4f}",
             r["rounds"],
             "/".join(map(str, r["steps"])),
-            f"{max(r['service_share']):.2%}",
+            f"{max(r['overhead_fraction']):.2%}",
         )
         for r in runs
     ]

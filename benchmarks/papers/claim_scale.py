@@ -49,7 +49,7 @@ def main() -> int:
         result = simulate(task, n, seed)
         carried = (sum(result.wire_up) + sum(result.wire_down)) / result.virtual_seconds
         counts = result.contributions
-        balanced = counts["sent"] == counts["included"] + counts["returned"] + counts["outstanding"]
+        balanced = counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]
         link = f"{8 * carried / 1e6:.1f}"
         rows += [
             (seed, f"{e.time:.0f}", e.round, f"{e.loss:.3f}", f"{e.accuracy:.3f}", result.deaths, link)

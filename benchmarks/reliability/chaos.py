@@ -76,7 +76,7 @@ def row(verdict: dict[str, Any]) -> list[str]:
         str(verdict["rounds"]),
         str(verdict["rounds_abandoned"]),
         str(verdict["contributions_in_consensus"]),
-        str(verdict["contributions_aside"]),
+        str(verdict["async_contributions"]),
         str(verdict["contributions_lost"]),
         str(verdict["contributions_doubled"]),
         f"{max((w['error'] for w in verdict['ledger']), default=float('nan')):.0e}",

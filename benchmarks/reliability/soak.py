@@ -109,7 +109,7 @@ class Worker:
         """The figures of a worker that takes steps all the time."""
         assert self._engine is not None
         seconds, ledger = time.perf_counter() - self._began, self._engine.ledger
-        return WorkerReport(int(seconds / STEP_S), None, 0.0, seconds, ledger.sent, ledger.included, ledger.returned)
+        return WorkerReport(int(seconds / STEP_S), None, 0.0, seconds, ledger.sent, ledger.included, ledger.deferred)
 
     async def _go(self, running: asyncio.Task[None]) -> None:
         assert self._connection is not None
@@ -308,7 +308,7 @@ class Soak:
             "dimension": DIMENSION,
             "seconds": round(self.samples[-1][1] - self._began),
             "rounds": self.round,
-            "rounds_aside": self.aside,
+            "async_rounds": self.aside,
             "departures": self.departures,
             "latency_change": {p: round(v, 4) for p, v in plain.items()},
             "latency_change_by_reference": {p: round(v, 4) for p, v in relative.items()},

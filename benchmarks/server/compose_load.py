@@ -141,7 +141,7 @@ def train(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
         "seconds": end["elapsed_s"],
         "round_ms": {f"p{p}": round(float(np.percentile(times, p)), 1) for p in PERCENTILES},
         "payload_bytes_per_s": round((end["bytes_in"] + end["bytes_out"]) / end["elapsed_s"]),
-        "idle_shares": [round(r["idle_s"] / max(r["run_s"], 1e-9), 4) for r in reports],
+        "idle_fractions": [round(r["idle_s"] / max(r["run_s"], 1e-9), 4) for r in reports],
         "steps": [r["steps"] for r in reports],
         "lost_connections": sum(e["event"] == "gone" and e["reason"] in AWAY for e in events),
         "accuracy": json.loads(tested.stdout.splitlines()[-1])["accuracy"],
@@ -158,7 +158,7 @@ def row(case: Case, loaded: dict[str, Any], trained: dict[str, Any]) -> list[str
         f"{loaded['payload_bytes_per_s'] / 1e6:.2f}",
         times(trained["round_ms"]),
         f"{trained['payload_bytes_per_s'] / 1e3:.1f}",
-        f"{max(trained['idle_shares']):.1%}",
+        f"{max(trained['idle_fractions']):.1%}",
         f"{trained['accuracy']:.3f}",
     ]
 
@@ -199,7 +199,7 @@ def main() -> int:
         rows.append(row(case, loaded, trained))
     targets = [
         _bench.Target("accuracy", min(run["training"]["accuracy"] for run in runs), "at least", ACCURACY),
-        _bench.Target("idle", max(max(run["training"]["idle_shares"]) for run in runs), "at most", IDLE),
+        _bench.Target("idle", max(max(run["training"]["idle_fractions"]) for run in runs), "at most", IDLE),
     ]
     result = {
         "synthetic": {"workers": SYNTHETIC, "coordinates": DIMENSION, "density": DENSITY},

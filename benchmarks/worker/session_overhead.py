@@ -71,7 +71,7 @@ def work(address: str, name: str, steps: int) -> None:
             "bytes_up": session.engine.bytes_up,
             "step_seconds": took,
             "idle_seconds": sum(idle[WARM_UP:]),
-            "service_seconds": session.service_s,
+            "overhead_seconds": session.service_s,
         }
         session.close()
     print(json.dumps(figures), flush=True)

@@ -152,8 +152,8 @@ def train(case: str, pairs: int, seconds: float) -> None:
                 rounds, service, idle = len(merged), session.service_s, session.idle_s
                 pair["with"] = segment(session)
                 pair["rounds_per_s"] = (len(merged) - rounds) / seconds
-                pair["service_share"] = (session.service_s - service) / seconds
-                pair["idle_share"] = (session.idle_s - idle) / seconds
+                pair["overhead_fraction"] = (session.service_s - service) / seconds
+                pair["idle_fraction"] = (session.idle_s - idle) / seconds
                 session.close()
         pair["after"] = segment()
         found.append(pair)
@@ -200,7 +200,7 @@ def main() -> int:
         noise = [2 * p["again"] / (p["without"] + p["after"]) for p in pairs]
         steps, rounds, service, idle = (
             statistics.median(pair[what] for pair in pairs)
-            for what in ("with", "rounds_per_s", "service_share", "idle_share")
+            for what in ("with", "rounds_per_s", "overhead_fraction", "idle_fraction")
         )
         found[case] = {
             "ratio": round(statistics.median(ratios), 4),

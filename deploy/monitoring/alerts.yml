@@ -12,8 +12,8 @@ groups:
         for: 2m
         annotations:
           summary: "{{ $labels.service }} is away in mid-run; workers wait for it for 10 minutes, if not told otherwise"
-      - alert: LoscarRunStandsStill
-        expr: loscar_server_round_open_seconds > 2 * loscar_server_largest_deadline_seconds
+      - alert: LoscarRunStalled
+        expr: loscar_server_round_open_seconds > 2 * loscar_server_max_deadline_seconds
         for: 5m
         annotations:
           summary: "a round of {{ $labels.service }} has been open for {{ $value | humanizeDuration }}"
@@ -24,7 +24,7 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $value }} workers are in the run of {{ $labels.service }}, fewer than an hour ago"
-      - alert: LoscarContributionsRefused
-        expr: sum by (service, reason) (increase(loscar_server_contributions_total{outcome="refused"}[10m])) > 0
+      - alert: LoscarContributionsRejected
+        expr: sum by (service, reason) (increase(loscar_server_contributions_total{outcome="rejected"}[10m])) > 0
         annotations:
           summary: "{{ $labels.service }} refuses what workers have learned: {{ $labels.reason }}"

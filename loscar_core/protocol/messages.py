@@ -208,11 +208,11 @@ class WorkerReport:
         loss: smoothed training loss, or None before the first.
         idle_s: seconds in which the training thread waited for the service.
         run_s: seconds since t = 0 as the worker saw it.
-        sent, included, returned: contributions by outcome.
+        sent, included, deferred: contributions by outcome.
         bytes_up, bytes_down: payload bytes (values, and indices that travel with them) sent and received.
-        round_trip_s: of the last heartbeat, or None before the first answer.
+        rtt_s: of the last heartbeat, or None before the first answer.
         done: it takes no more steps and waits for the run's end.
-        service_s: seconds that the training thread spent on the service, without waits.
+        overhead_s: seconds that the training thread spent on the service, without waits.
     """
 
     steps: int = 0
@@ -221,12 +221,12 @@ class WorkerReport:
     run_s: float = 0.0
     sent: int = 0
     included: int = 0
-    returned: int = 0
+    deferred: int = 0
     bytes_up: int = 0
     bytes_down: int = 0
-    round_trip_s: float | None = None
+    rtt_s: float | None = None
     done: bool = False
-    service_s: float = 0.0
+    overhead_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

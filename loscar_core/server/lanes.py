@@ -29,7 +29,7 @@ class Lanes:
     @property
     def here(self) -> list[Aside]:
         """Those of members that are here."""
-        return [aside for aside in self._aside.values() if aside.member.state is MemberState.ASIDE]
+        return [aside for aside in self._aside.values() if aside.member.state is MemberState.STRAGGLER]
 
     def of(self, member: Member) -> Aside | None:
         """A member's own lane, or None."""

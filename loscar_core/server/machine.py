@@ -388,7 +388,7 @@ class ServerMachine(Server):
                 self.dismiss(member, Reason.STEPPED_DOWN, "another state of this run has turned up")
         if self.layout is None:
             self.layout = hello.layout
-        if self.terms.hear(hello) and self.phase is Phase.READYING and self.rounds is not None:
+        if self.terms.hear(hello) and self.phase is Phase.SYNCING and self.rounds is not None:
             self.terms.open(self.rounds.replica)
             for member in self.members.by_peer.values():
                 self.welcome(member)

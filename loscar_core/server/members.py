@@ -40,7 +40,7 @@ class MemberState(StrEnum):
     JOINING = "joining"
     ACTIVE = "active"
     SUSPENDED = "suspended"
-    ASIDE = "aside"
+    STRAGGLER = "straggler"
     GONE = "gone"
 
 
@@ -190,7 +190,7 @@ class Member:
     def become_aside(self, lane: Lane) -> None:
         """It exchanges its progress beside the rounds, from the next one on."""
         self.become_suspended()
-        self.state, self.lane = MemberState.ASIDE, lane
+        self.state, self.lane = MemberState.STRAGGLER, lane
 
     def become_following(self, round_: int, stream: Stream | None) -> None:
         """It is sent the answers of all rounds after this one, and before them the values that it lacks.

@@ -40,7 +40,7 @@ SPEED_CHECK_S = 10.0
 
 
 class Run(Stage):
-    """The phases with a state: readying, running, finished.
+    """The phases with a state: syncing, running, finished.
 
     Args:
         state: the initial model, or a recovered state; kept, not copied, unless it is read-only.
@@ -63,7 +63,7 @@ class Run(Stage):
         remainder_lost: int | None = None,
     ) -> None:
         super().__init__(server)
-        server.enter(Phase.READYING)
+        server.enter(Phase.SYNCING)
         state.vector, state.statistics = (np.require(v, requirements="W") for v in (state.vector, state.statistics))
         self.attendance = server.attendance
         self._to_welcome = server.terms.open(state) or config is not None  # members have to be told term and settings
@@ -107,11 +107,11 @@ class Run(Stage):
 
     @property
     def missing_at_start(self) -> int:
-        return sum(not m.ready for m in self.members.workers()) if self.server.phase is Phase.READYING else 0
+        return sum(not m.ready for m in self.members.workers()) if self.server.phase is Phase.SYNCING else 0
 
     def missing_for(self, member: Member) -> int:
         current = self.rounds.open
-        if self.server.phase is Phase.READYING:
+        if self.server.phase is Phase.SYNCING:
             return self.missing_at_start
         if current is not None and current.plan.kind is RoundKind.FINAL:
             return self.rounds.incomplete + len(self.lanes.unfinished)
@@ -169,7 +169,7 @@ class Run(Stage):
     def gives_way_to(self, hello: Hello) -> bool:
         server, provisional = self.server, self._provisional
         young = server.phase is Phase.RUNNING and server.now < provisional.until_s
-        if server.stop_reason is not None or not (young or server.phase is Phase.READYING):
+        if server.stop_reason is not None or not (young or server.phase is Phase.SYNCING):
             return False
         if not provisional.is_rival(hello, self.rounds.replica):
             return False
@@ -184,13 +184,13 @@ class Run(Stage):
     # --- the phases -----------------------------------------------------------------------------------------
 
     def go_on(self) -> None:
-        if self.server.phase is Phase.READYING:
+        if self.server.phase is Phase.SYNCING:
             self._start()
         elif self.server.phase is Phase.RUNNING:
             self._close_parts()
 
     def _start(self) -> None:
-        """READYING: open the first round if enough members have the state."""
+        """SYNCING: open the first round if enough members have the state."""
         state, workers = self.rounds.replica, self.members.workers()
         ready = [m for m in workers if m.ready]
         if workers and self.server.holds_run:
@@ -529,7 +529,7 @@ class Run(Stage):
         if self.server.phase is Phase.FINISHED:
             return
         yield self.attendance.look_elsewhere_at()
-        if self.server.phase is Phase.READYING:
+        if self.server.phase is Phase.SYNCING:
             yield from self.server.later(self.server.complete_at(), self._latest_start())
             return
         yield self.rounds.latest_s if self.lanes.awaited(self.now) else self.rounds.next_deadline(self.now)

@@ -145,7 +145,7 @@ class Search(Stage):
             donor = min(workers, key=lambda m: (m.peer if self._donor_failed else 0, -m.hello.position.term, m.slot))
             if not self._donor_failed:  # of those that have the same model, the nearest one probably sends it soonest
                 alike = [m for m in workers if m.hello.vector_checksum == donor.hello.vector_checksum]
-                donor = min(alike, key=lambda m: m.speed.round_trip_s or math.inf)
+                donor = min(alike, key=lambda m: m.speed.rtt_s or math.inf)
             self._ask(donor, Purpose.INITIAL_MODEL)
 
     def _chosen_donor(self) -> Member | None:

@@ -40,7 +40,7 @@ class Phase(StrEnum):
     WAITING = "waiting"
     RECOVERING = "recovering"
     TRANSFERRING = "transferring"
-    READYING = "readying"
+    SYNCING = "syncing"
     RUNNING = "running"
     FINISHED = "finished"
 
@@ -53,17 +53,17 @@ LEADS_TO: dict[Phase, dict[Phase, str]] = {
     },
     Phase.RECOVERING: {
         Phase.TRANSFERRING: "a worker is asked for its anchor",
-        Phase.READYING: "the run goes on from this server's checkpoint",
+        Phase.SYNCING: "the run goes on from this server's checkpoint",
         Phase.WAITING: "no worker that holds a state has come back",
         Phase.FINISHED: "the run is ended, and no worker is here",
     },
     Phase.TRANSFERRING: {
-        Phase.READYING: "the state is here, and members are brought to it",
+        Phase.SYNCING: "the state is here, and members are brought to it",
         Phase.WAITING: "the worker that was asked for the initial model is gone",
         Phase.RECOVERING: "the worker that was asked for its anchor is gone, or one comes that holds a state",
         Phase.FINISHED: "the run is ended before it began, or no worker is here",
     },
-    Phase.READYING: {
+    Phase.SYNCING: {
         Phase.RUNNING: "enough members are ready",
         Phase.RECOVERING: "a worker comes that holds another state of the run",
         Phase.FINISHED: "the run is ended before it began, or no worker is here",
@@ -142,7 +142,7 @@ class Server:
         self.out.append(fx.Send((member.peer,), message))
 
     def welcome(self, member: Member) -> None:
-        if self.phase is Phase.READYING:  # only then the start needs it
+        if self.phase is Phase.SYNCING:  # only then the start needs it
             self.terms.told(member.incarnation)
         self.send(
             member,

@@ -88,7 +88,7 @@ class Speed:
 
     Attributes:
         step_s: time of a step without waits; None if unknown.
-        service_s: time of its training thread that one contribution takes; 0 if unknown.
+        overhead_s: time of its training thread that one contribution takes; 0 if unknown.
         steps: optimizer steps that it has taken, as two reports say. Everybody's learning rate may follow them, so a
             single one could do harm.
     """
@@ -97,7 +97,7 @@ class Speed:
         self.steps = 0
         self._claimed, self._claimed_s = 0, -math.inf
         self.step_s: float | None = None
-        self.service_s = 0.0
+        self.overhead_s = 0.0
         self._since: WorkerReport | None = None
         self._round_trips_s: deque[float] = deque(maxlen=ROUND_TRIPS)
         self._reports: deque[WorkerReport] = deque(maxlen=RATE_REPORTS)
@@ -111,7 +111,7 @@ class Speed:
         return max(0, last.steps - first.steps) / (last.run_s - first.run_s)
 
     @property
-    def round_trip_s(self) -> float:
+    def rtt_s(self) -> float:
         """The shortest recent one, which did not wait behind a contribution; 0 if unknown."""
         return min(self._round_trips_s, default=0.0)
 
@@ -123,8 +123,8 @@ class Speed:
         previous_s = self._reports[-1].run_s if self._reports else 0.0
         if report.run_s > previous_s + 1e-3:
             self._reports.append(report)
-        if report.round_trip_s is not None:
-            self._round_trips_s.append(report.round_trip_s)
+        if report.rtt_s is not None:
+            self._round_trips_s.append(report.rtt_s)
         since = self._since
         if since is None or report.steps < since.steps:
             self._since = report
@@ -135,7 +135,7 @@ class Speed:
             self.step_s = max(0.0, (report.run_s - since.run_s) - (report.idle_s - since.idle_s)) / steps
         if whole:
             if sent > 0:
-                self.service_s = max(0.0, report.service_s - since.service_s) / sent
+                self.overhead_s = max(0.0, report.overhead_s - since.overhead_s) / sent
             self._since = report
 
 
@@ -230,20 +230,20 @@ class Tuning:
             return None
         seconds, size = statistics.median(self._rounds_s), self.size
         self._learn(size, seconds)
-        round_trip_s = max((s.round_trip_s for s in speeds), default=0.0)
-        fixed_s = min(seconds, max(self._fixed_s, round_trip_s))
+        rtt_s = max((s.rtt_s for s in speeds), default=0.0)
+        fixed_s = min(seconds, max(self._fixed_s, rtt_s))
         per_byte = (seconds - fixed_s) / size
         step_s = min((s.step_s for s in speeds if s.step_s is not None), default=None)
         if self._has_type and step_s is not None:
             self.value_type = self._wanted_type(per_byte, step_s)
-        costly_s = statistics.median([s.service_s for s in speeds] or [0.0]) / MOST_SERVICE
+        costly_s = statistics.median([s.overhead_s for s in speeds] or [0.0]) / MOST_SERVICE
         shortest_s = max(SHORTEST_S, min(costly_s, STALE_STEPS * (step_s or 0.0) * self.count / self._dimension))
         cycle_s = self._cycle_steps * (step_s or 0.0)
         if self._has_length:
             whole_s = per_byte * payload_size(self.value_type, self._dimension)
             wanted = math.sqrt(FLIGHT_WEIGHT * whole_s / max(fixed_s, shortest_s))
             if self._saves_memory and self._has_pause:
-                wanted = max(wanted, min(SMALL_ROUNDS, (cycle_s - whole_s) / max(round_trip_s, SHORTEST_S) / CHANGE))
+                wanted = max(wanted, min(SMALL_ROUNDS, (cycle_s - whole_s) / max(rtt_s, SHORTEST_S) / CHANGE))
             wanted = min(MOST_ROUNDS, max(self._fewest, wanted))
             if not 1 / CHANGE < wanted / self.length < CHANGE:
                 self._share(max(_power(wanted), self.length / MOST_GROWTH))

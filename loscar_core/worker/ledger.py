@@ -125,7 +125,7 @@ class Early:
 class Ledger:
     """The records that may still change, by round, and the number of all contributions by outcome.
 
-    `sent` = `included` + `returned` + `outstanding` at any time.
+    `sent` = `included` + `deferred` + `outstanding` at any time.
 
     A round may be planned again after a recovery, for example as the final one. A contribution by the earlier plan is
     kept as `superseded`, since the next recovery may return to a state that has it.
@@ -135,20 +135,20 @@ class Ledger:
     superseded: list[Record] = field(default_factory=list)
     sent: int = 0
     included: int = 0
-    returned: int = 0
+    deferred: int = 0
     early: dict[int, Early] = field(default_factory=dict)
     """By term."""
 
     @property
     def outstanding(self) -> int:
-        return self.sent - self.included - self.returned
+        return self.sent - self.included - self.deferred
 
     def counts(self) -> dict[str, int]:
-        """sent = included + returned + outstanding"""
+        """sent = included + deferred + outstanding"""
         return {
             "sent": self.sent,
             "included": self.included,
-            "returned": self.returned,
+            "deferred": self.deferred,
             "outstanding": self.outstanding,
         }
 
@@ -340,11 +340,11 @@ class Ledger:
         given_up = [self.early.pop(term) for term in missing]
         for early in given_up:
             self.included -= early.count
-            self.returned += early.count
+            self.deferred += early.count
         return [early.values for early in given_up if early.values.size]
 
     def _count(self, mask: int, by: int) -> None:
         if mask:
             self.included += by
         else:
-            self.returned += by
+            self.deferred += by

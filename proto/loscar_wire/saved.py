@@ -92,7 +92,7 @@ def encode_worker(saved: SavedWorker) -> dict[str, NDArray[Any]]:
         contributions=records,
         sent=ledger.sent,
         included=ledger.included,
-        returned=ledger.returned,
+        returned=ledger.deferred,
         early=[pb.SavedEarly(term=t, began_s=e.began_s, first=e.first, count=e.count) for t, e in ledger.early.items()],
         term_began_s=saved.term_began_s,
         bytes_up=saved.bytes_up,
@@ -113,7 +113,7 @@ def decode_worker(arrays: Arrays, sizes: Sizes = Sizes()) -> SavedWorker:
     message = _message(pb.SavedWorker, arrays)
     copies = {name: array.copy() for name, array in arrays.items() if not name.startswith("messages_")}
     state = _state_from_pb(message.run, copies, None)
-    ledger = Ledger(sent=message.sent, included=message.included, returned=message.returned)
+    ledger = Ledger(sent=message.sent, included=message.included, deferred=message.returned)
     for number, contribution in enumerate(message.contributions):
         record = _record(contribution, _array(arrays, f"messages_{number}", np.uint8).tobytes(), state, sizes)
         if record.plan.round in ledger.records:  # superseded ones come first

@@ -111,12 +111,12 @@ def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "recovered": position.round > 0,
                 "members": members,
                 "elapsed_s": round(elapsed_s, 3),
-                "remainder": remainder,
-                "aside": {incarnation.hex(): number for incarnation, number in taken_in.items()},
+                "has_residual": remainder,
+                "async_applied": {incarnation.hex(): number for incarnation, number in taken_in.items()},
             }
         case fx.TakenIn(position, plan, weights, incarnation, previous):
             whose = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
-            return {"event": "aside", **written_plan(plan), "weights": list(map(asdict, weights)), **whose}
+            return {"event": "async-update", **written_plan(plan), "weights": list(map(asdict, weights)), **whose}
         case fx.RoundCommitted() as r:
             return {
                 "event": "round",
@@ -126,7 +126,7 @@ def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "digest": r.digest,
                 "previous": r.previous_digest,
                 "seconds": round(r.seconds, 6),
-                "parts": [[(r.roster[slot] or b"").hex() for slot in bits(part)] for part in r.bitmaps],
+                "buckets": [[(r.roster[slot] or b"").hex() for slot in bits(part)] for part in r.bitmaps],
             }
         case fx.RunFinished(why):
             return {"event": "finished", "text": why}
@@ -141,17 +141,17 @@ def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
 def written_plan(plan: RoundPlan) -> dict[str, Any]:
     """A round's plan as fields of a line: with the run's seed, they tell its coordinates."""
     kind, selection, values = plan.kind.name.lower(), plan.selection.value, plan.value_type.value
-    return {"round": plan.round, "kind": kind, "selection": selection, "count": plan.count, "values": values}
+    return {"round": plan.round, "kind": kind, "selection": selection, "count": plan.count, "wire_dtype": values}
 
 
 def read_plan(line: Mapping[str, Any]) -> RoundPlan:
     """The reverse of `written_plan`."""
-    kind, selection, values = line["kind"].upper(), line["selection"], line["values"]
+    kind, selection, values = line["kind"].upper(), line["selection"], line["wire_dtype"]
     return RoundPlan(line["round"], RoundKind[kind], SelectionKind(selection), line["count"], ValueType(values))
 
 
 def read_weights(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
-    """Return the weights of each part of a `round` or `aside` line."""
+    """Return the weights of each part of a `round` or `async-update` line."""
     return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
 
 

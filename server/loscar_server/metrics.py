@@ -28,7 +28,7 @@ from loscar_core.protocol.plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.members import MemberState
 from loscar_core.server.stage import Phase
-from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, numbers
+from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numbers
 from loscar_core.server.sums import ServerRound
 from loscar_server.service import ParameterService
 
@@ -39,7 +39,7 @@ ROUND_SECONDS = (
 OVERLAP_STEPS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 COMMITTED = [kind.name.lower() for kind in RoundKind if kind is not RoundKind.END and not kind.aside]
 STATES = [state for state in MemberState if state is not MemberState.GONE]
-WHOLE = "whole"
+COMPLETE = "complete"
 LATE = "late"
 _ERRORS: tuple[type[errors.LoscarError], ...] = (
     errors.LoscarError,
@@ -62,12 +62,11 @@ KINDS = [error.__name__ for error in _ERRORS]
 """Kinds of refusals; `LoscarError` stands for all others."""
 
 REASONS = [LATE, *(reason.value for reason in Reason)]
-OUTCOMES = {"included": [WHOLE], "partial": REASONS, "missed": REASONS, "refused": KINDS}
+OUTCOMES = {"included": [COMPLETE], "partial": REASONS, "missed": REASONS, "rejected": KINDS}
 """Outcomes of contributions, and the reasons that each can have."""
 
 RENAMED = {
     "elapsed_s": "run_seconds",
-    "dimension": "model_coordinates",
     "coordinates": "round_coordinates",
     "bytes_in": "received_bytes",
     "bytes_out": "sent_bytes",
@@ -132,7 +131,7 @@ class ServerMetrics(Collector):
                 self._begun_anew()
                 if self._round is not None and d.slot in self._round.slots:
                     refused = d.reason is Reason.REFUSED
-                    self._gone[d.slot] = ("refused", self._refused) if refused else ("missed", d.reason.value)
+                    self._gone[d.slot] = ("rejected", self._refused) if refused else ("missed", d.reason.value)
             case fx.RunStarted():
                 self._opened()
             case fx.RoundCommitted():
@@ -164,14 +163,14 @@ class ServerMetrics(Collector):
         for m in members:
             if m.slot in whole:
                 self._overlap_steps.observe(m.overlap_steps)
-        self._contributions.labels("included", WHOLE).inc(len(whole))
+        self._contributions.labels("included", COMPLETE).inc(len(whole))
         gone = self._gone.keys() - whole - late
         if len(whole | late) == committed.members:
             gone = set()  # they left before the round started again
         for slot in (late | gone) - whole:
             outcome, reason = ("missed", LATE) if slot in late else self._gone[slot]
             if slot in partial:
-                outcome, reason = "partial", Reason.REFUSED.value if outcome == "refused" else reason
+                outcome, reason = "partial", Reason.REFUSED.value if outcome == "rejected" else reason
             self._contributions.labels(outcome, reason).inc()
 
     # --- scrapes (on a thread of the endpoint's) ------------------------------------------------------------
@@ -224,7 +223,9 @@ def _unit(name: str) -> str:
     """A figure's name with the unit spelled as Prometheus does."""
     if name.startswith("bytes_"):
         return f"{name.removeprefix('bytes_')}_bytes"
-    return f"{name}econds" if name.endswith("_s") else name.replace("_share", "_ratio")
+    if is_fraction(name):
+        return f"{name.removesuffix('_fraction')}_ratio"
+    return f"{name}econds" if name.endswith("_s") else name
 
 
 def _about_members(status: RunStatus) -> Iterator[Metric]:
@@ -237,19 +238,17 @@ def _about_members(status: RunStatus) -> Iterator[Metric]:
         known = [value for m in status.members if (value := getattr(m, name)) is not None]
         mean, largest = (sum(known) / len(known), max(known)) if known else (math.nan, math.nan)
         yield GaugeMetricFamily(f"loscar_server_mean_{_unit(name)}", f"Mean over the workers: {_MEMBER[name]}", mean)
-        yield GaugeMetricFamily(
-            f"loscar_server_largest_{_unit(name)}", f"Largest of all workers: {_MEMBER[name]}", largest
-        )
+        yield GaugeMetricFamily(f"loscar_server_max_{_unit(name)}", f"Largest of all workers: {_MEMBER[name]}", largest)
 
 
 def _about_others(status: RunStatus) -> Iterator[Metric]:
     departures = CounterMetricFamily("loscar_server_departures", "Members that went.", labels=["reason"])
     for reason in Reason:
-        departures.add_metric([reason.value], status.departed.get(reason, 0))
+        departures.add_metric([reason.value], status.departure_counts.get(reason, 0))
     yield departures
-    refusals = CounterMetricFamily("loscar_server_refusals", "Streams and calls refused.", labels=["kind"])
+    refusals = CounterMetricFamily("loscar_server_rejections", "Streams and calls refused.", labels=["kind"])
     kinds = dict.fromkeys(KINDS, 0)
-    for name, count in status.refused.items():
+    for name, count in status.rejection_counts.items():
         kinds[kind_of(name)] += count
     for name, count in kinds.items():
         refusals.add_metric([name], count)

@@ -373,8 +373,8 @@ class ParameterService:
             bytes_out=self.bytes_out,
             first_round=self.first_round,
             phase=self.phase.value,
-            refused=self.refusals.by_kind(),
-            refusals=self.refusals.status(now),
+            rejection_counts=self.refusals.by_kind(),
+            rejections=self.refusals.status(now),
             averages=self._averages.status(),
         )
 

@@ -86,7 +86,7 @@ def test_a_model_over_two_servers(stacks: Callable[..., Stack]) -> None:
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["bytes"] > 0
     before = stack.status_when(lambda s: True, "the shard answers", "shard")
-    assert before["dimension"] in (2405, 2406)
+    assert before["num_parameters"] in (2405, 2406)
     kill_process(stack.container("shard"))
     stack.rounds_go_on()
     back = stack.status_when(lambda s: s["term"] > 1 and s["phase"] == "running", "the shard is back", "shard")

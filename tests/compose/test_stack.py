@@ -109,7 +109,7 @@ def test_unequal_limits_give_unequal_steps_and_nobody_idles(stack: Stack) -> Non
     for name in names:
         found = member(after, name)
         assert found is not None
-        assert found["idle_share"] < 0.05
+        assert found["idle_fraction"] < 0.05
 
 
 def throttling(stack: Stack, container: str) -> tuple[int, int]:

@@ -87,8 +87,8 @@ class Audit:
         taken = self.book.taken.get(engine.incarnation, [])
         assert ledger.sent == len(taken)
         assert ledger.included == node.count.get(engine.incarnation, 0), "included"
-        assert ledger.returned + ledger.outstanding == len(taken) - ledger.included
-        assert min(ledger.included, ledger.returned, ledger.outstanding) >= 0
+        assert ledger.deferred + ledger.outstanding == len(taken) - ledger.included
+        assert min(ledger.included, ledger.deferred, ledger.outstanding) >= 0
         if worker.finished and engine.config is not None and engine.config.final_round is FinalRound.DENSE:
             assert worker.live.tobytes() == anchor.vector.tobytes(), "the end is not the consensus"
             return

@@ -390,7 +390,7 @@ class _Schedule:
             cluster.pass_time(self.random.choice([1.0, 20.0, 100.0]))
 
     def _beat(self, worker: SimWorker) -> None:
-        worker.send([worker.session.heartbeat(0, round_trip_s=0.1 / worker.link)])
+        worker.send([worker.session.heartbeat(0, rtt_s=0.1 / worker.link)])
 
     def _ask(self) -> None:
         """A worker asks for the run's end, also while no server is there."""

@@ -83,7 +83,7 @@ class Road(Cluster):
                 self.train(worker)
                 self.hand_over(worker)
                 took_s = self.slow_s if worker is self.thin else QUICK_S
-                report = WorkerReport(steps=worker.steps, run_s=self.now, round_trip_s=took_s)
+                report = WorkerReport(steps=worker.steps, run_s=self.now, rtt_s=took_s)
                 worker.send([worker.engine.heartbeat(0, report)])
         self.exchange(*workers)
 
@@ -99,7 +99,7 @@ class Road(Cluster):
 
     def until_aside(self) -> None:
         for _ in range(100):
-            if self.member(self.thin).state is MemberState.ASIDE:
+            if self.member(self.thin).state is MemberState.STRAGGLER:
                 return
             self.go(SLOW_S)
         raise AssertionError(self.describe())

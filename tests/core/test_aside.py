@@ -122,7 +122,7 @@ def test_after_its_stream_broke_it_goes_on_with_what_it_lacks() -> None:
             road.deliver_up(road.thin)
         told = [m for m in stream.down if isinstance(m, CatchUp)]
         assert [m.full for m in told] == [False]
-        assert road.member(road.thin).state is MemberState.ASIDE
+        assert road.member(road.thin).state is MemberState.STRAGGLER
         road.go(road.random.random() * 3 * SLOW_S)
     assert broken
     np.testing.assert_allclose(road.held, first + road.learned, atol=1e-3)
@@ -196,7 +196,7 @@ def test_what_no_round_has_carried_counts_as_returned() -> None:
     road.connect_all()
     road.drain()
     assert road.machine.phase is Phase.RUNNING, road.describe()
-    assert (ledger.included, ledger.returned) == (told["included"] - 1, told["returned"] + 1)
+    assert (ledger.included, ledger.deferred) == (told["included"] - 1, told["deferred"] + 1)
 
 
 @pytest.mark.slow
@@ -226,7 +226,7 @@ def test_a_new_server_counts_nothing_twice(later_s: float) -> None:
     first = road.workers[0].live.copy()
     for worker in road.workers:
         worker.rng = Steady(1.0)
-    while road.member(road.thin).state is not MemberState.ASIDE:
+    while road.member(road.thin).state is not MemberState.STRAGGLER:
         road.go(QUICK_S)
     road.go(later_s)
     for worker in road.workers:
@@ -272,7 +272,7 @@ def test_a_link_that_becomes_very_thin_holds_up_two_rounds_at_most(breaks: bool)
         road.connect(road.thin)
     road.quick, road.slow_s = road.workers[:-1], 8.0
     road.go(60)
-    assert road.member(road.thin).state is MemberState.ASIDE
+    assert road.member(road.thin).state is MemberState.STRAGGLER
     missed, own = road.member(road.thin).missed, road.thin.engine.ledger.included
     assert missed <= 2
     road.go(60)
@@ -325,7 +325,7 @@ def test_if_the_others_come_back_in_time_it_stays_aside() -> None:
     due = road.machine.next_wakeup()
     assert due is None or due > road.now  # nothing is left of the wait for them
     road.go(LEASE_S)
-    assert road.member(road.thin).state is MemberState.ASIDE
+    assert road.member(road.thin).state is MemberState.STRAGGLER
 
 
 def test_without_the_others_it_takes_part_in_the_rounds_again() -> None:
@@ -335,7 +335,7 @@ def test_without_the_others_it_takes_part_in_the_rounds_again() -> None:
         road.crash(worker)
     rounds = road.replica.position.round
     road.go(LEASE_S - 5)
-    assert road.member(road.thin).state is MemberState.ASIDE  # they may come back
+    assert road.member(road.thin).state is MemberState.STRAGGLER  # they may come back
     road.go(20)
     assert road.member(road.thin).state is MemberState.ACTIVE, road.describe()
     assert road.replica.position.round > rounds
@@ -403,7 +403,7 @@ def test_a_newcomer_that_cannot_follow_the_rounds_gets_the_model_aside() -> None
         road.deliver_down(late)
         if late.engine.initialised:
             break
-    assert road.member(late).state is MemberState.ASIDE, road.describe()
+    assert road.member(late).state is MemberState.STRAGGLER, road.describe()
     assert late.engine.initialised
 
 
@@ -436,7 +436,7 @@ def test_once_its_link_is_good_again_it_takes_part_in_the_rounds() -> None:
 def test_its_next_exchange_may_have_the_numbers_of_the_last_one() -> None:
     """While the others are held up, its own rounds are more frequent than theirs."""
     road = Road()
-    while road.member(road.thin).state is not MemberState.ASIDE:
+    while road.member(road.thin).state is not MemberState.STRAGGLER:
         road.go(QUICK_S)
     others, road.quick, road.slow_s = road.quick, [], QUICK_S
     road.go(5)
@@ -446,7 +446,7 @@ def test_its_next_exchange_may_have_the_numbers_of_the_last_one() -> None:
     road.go(3 * QUICK_S)
     assert road.member(road.thin).state is MemberState.ACTIVE
     road.slow_s = SLOW_S
-    while road.member(road.thin).state is not MemberState.ASIDE:
+    while road.member(road.thin).state is not MemberState.STRAGGLER:
         road.go(QUICK_S)
     assert road.replica.position.round < own
     sent = road.thin.engine.ledger.included
@@ -507,7 +507,7 @@ def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
         assert desk.member(2).state is MemberState.ACTIVE
 
 
-@pytest.mark.parametrize(("slow", "state"), [(3, MemberState.ACTIVE), (20, MemberState.ASIDE)])
+@pytest.mark.parametrize(("slow", "state"), [(3, MemberState.ACTIVE), (20, MemberState.STRAGGLER)])
 def test_a_few_slow_rounds_put_nobody_aside_with_a_very_large_model(slow: int, state: MemberState) -> None:
     automatic = {"selection": None, "local_steps": None}
     desk = Desk(dimension=64, config=automatic, limits={"workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)

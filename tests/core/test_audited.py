@@ -207,7 +207,7 @@ def test_a_contribution_that_nobody_wrote_down_is_noticed(records: Records) -> N
 
 
 def test_a_contribution_that_the_server_does_not_tell_is_noticed(records: Records) -> None:
-    number = next(i for i, e in enumerate(records.evidence.events) if e["event"] == "aside" and e["term"] > 1)
+    number = next(i for i, e in enumerate(records.evidence.events) if e["event"] == "async-update" and e["term"] > 1)
     del records.evidence.events[number]
     assert records.audited().failures[0].endswith("cannot be computed from what was sent")
 

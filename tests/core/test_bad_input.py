@@ -169,7 +169,7 @@ def test_an_initial_model_that_makes_no_sense(bad: str) -> None:
     assert desk.machine.phase is Phase.WAITING
     desk.hello(3)
     desk.give_model(2)
-    assert desk.machine.phase is Phase.READYING
+    assert desk.machine.phase is Phase.SYNCING
 
 
 def test_replays_are_harmless_when_they_are_the_same() -> None:

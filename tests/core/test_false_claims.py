@@ -177,7 +177,7 @@ def test_what_is_handed_over_is_what_was_claimed() -> None:
     assert isinstance(run.desk.error(1), MalformedError)
     run.desk.hello(3, "w3", **run.held)
     run.offer(2, run.state.vector)
-    assert run.desk.machine.phase is Phase.READYING
+    assert run.desk.machine.phase is Phase.SYNCING
 
 
 def plan_of_last(run: Returned, **changes: Any) -> dict[str, Any]:
@@ -214,7 +214,7 @@ def test_one_member_alone_does_not_say_what_the_run_is_like(lie: str, also_befor
     run.come_back(1, **told if also_before else {})
     run.come_back(2, 3)
     run.offer(1, **changes)
-    assert desk.machine.phase is Phase.READYING
+    assert desk.machine.phase is Phase.SYNCING
     desk.ready(1, 2, 3)
     assert not desk.closed
     state = desk.machine.replica

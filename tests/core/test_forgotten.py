@@ -149,7 +149,7 @@ def test_one_whose_contribution_may_be_in_goes_on_from_the_consensus() -> None:
     np.testing.assert_array_equal(worker.live, worker.engine.anchor.vector)
     ledger = worker.engine.ledger
     assert ledger.outstanding == 0
-    assert ledger.sent == ledger.included + ledger.returned
+    assert ledger.sent == ledger.included + ledger.deferred
 
 
 @pytest.mark.parametrize("arrived", [True, False])

@@ -167,7 +167,7 @@ def test_a_new_incarnation_does_not_take_the_old_one_s_contribution_for_its_own(
     run.drain()
     assert run.machine.replica is not None
     assert run.machine.replica.inclusion.of(old.engine.incarnation).round == 1
-    assert (new.engine.ledger.included, new.engine.ledger.returned) == (0, 1)
+    assert (new.engine.ledger.included, new.engine.ledger.deferred) == (0, 1)
     run.check()
 
 

@@ -202,7 +202,7 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
     state = run.machine.replica
     assert state is not None
     assert state.lineage.spans == ((1, 1),)
-    assert alone.engine.ledger.returned >= rounds - 7
+    assert alone.engine.ledger.deferred >= rounds - 7
     alone.merge()
     np.testing.assert_allclose(counted(run, *lives), sum(w.progress for w in lives), atol=1e-2)
     assert float(np.abs(alone.live - alone.engine.anchor.vector).max()) > 1.0

@@ -97,7 +97,7 @@ def test_some_parts_in_and_others_not() -> None:
     run.drain()
     record = second.engine.ledger.records[1]
     assert record.subtracted == 0b011
-    assert (second.engine.ledger.included, second.engine.ledger.returned) == (1, 0)
+    assert (second.engine.ledger.included, second.engine.ledger.deferred) == (1, 0)
     run.check()
     # What was left out goes out later, like any other progress.
     run.run()

@@ -56,7 +56,7 @@ def test_a_barrier_waits_for_all() -> None:
     desk.ready(1)
     assert awaited(desk) == 2
     desk.ready(2)
-    assert desk.machine.phase is Phase.READYING
+    assert desk.machine.phase is Phase.SYNCING
     desk.ready(3)
     assert desk.machine.phase is Phase.RUNNING
     assert desk.machine.round is not None
@@ -97,7 +97,7 @@ def test_the_start_does_not_wait_for_ever_for_a_worker_that_was_here(*, again: b
         desk.hello(10 + i, "w3")
         desk.drop(10 + i)
     desk.tick(1e4 + 59)
-    assert desk.machine.phase is Phase.READYING
+    assert desk.machine.phase is Phase.SYNCING
     assert desk.machine.next_wakeup() == 1e4 + 60
     desk.tick(1e4 + 60)
     assert desk.machine.phase is Phase.RUNNING
@@ -114,8 +114,8 @@ def test_the_nearest_of_those_with_the_same_model_gives_it() -> None:
     desk.hello(1)
     desk.hello(2, vector_checksum=99)
     desk.hello(3)
-    for peer, round_trip_s in (1, 0.1), (2, 0.01), (3, 0.05):
-        desk.send(peer, Heartbeat(0, 0, WorkerReport(round_trip_s=round_trip_s)))
+    for peer, rtt_s in (1, 0.1), (2, 0.01), (3, 0.05):
+        desk.send(peer, Heartbeat(0, 0, WorkerReport(rtt_s=rtt_s)))
     desk.hello(4)
     assert [peer for peer in (1, 2, 3, 4) if desk.got(peer, SendState)] == [3]
 
@@ -175,7 +175,7 @@ def test_a_donor_that_leaves_in_the_middle_is_replaced() -> None:
     desk.hello(3)
     assert desk.last(2, SendState) is not None
     desk.give_model(2)
-    assert desk.machine.phase is Phase.READYING
+    assert desk.machine.phase is Phase.SYNCING
 
 
 def test_the_model_of_a_worker_that_was_refused_or_left_does_not_stay() -> None:
@@ -190,7 +190,7 @@ def test_the_model_of_a_worker_that_was_refused_or_left_does_not_stay() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("until", [Phase.WAITING, Phase.TRANSFERRING, Phase.READYING, Phase.RUNNING])
+@pytest.mark.parametrize("until", [Phase.WAITING, Phase.TRANSFERRING, Phase.SYNCING, Phase.RUNNING])
 def test_whoever_waits_for_round_1_joins_the_run_of_a_server_that_is_started_again(workers: int, until: Phase) -> None:
     """That run has another id. Some have trained already, and keep that."""
     run = Cluster(workers, RunConfig(rounds=6, seed=5, density=0.5), seed=3, identical=False)
@@ -250,11 +250,11 @@ def test_a_run_ended_before_it_began_tells_everybody() -> None:
     assert desk.closed[1].goodbye == Goodbye(Reason.FINISHED, "enough")
     desk.hello(2)
     assert desk.closed[2].goodbye is not None
-    readying = Desk(limits={"workers": 1})
-    readying.hello(1)
-    readying.give_model(1)
-    readying.stop()
-    told = readying.last(1, OpenRound)
+    syncing = Desk(limits={"workers": 1})
+    syncing.hello(1)
+    syncing.give_model(1)
+    syncing.stop()
+    told = syncing.last(1, OpenRound)
     assert told is not None
     assert told.plan.kind is RoundKind.END
 
@@ -302,7 +302,7 @@ def test_a_worker_that_is_never_ready_does_not_hold_up_the_start() -> None:
     desk.now = 50.0
     desk.drained(3)
     desk.tick(109.0)
-    assert desk.machine.phase is Phase.READYING
+    assert desk.machine.phase is Phase.SYNCING
     desk.drop(3)
     desk.hello(4, "w3", vector_checksum=3)
     assert desk.machine.next_wakeup() == 110.0

@@ -303,7 +303,7 @@ def test_a_worker_that_was_saved_at_its_end_loses_nothing_and_counts_nothing_twi
     np.testing.assert_allclose(counted(cluster, dead, heir), steps + heir.progress, atol=1e-2)
     assert heir.engine.ledger.included > 0
     assert heir.engine.ledger.sent == sum(
-        (heir.engine.ledger.included, heir.engine.ledger.returned, heir.engine.ledger.outstanding)
+        (heir.engine.ledger.included, heir.engine.ledger.deferred, heir.engine.ledger.outstanding)
     )
 
 

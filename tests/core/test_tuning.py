@@ -26,21 +26,21 @@ class Link:
 
     Attributes:
         fixed_s: the part of a round that does not depend on its size.
-        round_trip_s: the part of that which the worker measures.
+        rtt_s: the part of that which the worker measures.
         rate: bytes a second, both ways together.
         step_s: of the worker.
-        service_s: of its training thread, for each contribution.
-        service_share: of its training thread, however rare contributions are.
+        overhead_s: of its training thread, for each contribution.
+        overhead_fraction: of its training thread, however rare contributions are.
         noise: rounds take up to so much longer, as a share.
     """
 
     dimension: int = 1_000_000
     fixed_s: float = 0.05
-    round_trip_s: float = 0.05
+    rtt_s: float = 0.05
     rate: float = 2.5e6
     step_s: float = 0.2
-    service_s: float = 0.0
-    service_share: float = 0.0
+    overhead_s: float = 0.0
+    overhead_fraction: float = 0.0
     noise: float = 0.0
     config: RunConfig = field(default_factory=RunConfig)
 
@@ -63,12 +63,12 @@ class Link:
             self.now += took
             self.sent += 1
             while self._beat_s <= self.now:
-                steps, service_s = (
+                steps, overhead_s = (
                     int(self._beat_s / self.step_s),
-                    self.sent * self.service_s + self._beat_s * self.service_share,
+                    self.sent * self.overhead_s + self._beat_s * self.overhead_fraction,
                 )
-                report = WorkerReport(steps, run_s=self._beat_s, sent=self.sent, service_s=service_s)
-                self.speed.hear(WorkerReport(**{**_fields(report), "round_trip_s": self.round_trip_s}), self._beat_s)
+                report = WorkerReport(steps, run_s=self._beat_s, sent=self.sent, overhead_s=overhead_s)
+                self.speed.hear(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}), self._beat_s)
                 self._beat_s += HEARTBEAT_S
             tuning.committed(plan, took, self.now)
             if tuning.is_due(self.now) and (text := tuning.adapt([self.speed], self.now)) is not None:
@@ -98,7 +98,7 @@ def test_the_laboratory_s_link_is_used_as_was_best_there() -> None:
 
 
 def test_a_fast_link_carries_wide_values_as_often_as_is_useful() -> None:
-    link = Link(rate=1e9, fixed_s=0.002, round_trip_s=0.001)
+    link = Link(rate=1e9, fixed_s=0.002, rtt_s=0.001)
     link.run(60)
     assert (link.length, link.tuning.value_type) == (4, ValueType.FLOAT32)
     assert 1.5 * link.step_s / 1.6 <= link.cycle_s <= 1.6 * 1.5 * link.step_s
@@ -115,7 +115,7 @@ def test_a_slow_link_carries_the_model_in_many_short_rounds() -> None:
 
 def test_long_steps_of_a_very_large_model_get_small_rounds_and_no_empty_ones() -> None:
     """A worker copies an eighth of it for each step, at a cost that says nothing against small rounds."""
-    link = Link(dimension=1 << 30, rate=12.5e6, step_s=20.0, service_s=0.1)
+    link = Link(dimension=1 << 30, rate=12.5e6, step_s=20.0, overhead_s=0.1)
     link.run(2000)
     assert link.length == 128
     assert 6 * link.step_s < link.cycle_s < 12 * link.step_s
@@ -155,7 +155,7 @@ def test_a_link_that_gets_ten_times_slower_and_back_is_followed_within_seconds()
 @pytest.mark.parametrize("seconds", range(60, 70))
 def test_once_a_thin_link_is_gone_rounds_do_not_race(seconds: int) -> None:
     """Rounds that were slow enough without a pause may take no time now, and the last decision may be a moment ago."""
-    link = Link(fixed_s=2.0, round_trip_s=1.0)
+    link = Link(fixed_s=2.0, rtt_s=1.0)
     assert link.run(seconds).pause_s == 0
     before, link.fixed_s, link.rate = link.sent, 0.0001, 1e9
     link.run(1)
@@ -173,19 +173,19 @@ def test_noise_changes_nothing(rate: float) -> None:
 
 def test_what_does_not_depend_on_a_round_s_size_does_not_make_rounds_smaller() -> None:
     """On a busy machine a round takes long, however small it is."""
-    link = Link(fixed_s=0.4, round_trip_s=0.001, rate=1e8)
+    link = Link(fixed_s=0.4, rtt_s=0.001, rate=1e8)
     link.run(60)
     assert link.length == 4
 
 
 def test_training_threads_spend_little_of_their_time_on_averaging() -> None:
-    link = Link(rate=1e8, fixed_s=0.005, round_trip_s=0.005, service_s=0.02)
+    link = Link(rate=1e8, fixed_s=0.005, rtt_s=0.005, overhead_s=0.02)
     link.run(60)
-    assert link.service_s / (link.cycle_s / link.length) < 1.6 * MOST_SERVICE
+    assert link.overhead_s / (link.cycle_s / link.length) < 1.6 * MOST_SERVICE
 
 
 def test_short_steps_that_each_cost_something_do_not_make_rounds_ever_rarer() -> None:
-    link = Link(rate=1e8, fixed_s=0.005, round_trip_s=0.005, service_share=0.1, step_s=0.002)
+    link = Link(rate=1e8, fixed_s=0.005, rtt_s=0.005, overhead_fraction=0.1, step_s=0.002)
     assert link.run(600).pause_s <= SHORTEST_S
 
 

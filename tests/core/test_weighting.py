@@ -116,7 +116,7 @@ def test_status_and_log_show_the_shares_of_the_work_and_a_quarantined_worker() -
     workers.play((75, 1.0), (25, 1.0), (75, 1e4))
     members = status_of(workers.machine, workers.now).members
     assert [member.state for member in members] == ["active", "active", "quarantined"]
-    assert [member.work_share for member in members] == pytest.approx([0.75, 0.25, 0])
+    assert [member.work_fraction for member in members] == pytest.approx([0.75, 0.25, 0])
     assert any(notice.text.startswith("worker w2 sent an update") for notice in workers.logged(fx.Notice))
 
 

@@ -233,7 +233,7 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
 
 
 def test_heartbeats_are_counted_with_all_that_they_may_tell() -> None:
-    report = WorkerReport(10**6, 1.0, 1.0, 1.0, 10**4, 10**4, 1, 10**9, 10**9, 0.1, done=True, service_s=1.0)
+    report = WorkerReport(10**6, 1.0, 1.0, 1.0, 10**4, 10**4, 1, 10**9, 10**9, 0.1, done=True, overhead_s=1.0)
     reply = HeartbeatReply(1 << 55, 0, 10**6)
     beat = encode_worker_message(Heartbeat(1 << 55, 1000, report)), encode_server_message(reply)
     per_day = [(len(message) + FRAME_BYTES) * 86_400 / ServerLimits().heartbeat_s for message in beat]

@@ -146,7 +146,7 @@ def test_so_is_every_line_of_real_runs(more_runs: list[Ran], runs: list[Ran]) ->
         assert complaints(run) == [], run.kind
     _, mixvr, killed = more_runs
     assert mixvr.summary["merge"] is None
-    assert killed.metrics[-1]["departed"]["stream-closed"] == 1  # the others may leave after the last line
+    assert killed.metrics[-1]["departure_counts"]["stream-closed"] == 1  # the others may leave after the last line
     assert killed.summary["overlap_steps"] == 0
     assert killed.summary["step_seconds_median"][1] is None
     everything = [*more_runs, *runs]

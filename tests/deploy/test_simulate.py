@@ -60,7 +60,7 @@ def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixtu
         assert (rounds[-1]["bytes_up"], rounds[-1]["steps"]) == (figures["bytes_up"], figures["steps"])
         assert figures["contributions"]["included"] == sum(r["included"] for r in rounds)
         for r in rounds:
-            assert r["snapshot_s"] <= r["answered_s"] <= r["merged_s"]
+            assert r["snapshot_s"] <= r["received_s"] <= r["merged_s"]
     assert main(["evaluate", str(out), "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {key: summary[key] for key in ("loss", "accuracy")}
     assert main([*TINY, "--out", str(out)]) == 3

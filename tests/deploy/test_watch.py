@@ -33,19 +33,19 @@ from loscar_wire.transport import ClientSecurity
 
 SUPPORT = Path(__file__).parents[1] / "support"
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--parting", "0s"]
-RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, dimension=1000, coordinates=50)
+RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
 MEMBER = MemberStatus(
-    name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, cycle_s=0.5, local_steps=4,
-    overlap_steps=2, exchange="awaited", stream=1,
+    name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,
+    overlap_steps=2, upload_state="pending", stream=1,
 )  # fmt: skip
-EXCHANGES = ["none", "awaited", "arriving", "whole"]
+UPLOAD_STATES = ["none", "pending", "arriving", "complete"]
 
 
 def at(second: int, *members: MemberStatus, gone: tuple[DepartureStatus, ...] = (), departed: int = 0) -> RunStatus:
     """The run so many seconds after its beginning."""
     return replace(
-        RUN, done_share=second / 20, left_s=20.0 - second, elapsed_s=float(second), round=second,
-        members=members, departures=gone[-256:], departed={"left": departed or len(gone)},
+        RUN, progress=second / 20, eta_s=20.0 - second, elapsed_s=float(second), round=second,
+        members=members, departures=gone[-256:], departure_counts={"left": departed or len(gone)},
         bytes_in=2_000_000 * second, bytes_out=1_000_000 * second,
     )  # fmt: skip
 
@@ -73,9 +73,9 @@ def test_shares_of_the_time_between_two_reports() -> None:
 def test_a_silent_worker_is_said_to_be_silent() -> None:
     kept = History()
     kept.add(at(0, MEMBER), 0.0)
-    kept.add(at(7, replace(MEMBER, heard_ago_s=7.0)), 7.0)
+    kept.add(at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
     found = kept.since(0)
-    assert [mark[2] for mark in found["traces"]["w0"]["marks"]] == ["awaited", "silent"]
+    assert [mark[2] for mark in found["traces"]["w0"]["marks"]] == ["pending", "silent"]
     assert found["members"][0]["doing"] == "silent for 7 s"
 
 
@@ -146,8 +146,8 @@ def history() -> History:
     kept = History(clock=lambda: 0.0)
     for second in range(10):
         w0 = replace(
-            MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, run_s=second + 1.0, idle_share=0.225,
-            round_trip_s=0.0123, merged_round=second, exchange=EXCHANGES[second % 4],
+            MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, run_s=second + 1.0,
+            idle_fraction=0.225, rtt_s=0.0123, merged_round=second, upload_state=UPLOAD_STATES[second % 4],
         )  # fmt: skip
         w1 = replace(w0, stream=2, name="[w1]", slot=1)
         left = DepartureStatus(name="[w1]", slot=1, reason="stream-closed", detail="reset by peer", ago_s=second - 7.5)
@@ -167,7 +167,7 @@ def test_every_part_of_the_page_is_there(history: History) -> None:
     assert "run mine phase running members 1 active loss 0.2 done 45.0% time left 11 s run time 9 s round 9" in text
     assert "to workers 9.0 MB rounds/s 1 " in text
     assert "━━━" in text
-    assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution awaited" in text
+    assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution pending" in text
     assert re.sub(r"\s+", " ", LEGEND) in text
     assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
     assert "w0 active 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
@@ -179,7 +179,7 @@ def test_every_part_of_the_page_is_there(history: History) -> None:
 def test_a_lane_has_a_character_for_each_second(history: History) -> None:
     lines = drawn(history).splitlines()
     [upper] = [i for i, line in enumerate(lines) if re.match(r"w0 +▆{9} computing", line)]
-    assert ".+# .+# ." in lines[upper + 1], "the last nine looks: awaited, arriving, whole, none by turns"
+    assert ".+# .+# ." in lines[upper + 1], "the last nine looks: pending, arriving, complete, none by turns"
 
 
 @pytest.mark.parametrize("workers", [1, 8, 40])

@@ -90,7 +90,7 @@ def expected(out: Path) -> dict[str, list[Point]]:
     lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
     for line in lines:
         for worker in line["members"]:
-            for figure in ("steps", "loss", "missed", "bytes_up", "round_trip_s"):
+            for figure in ("steps", "loss", "missed", "bytes_up", "rtt_s"):
                 add(f"{figure}/{worker['name']}", line["round"], worker[figure])
         add("run/bytes_in", line["round"], line["bytes_in"])
     for line in map(json.loads, (out / "evaluations.jsonl").read_text().splitlines()):
@@ -126,7 +126,7 @@ def test_both_have_the_figures_of_a_local_run(processes: Processes, tmp_path: Pa
     for name, points in written.items():
         assert same(scalars[name], points), name
         assert same(logged[name], points), name
-    assert {"run/loss", "run/workers", "idle_share/w0", "overlap_steps/w1"} <= set(scalars)
+    assert {"run/loss", "run/workers", "idle_fraction/w0", "overlap_steps/w1"} <= set(scalars)
     assert set(scalars) == set(logged)
 
 
@@ -212,10 +212,10 @@ def test_one_that_fails_is_left_out_and_the_others_go_on(caplog: pytest.LogCaptu
 
 
 def test_every_number_of_a_status_is_a_scalar() -> None:
-    worker = MemberStatus(name="a/b", state="active", steps=2, loss=0.5, idle_share=0.25)
+    worker = MemberStatus(name="a/b", state="active", steps=2, loss=0.5, idle_fraction=0.25)
     new = replace(worker, name="new", loss=None)
-    status = RunStatus(elapsed_s=1.5, round=9, members=(worker, new), departed={"left": 2})
+    status = RunStatus(elapsed_s=1.5, round=9, members=(worker, new), departure_counts={"left": 2})
     found = scalars_of(status)
     assert (found["run/loss"], found["run/workers"], found["run/round"], found["departures/left"]) == (0.5, 2, 9, 2)
-    assert (found["idle_share/a/b"], found["steps/new"], found["loss/new"]) == (0.25, 2, None)
+    assert (found["idle_fraction/a/b"], found["steps/new"], found["loss/new"]) == (0.25, 2, None)
     assert not any("state" in name for name in found)

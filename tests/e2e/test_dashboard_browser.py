@@ -260,7 +260,7 @@ def test_what_is_drawn_stands_out(run: Watched, opened: Opened, scheme: str) -> 
     page = opened(run.url, color_scheme=scheme)
     named = "name => getComputedStyle(document.documentElement).getPropertyValue('--' + name).trim()"
     colour = {name: page.evaluate(named, name) for name in ("off", "card", "merge", "compute", "ink")}
-    for name in ("compute", "wait", "awaited", "arriving", "whole", "aside", "silent", "bad"):
+    for name in ("compute", "wait", "pending", "arriving", "complete", "inactive", "silent", "bad"):
         assert contrast(page.evaluate(named, name), colour["off"]) >= 3, name
     for i in range(6):
         assert contrast(page.evaluate(named, f"c{i}"), colour["card"]) >= 3, i

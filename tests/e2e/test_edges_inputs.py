@@ -378,7 +378,7 @@ def test_a_worker_that_is_not_of_the_run(
         assert reply.phase == "running"
         assert [m.name for m in reply.members] == ["first"]
         counts = {"WrongModelError": 1, "WrongRunError": 1, "ConfigError": 2, "VersionMismatchError": 1}
-        assert dict(reply.refused) == counts
+        assert dict(reply.rejection_counts) == counts
 
 
 def test_a_token_and_a_configuration_that_do_not_fit(refused: Refused, processes: Processes) -> None:

@@ -353,7 +353,7 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
     assert reply.config["density"] == 0.3
     assert second.err.count("ignored, since the run keeps its configuration: --density\n") == 1
     assert "ignored" not in first.err
-    assert not reply.refused
+    assert not reply.rejection_counts
     second.signal(signal.SIGTERM)
     assert second.wait() == 0
     models = [load_file(tmp_path / f"{i}.safetensors") for i in (0, 1)]
@@ -364,7 +364,7 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
         assert figures["finished"]
         assert figures["reconnects"] >= 1
         total = figures["contributions"]
-        assert total["sent"] == total["included"] + total["returned"] + total["outstanding"]
+        assert total["sent"] == total["included"] + total["deferred"] + total["outstanding"]
         closed = [json.loads(line) for line in (tmp_path / f"{i}.jsonl").read_text().splitlines()]
         assert closed[-1]["round"] == 81
         assert closed[-1]["kind"] == "final"

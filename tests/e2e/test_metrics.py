@@ -79,7 +79,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
             return found if all(s.value("loscar_worker_merge_seconds_count") >= 8 for s in found) else None
 
         during = wait_until(merged, "both workers have merged rounds")
-        reported = "loscar_server_largest_steps"
+        reported = "loscar_server_max_steps"
         at_work = wait_until(lambda: s if (s := scrape(address)).value(reported) > 0 else None, "heartbeats")
         with grpc.insecure_channel(server.address) as channel:
             stop = channel.unary_unary(STOP, pb.StopRequest.SerializeToString, pb.StopReply.FromString)
@@ -114,7 +114,7 @@ def test_the_server_s_figures_are_those_of_status(watched: Watched) -> None:
     assert found.total("loscar_server_rounds_total") == status["round"]
     assert found.value("loscar_server_rounds_total", kind="final") == 1
     assert found.value("loscar_server_term") == status["term"]
-    assert found.value("loscar_server_model_coordinates") == status["dimension"]
+    assert found.value("loscar_server_num_parameters") == status["num_parameters"]
     assert found.value("loscar_server_received_bytes_total") == status["bytes_in"]
     assert found.value("loscar_server_sent_bytes_total") == status["bytes_out"]
     assert found.value("loscar_server_run_seconds") == pytest.approx(status["elapsed_s"])
@@ -123,7 +123,7 @@ def test_the_server_s_figures_are_those_of_status(watched: Watched) -> None:
     assert found.total("loscar_server_members") == len(status["members"]) == 0
     departures = {dict(k)["reason"]: v for k, v in found.nonzero("loscar_server_departures_total").items()}
     assert departures == {"finished": 2}
-    assert found.nonzero("loscar_server_refusals_total") == {}
+    assert found.nonzero("loscar_server_rejections_total") == {}
     assert found.value("process_resident_memory_bytes") > 1e7
 
 
@@ -134,7 +134,7 @@ def test_the_server_s_rounds_are_those_of_its_events(watched: Watched) -> None:
     seconds = sum(e["seconds"] for e in rounds)
     assert found.value("loscar_server_round_seconds_sum") == pytest.approx(seconds, abs=1e-4)
     assert found.total("loscar_server_contributions_total") == sum(e["n"] for e in rounds)
-    whole = sum(len(set.intersection(*map(set, e["parts"]))) for e in rounds)
+    whole = sum(len(set.intersection(*map(set, e["buckets"]))) for e in rounds)
     assert found.total("loscar_server_contributions_total", outcome="included") == whole
     assert found.value("loscar_server_overlap_steps_count") == whole
 
@@ -143,9 +143,9 @@ def test_a_run_at_work(watched: Watched) -> None:
     found = watched.at_work
     assert found.value("loscar_server_phase", phase="running") == 1
     assert found.value("loscar_server_members", state="active") == 2
-    share = found.value("loscar_server_round_coordinates") / found.value("loscar_server_model_coordinates")
+    share = found.value("loscar_server_round_coordinates") / found.value("loscar_server_num_parameters")
     assert share == pytest.approx(0.1, rel=0.02)
-    assert found.value("loscar_server_largest_deadline_seconds") > 0
+    assert found.value("loscar_server_max_deadline_seconds") > 0
     assert 0 < found.value("loscar_server_mean_loss") < 10
     assert 0 <= found.value("loscar_server_mean_idle_ratio") <= 1
     assert found.series == watched.after.series
@@ -163,7 +163,7 @@ def test_a_worker_s_figures_lead_to_its_result(watched: Watched) -> None:
         assert found.value("loscar_worker_step_seconds_sum") >= STEP_FLOOR_S * (steps - 1)
         assert 0 <= found.value("loscar_worker_idle_seconds_total") <= result["idle_seconds"]
         assert 0 <= found.value("loscar_worker_idle_ratio") <= 1
-        assert 0 < found.value("loscar_worker_service_seconds_total") <= result["service_seconds"]
+        assert 0 < found.value("loscar_worker_overhead_seconds_total") <= result["overhead_seconds"]
         assert 0 < found.value("loscar_worker_run_seconds") <= result["run_seconds"]
         merged = found.value("loscar_worker_merge_seconds_count")
         assert 8 <= merged <= found.value("loscar_worker_round") + 1

@@ -187,9 +187,9 @@ FINISHED = 'loscar_server_phase{phase="finished",service="server"}'
 UP = 'up{job="loscar-server",service="server"}'
 MEMBERS = 'loscar_server_members{state="active",service="server"}'
 OPEN, DEADLINE = (
-    f'loscar_server_{name}{{service="server"}}' for name in ("round_open_seconds", "largest_deadline_seconds")
+    f'loscar_server_{name}{{service="server"}}' for name in ("round_open_seconds", "max_deadline_seconds")
 )
-REFUSED = 'loscar_server_contributions_total{outcome="refused",reason="norm",service="server"}'
+REJECTED = 'loscar_server_contributions_total{outcome="rejected",reason="norm",service="server"}'
 
 
 @pytest.mark.parametrize(
@@ -200,13 +200,13 @@ REFUSED = 'loscar_server_contributions_total{outcome="refused",reason="norm",ser
         pytest.param({RUNNING: "1x9 0", FINISHED: "0x9 1", UP: "1x10"}, "", id="the run ends"),
         pytest.param({RUNNING: "1x10", UP: "1x10 0x30"}, "LoscarServerGone", id="it does not answer"),
         pytest.param({RUNNING: "1x40", UP: "1x40", MEMBERS: "3x10 2x30"}, "LoscarWorkerMissing", id="a worker is lost"),
-        pytest.param({OPEN: "60x40", DEADLINE: "2x40", UP: "1x40"}, "LoscarRunStandsStill", id="nothing goes on"),
-        pytest.param({REFUSED: "0x20 0+1x20", UP: "1x40"}, "LoscarContributionsRefused", id="refused"),
+        pytest.param({OPEN: "60x40", DEADLINE: "2x40", UP: "1x40"}, "LoscarRunStalled", id="nothing goes on"),
+        pytest.param({REJECTED: "0x20 0+1x20", UP: "1x40"}, "LoscarContributionsRejected", id="rejected"),
     ],
 )
 def test_alerts(series: dict[str, str], fires: str, tmp_path: Path) -> None:
     """What Prometheus fires after half an hour of these figures, one a minute."""
-    labels = 'service="server"' + (',reason="norm"' if REFUSED in series else "")
+    labels = 'service="server"' + (',reason="norm"' if REJECTED in series else "")
     alert = {"labels": f'ALERTS{{alertname="{fires}",alertstate="firing",{labels}}}', "value": 1}
     case = {
         "interval": "1m",

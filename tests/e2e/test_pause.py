@@ -71,9 +71,9 @@ def went_on(crew: Crew, server: Server, contributors: list[str], held: set[int],
     rounds_go_on(crew, server)
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
     assert (next_["round"], next_["previous"] in held) == (round_ + 1, True)
-    assert set(contributors) <= {i for part in next_["parts"] for i in part}
+    assert set(contributors) <= {i for part in next_["buckets"] for i in part}
     assert all(s.reconnects == 1 for s in crew.sessions.values())
-    assert all(s.contributions["returned"] == 0 for s in crew.sessions.values())
+    assert all(s.contributions["deferred"] == 0 for s in crew.sessions.values())
     server.end_run()
     found = crew.audited()
     assert found.failures == []

@@ -74,9 +74,9 @@ def test_a_killed_server_is_replaced_and_what_was_in_flight_counts(processes: Pr
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
     assert next_["round"] == round_ + 1
     assert next_["previous"] in held, "it starts from something else than what the workers held"
-    present = {i for part in next_["parts"] for i in part}
+    present = {i for part in next_["buckets"] for i in part}
     assert {s.engine.incarnation.hex() for s in waiting} <= present
-    assert all(s.contributions["returned"] == 0 for s in waiting)
+    assert all(s.contributions["deferred"] == 0 for s in waiting)
     assert all(s.reconnects == 1 for s in crew.sessions.values())
     end(crew, second)
 
@@ -288,7 +288,7 @@ def test_a_slow_link_contributes_to_every_round(processes: Processes, crew: Crew
         rounds_go_on(crew, server, 5)
         end(crew, server)
         far = crew.sessions["far"].engine.incarnation.hex()
-        assert all(far in e["parts"][0] for e in events(crew, "round"))
+        assert all(far in e["buckets"][0] for e in events(crew, "round"))
     finally:
         gate.close()
 

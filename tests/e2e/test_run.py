@@ -123,8 +123,8 @@ def test_progress_is_plain_lines_where_no_terminal_is(run: Run) -> None:
 
 def test_the_ledger_sums_up(run: Run) -> None:
     total = run.summary["contributions"]
-    assert total["sent"] == total["included"] + total["returned"] + total["outstanding"]
-    assert list(total) == ["sent", "included", "returned", "outstanding"]
+    assert total["sent"] == total["included"] + total["deferred"] + total["outstanding"]
+    assert list(total) == ["sent", "included", "deferred", "outstanding"]
     figures = [json.loads((run.folder / "workers" / f"w{i}.json").read_text()) for i in (0, 1)]
     for key in total:
         assert total[key] == sum(f["contributions"][key] for f in figures)
@@ -243,7 +243,7 @@ def test_status_of_a_live_server(processes: Processes) -> None:
     status = json.loads(as_json.out)
     assert status["run_id"] == server.run_id
     assert status["phase"] == "running"
-    assert status["dimension"] == 12 * 16 + 16 + 16 * 3 + 3
+    assert status["num_parameters"] == 12 * 16 + 16 + 16 * 3 + 3
     assert status["config"]["density"] == 0.5
     assert status["config"]["rounds"] == 5
     assert [m["name"] for m in status["members"]] == ["me"]

@@ -142,7 +142,9 @@ def test_every_call_wants_the_token(processes: Processes) -> None:
             assert status_code(channel, method, right) is not grpc.StatusCode.UNAUTHENTICATED, method
     assert "Stop" in METHODS
     server.says("ending the run")
-    assert ask(server.address, ClientSecurity("the right one")).refused["AuthenticationError"] == 7 * len(METHODS)
+    assert ask(server.address, ClientSecurity("the right one")).rejection_counts["AuthenticationError"] == 7 * len(
+        METHODS
+    )
 
 
 def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,7 +281,7 @@ def test_coming_back_under_mutual_tls(processes: Processes, pki: Path) -> None:
     assert member.session.reconnects == 1
     assert f"adopting 1:{held}" in again.err
     assert ask(listen, ClientSecurity("secret", ca, *as_worker(pki / "good").values())).term == 2
-    assert member.session.contributions["returned"] == 0
+    assert member.session.contributions["deferred"] == 0
     member.session.close()
 
 

@@ -99,7 +99,7 @@ def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_p
         assert all(model[key].tobytes() == value.tobytes() for key, value in models[0].items())
     for name in workers:
         counts = json.loads((tmp_path / f"{name}.json").read_text())["contributions"]
-        assert counts["sent"] == counts["included"] + counts["returned"]
+        assert counts["sent"] == counts["included"] + counts["deferred"]
         assert counts["included"] >= 4
     assert "Traceback" not in first.err + second.err + "".join(w.err for w in workers.values())
 
@@ -173,7 +173,7 @@ def test_shards_take_the_largest_of_their_own_range(processes: Processes) -> Non
     assert first.tobytes() == second.tobytes()
     for session in sessions:
         counts = session.contributions
-        assert counts["sent"] == counts["included"] + counts["returned"]
+        assert counts["sent"] == counts["included"] + counts["deferred"]
         session.close()
 
 
@@ -244,7 +244,7 @@ def test_bad_contributions_are_refused_by_name_and_have_no_effect(processes: Pro
                 liar.wait_open()
                 [promise] = taken(liar, down)
                 bad.send(promise)  # rounds wait for workers that contribute
-                while (m := member(server, f"bad{number}")) is None or m.exchange != "awaited":
+                while (m := member(server, f"bad{number}")) is None or m.upload_state != "pending":
                     close_round(honest, down)
                 while liar.engine.anchor.position.round < honest.engine.anchor.position.round:
                     liar.pump()
@@ -258,4 +258,4 @@ def test_bad_contributions_are_refused_by_name_and_have_no_effect(processes: Pro
     assert vector.max() <= 0
     assert np.flatnonzero(vector).tolist() == np.flatnonzero(down).tolist()
     assert vector.min() >= -honest.engine.anchor.position.round
-    assert sum(status_of(server.address).refused.values()) == len(BENT)
+    assert sum(status_of(server.address).rejection_counts.values()) == len(BENT)

@@ -92,10 +92,10 @@ def test_every_contribution_of_a_round_has_one_outcome() -> None:
         assert desk.round == 1
         [committed] = desk.logged(fx.RoundCommitted)
         assert desk.contributions() == {
-            ("included", "whole"): 4,
+            ("included", "complete"): 4,
             ("partial", "late"): 1,
             ("partial", "stream-closed"): 1,
-            ("refused", "NonFiniteError"): 1,
+            ("rejected", "NonFiniteError"): 1,
             ("missed", "failed"): 1,
             ("missed", "late"): 1,
         }
@@ -111,7 +111,7 @@ def test_every_contribution_of_a_round_has_one_outcome() -> None:
         for whole in (1, 2, 3):
             desk.contribute(whole)
         assert desk.round == 2
-        assert desk.contributions()["included", "whole"] == 7
+        assert desk.contributions()["included", "complete"] == 7
         assert sum(desk.contributions().values()) == 12
 
 
@@ -127,7 +127,7 @@ def test_who_is_late_twice_is_counted_twice() -> None:
             desk.contribute(3)  # to a round that was opened without it: after that it counts again
             desk.contribute(1)
             desk.contribute(2)
-        assert desk.contributions() == {("missed", "late"): 2, ("included", "whole"): 8}
+        assert desk.contributions() == {("missed", "late"): 2, ("included", "complete"): 8}
 
 
 def test_a_round_that_is_begun_anew_counts_on_those_it_is_begun_with() -> None:
@@ -146,7 +146,7 @@ def test_a_round_that_is_begun_anew_counts_on_those_it_is_begun_with() -> None:
         desk.contribute(3)
         desk.send(4, Leave(Reason.LEFT))
         assert desk.round == 1
-        assert desk.contributions() == {("included", "whole"): 1, ("missed", "left"): 1}
+        assert desk.contributions() == {("included", "complete"): 1, ("missed", "left"): 1}
 
 
 def test_what_was_closed_of_a_round_before_all_had_gone_is_partial() -> None:
@@ -203,7 +203,7 @@ def test_outcomes_add_up_whatever_happens(seed: int) -> None:
         rounds = desk.logged(fx.RoundCommitted)
         assert len(rounds) > 10
         assert sum(counts.values()) == sum(r.members for r in rounds)
-        assert counts["included", "whole"] == sum(len(r.included) for r in rounds)
+        assert counts["included", "complete"] == sum(len(r.included) for r in rounds)
         assert len(counts) > 3
 
 
@@ -230,8 +230,8 @@ def test_members_and_the_run_are_as_the_machine_has_them() -> None:
     ) as desk:
         before = desk.scrape()
         assert before.nonzero("loscar_server_phase") == {(("phase", "waiting"),): 1}
-        assert before.value("loscar_server_model_coordinates") == 0
-        assert math.isnan(before.value("loscar_server_largest_deadline_seconds"))
+        assert before.value("loscar_server_num_parameters") == 0
+        assert math.isnan(before.value("loscar_server_max_deadline_seconds"))
         assert before.value("loscar_server_round_open_seconds") == 0
         desk.start(1, 2, 3)
         desk.hello(4)
@@ -248,12 +248,12 @@ def test_members_and_the_run_are_as_the_machine_has_them() -> None:
         assert found.value("loscar_server_members", state="joining") == 1
         assert found.value("loscar_server_round") == 1
         assert found.value("loscar_server_term") == 1
-        assert found.value("loscar_server_model_coordinates") == 100
+        assert found.value("loscar_server_num_parameters") == 100
         assert found.value("loscar_server_round_coordinates") == desk.machine.config.count(100)
-        assert found.value("loscar_server_largest_deadline_seconds") == 100
+        assert found.value("loscar_server_max_deadline_seconds") == 100
         assert found.value("loscar_server_round_open_seconds") >= 0
         assert found.value("loscar_server_mean_loss") == 2
-        assert found.value("loscar_server_largest_steps") == 30
+        assert found.value("loscar_server_max_steps") == 30
         assert found.value("loscar_server_mean_idle_ratio") == 1 / 16  # two of four have reported
         assert found.labels("loscar_server_info")["run_id"] == desk.machine.run_id.hex()
 
@@ -301,7 +301,7 @@ def test_the_number_of_series_does_not_depend_on_who_comes() -> None:
         assert {key for key in first.series if key[0] != "loscar_server_info"} == named
         assert len(last.series) < 200
         assert last.total("loscar_server_departures_total") == 300
-        kinds = {dict(labels)["kind"]: n for labels, n in last.nonzero("loscar_server_refusals_total").items()}
+        kinds = {dict(labels)["kind"]: n for labels, n in last.nonzero("loscar_server_rejections_total").items()}
         assert kinds == {"MalformedError": 100, "RefusedError": 100, "LoscarError": 100}
         for name, labels in last.series:
             assert "worker-" not in f"{name}{labels}"
@@ -316,7 +316,7 @@ def test_labels_come_from_fixed_lists() -> None:
         if name == "loscar_server_contributions_total"
     }
     assert pairs == {(outcome, reason) for outcome, reasons in OUTCOMES.items() for reason in reasons}
-    kinds = {dict(labels)["kind"] for name, labels in found.series if name == "loscar_server_refusals_total"}
+    kinds = {dict(labels)["kind"] for name, labels in found.series if name == "loscar_server_rejections_total"}
     assert kinds == set(KINDS)
     left = {dict(labels)["reason"] for name, labels in found.series if name == "loscar_server_departures_total"}
     assert left == {reason.value for reason in Reason}

@@ -45,7 +45,7 @@ class Site:
 
     def refused(self, kind: str, name: str = "") -> int:
         """How often peers of a name were refused for a reason of this kind."""
-        found = status_of(self.server.address).refusals
+        found = status_of(self.server.address).rejections
         assert all(r.address == "127.0.0.1" for r in found)
         return sum(r.count for r in found if (r.kind, r.name) == (kind, name))
 
@@ -286,7 +286,7 @@ def test_more_members_than_allowed_are_refused(site: Site) -> None:
         stream.send(engine_of("too many", DIMENSION).hello())
         assert stream.status() == (grpc.StatusCode.RESOURCE_EXHAUSTED, "RefusedError: the server is full: 4 members")
     wait_until(lambda: site.members() == {"honest"}, "the guests have gone")
-    [entry] = [r for r in status_of(site.server.address).refusals if r.name == "too many"]
+    [entry] = [r for r in status_of(site.server.address).rejections if r.name == "too many"]
     assert (entry.kind, entry.count) == ("RefusedError", 1)
 
 

@@ -30,11 +30,11 @@ def test_the_status_is_what_the_server_knows_and_survives_its_way_as_json() -> N
     found = status_of(desk.machine, desk.now, bytes_in=1 << 40)
     assert from_json(to_json(found)) == found
     first, second = found.members
-    assert (first.steps, first.loss, first.idle_share, first.sent, first.included) == (10, None, 0.25, 3, 2)
-    assert [m.exchange for m in found.members] == ["whole", "awaited"]
+    assert (first.steps, first.loss, first.idle_fraction, first.sent, first.included) == (10, None, 0.25, 3, 2)
+    assert [m.upload_state for m in found.members] == ["complete", "pending"]
     assert (first.slot, second.slot, second.state) == (0, 1, "active")
-    assert (found.phase, found.bytes_in, found.departed) == ("running", 1 << 40, {"left": 1})
-    assert (found.done_share, found.left_s) == (0.25, 3 * found.elapsed_s)
+    assert (found.phase, found.bytes_in, found.departure_counts) == ("running", 1 << 40, {"left": 1})
+    assert (found.progress, found.eta_s) == (0.25, 3 * found.elapsed_s)
     assert (found.departures[0].reason, found.departures[0].detail) == ("left", "enough")
 
 
@@ -58,7 +58,7 @@ def test_a_server_of_another_release_is_understood() -> None:
 def test_a_figure_that_people_see_is_in_every_view() -> None:
     """All of them go by the fields of the status: none has a list of its own."""
     member = MemberStatus(name="w0", state="active")
-    status = RunStatus(phase="running", done_share=0.5, left_s=1.0, members=(member,))
+    status = RunStatus(phase="running", progress=0.5, eta_s=1.0, members=(member,))
     scalars = scalars_of(status)
     console = Console(width=400, record=True, file=io.StringIO())
     console.print(status_table(status, 400))

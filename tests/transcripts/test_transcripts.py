@@ -92,8 +92,8 @@ class Conversation(Cluster):
     def _beat(self, worker: SimWorker) -> None:
         if self.now >= self._beats.get(worker, 0.0):
             self._beats[worker] = self.now + HEARTBEAT_S
-            round_trip_s = 2 * (THIN_S if worker.name in self.thin else TICK_S)
-            report = WorkerReport(steps=worker.steps, run_s=self.now, round_trip_s=round_trip_s)
+            rtt_s = 2 * (THIN_S if worker.name in self.thin else TICK_S)
+            report = WorkerReport(steps=worker.steps, run_s=self.now, rtt_s=rtt_s)
             worker.send([worker.engine.heartbeat(0, report)])
 
     # --- the record -----------------------------------------------------------------------------------------

@@ -228,10 +228,10 @@ def test_strangers_on_streams_are_refused_and_the_run_goes_on(town: Town) -> Non
     assert town.refused - refused >= STRANGERS // 2
     assert town.undisturbed >= STRANGERS
     # Each is counted once, by its address and, where it said one, its name.
-    assert sum(after.refused.values()) - sum(before.refused.values()) == town.refused - refused
-    assert sum(r.count for r in after.refusals) == sum(after.refused.values())
-    assert {r.address for r in after.refusals} <= {"127.0.0.1", ""}
-    assert sum(r.name.startswith("stranger") for r in after.refusals) >= STRANGERS // 4
+    assert sum(after.rejection_counts.values()) - sum(before.rejection_counts.values()) == town.refused - refused
+    assert sum(r.count for r in after.rejections) == sum(after.rejection_counts.values())
+    assert {r.address for r in after.rejections} <= {"127.0.0.1", ""}
+    assert sum(r.name.startswith("stranger") for r in after.rejections) >= STRANGERS // 4
     assert {m.name for m in after.members} == {"honest"}
 
 
@@ -274,8 +274,8 @@ def test_garbage_in_other_calls_is_refused_like_that_on_a_stream(town: Town) -> 
     ask(town)
     after = town.status()
     assert town.refused - refused > 20
-    assert sum(after.refused.values()) - sum(before.refused.values()) == town.refused - refused
-    assert after.refused["AuthenticationError"] > before.refused.get("AuthenticationError", 0)
+    assert sum(after.rejection_counts.values()) - sum(before.rejection_counts.values()) == town.refused - refused
+    assert after.rejection_counts["AuthenticationError"] > before.rejection_counts.get("AuthenticationError", 0)
     assert after.phase == "running"
     assert not after.stop_reason
     town.honest_round()
@@ -354,11 +354,11 @@ def test_the_status_command_says_who_was_refused(town: Town, processes: Processe
     asking = processes.loscar("status", "--server", town.server.address, "--token", "secret", "--json")
     assert asking.wait() == 0
     status = json.loads(asking.out)
-    [entry] = [r for r in status["refusals"] if r["name"] == "clumsy"]
+    [entry] = [r for r in status["rejections"] if r["name"] == "clumsy"]
     assert (entry["address"], entry["kind"], entry["count"]) == ("127.0.0.1", "MalformedError", 1)
     assert entry["detail"].startswith("not a protocol message")
     assert 0 <= entry["ago_s"] < DEADLINE_S
-    assert sum(r["count"] for r in status["refusals"]) == sum(status["refused"].values())
+    assert sum(r["count"] for r in status["rejections"]) == sum(status["rejection_counts"].values())
     asking = processes.loscar("status", "--server", town.server.address, "--token", "secret")
     assert asking.wait() == 0
     [line] = [line for line in asking.out.splitlines() if line.startswith("refused clumsy 127.0.0.1 1 ×, last ")]

@@ -151,7 +151,7 @@ def message(kind: type) -> st.SearchStrategy[Any]:
     if kind is RoundPlan:
         special = {"count": st.integers(0, 1 << 40)}
     if kind is m.WorkerReport:
-        special = {"idle_s": TIMES, "run_s": TIMES, "round_trip_s": st.none() | TIMES, "service_s": TIMES}
+        special = {"idle_s": TIMES, "run_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
     if kind is m.StateOffer:
         special = {"elapsed_s": TIMES}
     if kind is m.OpenRound:

@@ -233,7 +233,7 @@ def test_what_makes_no_sense_is_refused_before_anything_is_sent(processes: Proce
         with pytest.raises(error, match=message):
             call()
     assert session.average(torch.empty(0, 3)).shape == (0, 3)
-    assert not status_of(server.address).refused
+    assert not status_of(server.address).rejection_counts
     session.close()
     with pytest.raises(SessionFailedError, match="after the session was closed"):
         session.average(torch.ones(1))
@@ -372,7 +372,7 @@ def test_calls_that_break_the_rules_are_refused_by_name_and_hold_nothing(process
         ((call(settled=(b"?" * 16,)), encode_values(bytes(8))), "MalformedError: a call for an average ended"),
     ):
         assert said(server, *messages).startswith(reason), (messages, said(server, *messages))
-    assert status_of(server.address).refused["MalformedError"] == 15
+    assert status_of(server.address).rejection_counts["MalformedError"] == 15
     assert [(a.offered, a.missing) for a in status_of(server.address).averages] == [(0, 3)]
     crew.close()
     server.end_run()

@@ -26,7 +26,7 @@ RECORD = RoundRecord(
     local_steps=5,
     overlap_steps=3,
     snapshot_s=1.0,
-    answered_s=1.5,
+    received_s=1.5,
     merged_s=1.6,
     merge_s=0.003,
     waited_s=0.0,
@@ -53,7 +53,7 @@ def session(**changes: Any) -> Any:
         "service_s": 0.25,
         "run_s": 6.0,
         "idle_fraction": 0.25,
-        "contributions": {"sent": 6, "included": 4, "returned": 1, "outstanding": 1},
+        "contributions": {"sent": 6, "included": 4, "deferred": 1, "outstanding": 1},
         "reconnects": 2,
         "connected": True,
         "round_trip_s": 0.05,
@@ -87,7 +87,7 @@ def test_a_session_is_read_when_it_is_asked_for() -> None:
     expected = {
         "steps_total": 40,
         "idle_seconds_total": 1.5,
-        "service_seconds_total": 0.25,
+        "overhead_seconds_total": 0.25,
         "run_seconds": 6,
         "idle_ratio": 0.25,
         "round": 7,
@@ -97,11 +97,11 @@ def test_a_session_is_read_when_it_is_asked_for() -> None:
         "received_payload_bytes_total": 200,
         "connected": 1,
         "reconnects_total": 2,
-        "round_trip_seconds": 0.05,
+        "rtt_seconds": 0.05,
     }
     assert {name: found.value(f"loscar_worker_{name}") for name in expected} == expected
     outcomes = {dict(k)["outcome"]: v for k, v in found.nonzero("loscar_worker_contributions").items()}
-    assert outcomes == {"included": 4, "returned": 1, "outstanding": 1}
+    assert outcomes == {"included": 4, "deferred": 1, "outstanding": 1}
     assert found.labels("loscar_worker_info") | {"version": ""} == {
         "run_id": "ab" * 16,
         "worker": 'w"0\\\n',
@@ -121,7 +121,7 @@ def test_the_series_are_there_before_the_worker_has_joined() -> None:
     assert {name for name, _ in after.series} == {name for name, _ in before.series}
     assert len(after.series) == len(before.series)
     metrics.joined(session())
-    assert {name for name, _ in scrape(metrics).series - after.series} == {"loscar_worker_round_trip_seconds"}
+    assert {name for name, _ in scrape(metrics).series - after.series} == {"loscar_worker_rtt_seconds"}
 
 
 def test_openmetrics_accepts_it() -> None:

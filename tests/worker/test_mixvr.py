@@ -226,7 +226,7 @@ def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
         )
         result = Simulation(plan).run()
         counts = result.contributions
-        assert counts["sent"] == counts["included"] + counts["returned"] + counts["outstanding"]
+        assert counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]
         found.append((result.deaths, result.evaluations[-1].loss))
     (no_deaths, in_peace), (deaths, disturbed) = found
     assert no_deaths == 0

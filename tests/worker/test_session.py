@@ -166,7 +166,7 @@ def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
     for i, session in enumerate(sessions):
         assert session.slot == i
         assert session.run_id == server.run_id
-        assert session.contributions == {"sent": 7, "included": 7, "returned": 0, "outstanding": 0}
+        assert session.contributions == {"sent": 7, "included": 7, "deferred": 0, "outstanding": 0}
         assert [r.round for r in rounds[i]] == list(range(1, 8))
         assert [r.kind for r in rounds[i]] == ["train"] * 6 + ["final"]
         assert all(r.included for r in rounds[i])
@@ -175,7 +175,7 @@ def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
         assert departed(server, f"w{i}") == "finished"
     reports = status_of(server.address)
     assert reports.phase == "finished"
-    assert not reports.refused
+    assert not reports.rejection_counts
 
 
 def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
@@ -361,7 +361,7 @@ def test_not_a_number_is_never_sent(processes: Processes) -> None:
     with pytest.raises(NonFiniteError, match="nothing was sent"), join(server, trainer) as session:
         spoil_and_step(session)
     assert departed(server, "w") == "failed"
-    assert not status_of(server.address).refused
+    assert not status_of(server.address).rejection_counts
     assert session.contributions["sent"] == session.contributions["included"]
 
 

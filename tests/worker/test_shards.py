@@ -204,7 +204,7 @@ def test_a_shard_that_dies_and_comes_back_leaves_the_others_running(processes: P
     for session in sessions.values():
         session.close()
         counts = session.contributions
-        assert counts["sent"] == counts["included"] + counts["returned"]
+        assert counts["sent"] == counts["included"] + counts["deferred"]
         assert session.reconnects >= 1
     assert [status_of(s.address).term for s in servers] == [2 if i == lost else 1 for i in range(2)]
 

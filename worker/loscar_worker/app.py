@@ -424,7 +424,7 @@ def figures(session: Session, timer: StepTimer) -> dict[str, Any]:
         "run_seconds": session.run_s,
         "idle_seconds": session.idle_s,
         "idle_fraction": session.idle_fraction,
-        "service_seconds": session.service_s,
+        "overhead_seconds": session.service_s,
         "step_seconds_median": timer.median_s,
         "bytes_up": session.bytes_up,
         "bytes_down": session.bytes_down,

@@ -204,7 +204,7 @@ class BaseSession:
 
     @property
     def contributions(self) -> dict[str, int]:
-        """The ledgers' counters, of all shards together: sent = included + returned + outstanding."""
+        """The ledgers' counters, of all shards together: sent = included + deferred + outstanding."""
         counts: Counter[str] = Counter()
         for half in self.halves:
             counts.update(half.engine.ledger.counts())

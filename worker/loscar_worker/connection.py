@@ -152,7 +152,7 @@ class Connection:
             self._send(replace(beat, data=self.shares.report(beat.stamp_ns)))
 
     def _figures(self) -> WorkerReport:
-        return replace(self._report(), round_trip_s=self.round_trip_s)
+        return replace(self._report(), rtt_s=self.round_trip_s)
 
     def leave(self, reason: Reason, detail: str = "") -> None:
         """Tell the server that the worker leaves, and end `run`."""

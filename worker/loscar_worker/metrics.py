@@ -30,7 +30,7 @@ STEPS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 _COUNTERS: dict[str, tuple[str, Callable[[Session], float]]] = {
     "steps": ("Optimizer steps taken.", lambda s: s.steps),
     "idle_seconds": ("Time in which training waited for the service, the final round apart.", lambda s: s.idle_s),
-    "service_seconds": ("Time that averaging took of the training thread, waits apart.", lambda s: s.service_s),
+    "overhead_seconds": ("Time that averaging took of the training thread, waits apart.", lambda s: s.service_s),
     "contributions_sent": ("Contributions taken from the model for a round.", lambda s: s.contributions["sent"]),
     "sent_payload_bytes": ("Encoded values of contributions, without framing.", lambda s: s.bytes_up),
     "received_payload_bytes": ("Encoded values of averages, without framing.", lambda s: s.bytes_down),
@@ -100,11 +100,11 @@ class WorkerMetrics(Collector):
             "Contributions by what became of them; a recovery can turn one outcome into another.",
             labels=["outcome"],
         )
-        for outcome in ("included", "returned", "outstanding"):
+        for outcome in ("included", "deferred", "outstanding"):
             ledger.add_metric([outcome], 0 if session is None else session.contributions[outcome])
         yield ledger
         yield GaugeMetricFamily(
-            "loscar_worker_round_trip_seconds",
+            "loscar_worker_rtt_seconds",
             "Last heartbeat's time to the server and back.",
             None if session is None else session.round_trip_s,
         )

@@ -68,8 +68,8 @@ class SimulatedSession(BaseSession):
         self.loop.deliver(effects)
         return effects
 
-    def heartbeat(self, stamp_ns: int, round_trip_s: float) -> WorkerMessage:
-        return self.engine.heartbeat(stamp_ns, replace(self._training.report(self.engine), round_trip_s=round_trip_s))
+    def heartbeat(self, stamp_ns: int, rtt_s: float) -> WorkerMessage:
+        return self.engine.heartbeat(stamp_ns, replace(self._training.report(self.engine), rtt_s=rtt_s))
 
     def try_join(self) -> bool:
         """Go on with joining as far as possible; True once training may begin."""

@@ -441,7 +441,7 @@ class TrainingHalf:
                 local_steps=self._snapshot_steps if own else 0,
                 overlap_steps=self._cycle.last_overlap if own else 0,
                 snapshot_s=self._snapshot_s if own else None,
-                answered_s=training.run_time(ready.at_s),
+                received_s=training.run_time(ready.at_s),
                 merged_s=training.run_s,
                 merge_s=merge_s,
                 waited_s=sum(end - start for start, end in waits),

@@ -151,9 +151,9 @@ class TrainingLog:
             self.run_s,
             ledger.sent,
             ledger.included,
-            ledger.returned,
+            ledger.deferred,
             engine.bytes_up,
             engine.bytes_down,
             done=self.done and engine.shard.index == 0,  # further shards end after shard 0
-            service_s=self.service_s,
+            overhead_s=self.service_s,
         )

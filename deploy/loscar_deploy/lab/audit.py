@@ -121,7 +121,7 @@ class Audit:
             "rounds_committed": self.committed,
             "rounds_abandoned": self.committed - self.rounds,
             "contributions_in_consensus": self.included,
-            "contributions_aside": self.aside,
+            "async_contributions": self.aside,
             "contributions_lost": self.lost,
             "contributions_doubled": self.doubled,
             "ledger": self.ledgers,
@@ -137,15 +137,15 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
     for e in events:
         match e["event"]:
             case "running":
-                lost, known = not e["remainder"], e["aside"]
-                before = taken_in[tuple(e["position"])] if e["remainder"] else []
+                lost, known = not e["has_residual"], e["async_applied"]
+                before = taken_in[tuple(e["position"])] if e["has_residual"] else []
                 aside = [each for each in before if each.plan.round <= known.get(each.incarnation.hex(), 0)]
-            case "aside":
+            case "async-update":
                 weights = read_weights(e)
                 aside.append(FromAside(bytes.fromhex(e["member"]), read_plan(e), e["term"], weights, e["previous"]))
                 taken_in[tuple(e["position"])].append(aside[-1])
             case "round":
-                parts = tuple(tuple(map(bytes.fromhex, part)) for part in e["parts"])
+                parts = tuple(tuple(map(bytes.fromhex, part)) for part in e["buckets"])
                 closed = Closed(read_plan(e), e["term"], read_weights(e), parts, tuple(aside), lost)
                 committed[e["round"], e["digest"]] = e, closed
                 aside, lost = [], False

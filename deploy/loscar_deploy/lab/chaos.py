@@ -105,7 +105,7 @@ def print_verdict(verdict: dict[str, Any]) -> None:
     )
     print(
         f"  {verdict['contributions_in_consensus']} contributions in the consensus, "
-        f"{verdict['contributions_aside']} of them made aside; "
+        f"{verdict['async_contributions']} of them made aside; "
         f"{verdict['contributions_lost']} lost, {verdict['contributions_doubled']} counted twice"
     )
     for ledger in verdict["ledger"]:

@@ -301,7 +301,7 @@ class ChaosRun:
         """Wait until all workers take part, in the rounds or aside, and have closed some rounds together."""
 
         def all_active(reply: RunStatus) -> bool:
-            active = sum(m.state in ("active", "aside") for m in reply.members)
+            active = sum(m.state in ("active", "straggler") for m in reply.members)
             return reply.phase == "running" and active == self._options.workers
 
         reply = await self._until("everybody to be back", SETTLE_S, all_active)

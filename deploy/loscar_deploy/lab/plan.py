@@ -280,7 +280,7 @@ def make_plan(question: Question) -> Plan:
         courses.append(course)
         if not course.aside:
             records = [record for record, *_ in merged[-COUNTED // 2 :]]
-            since_copy_s = fmean(record.answered_s - (record.snapshot_s or 0.0) for record in records)
+            since_copy_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
             # With automatic pace, values are copied at the last step boundary and wait there for their round.
             flights_s.append(min(since_copy_s, course.round_s - (0.0 if config.fixed_pace else tuning.pause_s)))
     return Plan(
@@ -299,8 +299,8 @@ def _course(seat: Seat, merges: list[tuple[RoundRecord, int, int]]) -> Course:
     """Return the average of a simulated worker's last rounds."""
     counted = min(COUNTED // 2, len(merges) - 1)
     records = [record for record, *_ in merges[-counted:]]
-    last_answer_s = records[-1].answered_s
-    round_s = max(1e-9, (last_answer_s - merges[-counted - 1][0].answered_s) / counted)
+    last_answer_s = records[-1].received_s
+    round_s = max(1e-9, (last_answer_s - merges[-counted - 1][0].received_s) / counted)
     # Steps and bytes are counted at merges. A slow worker merges many rounds at once, and the last ones after the end.
     in_run = [merge for merge in merges if merge[0].merged_s <= last_answer_s] or merges
     last, last_up, last_down = in_run[-1]

@@ -96,7 +96,7 @@ def as_json(plan: Plan, place: Place) -> dict[str, Any]:
         "rounds_per_coordinate": plan.rounds_per_coordinate,
         "seconds_per_coordinate": plan.rounds_per_coordinate * plan.round_s,
         "steps_per_coordinate": plan.steps_per_coordinate,
-        "aside": [c.aside for c in each],
+        "straggler": [c.aside for c in each],
         "steps_per_round": [c.steps for c in each],
         "overlap_steps": [c.overlap_steps for c in each],
         "idle_fraction": [c.idle for c in each],

@@ -33,7 +33,7 @@ def in_flight(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
     for line in rounds:
         if line["snapshot_s"] is not None:
             details = {key: line[key] for key in ("kind", "steps", "local_steps", "overlap_steps", "merged_s")}
-            yield f"round {line['round']}", line["snapshot_s"], line["answered_s"], details
+            yield f"round {line['round']}", line["snapshot_s"], line["received_s"], details
 
 
 def write_trace(runs: Sequence[RunData], path: Path) -> Path:

@@ -22,7 +22,7 @@ TEST_LOSS = "test loss of the live models' average"
 TRAINING_LOSS = "training loss (mean over workers)"
 
 _ROUND_FIELDS = {
-    *("round", "kind", "steps", "local_steps", "overlap_steps", "snapshot_s", "answered_s", "merged_s", "waits"),
+    *("round", "kind", "steps", "local_steps", "overlap_steps", "snapshot_s", "received_s", "merged_s", "waits"),
     *("bytes_up", "bytes_down"),
 }
 _EVALUATION_FIELDS = {"round", "elapsed_s", "steps", "loss", "accuracy"}

@@ -93,7 +93,7 @@ def _print_details(console: Console, status: RunStatus) -> None:
         why = REASONS.get(d.reason, d.reason)
         detail = "" if d.detail in why else f" ({d.detail})"
         console.print(f"{d.name} left {span(d.ago_s)} ago: {why}{detail}", highlight=False, markup=False)
-    for r in status.refusals:
+    for r in status.rejections:
         peer = " ".join(filter(None, (r.name, r.address))) or "others"
         text = f"refused {peer} {r.count} ×, last {span(r.ago_s)} ago: {r.kind}: {r.detail}"
         console.print(text, highlight=False, markup=False)

@@ -15,7 +15,7 @@ from loscar_deploy.run.folder import RunFolder, distances_of, method_options, se
 if TYPE_CHECKING:
     from loscar_deploy.links.link import LinkFarm
 
-COUNTS = ("sent", "included", "returned", "outstanding")
+COUNTS = ("sent", "included", "deferred", "outstanding")
 
 
 def quality(found: Mapping[str, Any]) -> str:
@@ -48,7 +48,7 @@ def summary_of(
         **settings_of(config, len(workers)),
         "term": last.term,
         "first_round": last.first_round,
-        "rounds": max(0, last.round - final_rounds(config, last.dimension, Sizes())) if last.dimension else 0,
+        "rounds": max(0, last.round - final_rounds(config, last.num_parameters, Sizes())) if last.num_parameters else 0,
         "final": config.final_round.value,
         "steps": [w["steps"] for w in workers],
         "wall_seconds": last.elapsed_s,
@@ -83,12 +83,12 @@ def _figures(folder: RunFolder, name: str, last: RunStatus) -> dict[str, Any]:
         "bytes_up": report.bytes_up,
         "bytes_down": report.bytes_down,
         "step_seconds_median": None,
-        "idle_fraction": report.idle_share if report.run_s else None,
+        "idle_fraction": report.idle_fraction if report.run_s else None,
         "contributions": {
             "sent": report.sent,
             "included": report.included,
-            "returned": report.returned,
-            "outstanding": report.sent - report.included - report.returned,
+            "deferred": report.deferred,
+            "outstanding": report.sent - report.included - report.deferred,
         },
         "reconnects": 0,
     }

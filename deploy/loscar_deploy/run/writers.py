@@ -128,7 +128,7 @@ def scalars_of(status: RunStatus) -> dict[str, float | None]:
     losses = [w.loss for w in workers if w.loss is not None]
     found |= {"run/workers": len(workers), "run/loss": sum(losses) / len(losses) if losses else None}
     found |= {f"{figure}/{w.name}": value for w in workers for figure, value in numbers(w).items()}
-    return found | {f"departures/{reason}": count for reason, count in status.departed.items()}
+    return found | {f"departures/{reason}": count for reason, count in status.departure_counts.items()}
 
 
 # --- the two ------------------------------------------------------------------------------------------------

@@ -50,9 +50,9 @@ def headline(run_name: str, shown: dict[str, str], width: int) -> list[Text]:
     return lines
 
 
-def bar(done_share: float | None) -> list[RenderableType]:
+def bar(progress: float | None) -> list[RenderableType]:
     """How much of the run is over, as a line; nothing when that is not known."""
-    return [] if done_share is None else [Padding(ProgressBar(total=1.0, completed=done_share), 0)]
+    return [] if progress is None else [Padding(ProgressBar(total=1.0, completed=progress), 0)]
 
 
 def members_table(rows: Sequence[tuple[str, list[str]]], width: int) -> Table:
@@ -80,19 +80,19 @@ def status_table(status: RunStatus, width: int) -> RenderableType:
     """The run's figures, with a table of its members."""
     rows = [(m.name, cells(m, status.heartbeat_s)) for m in status.members]
     table = [members_table(rows, width)] if rows else []
-    return Group(*headline(status.run_name, tiles(status), width), *bar(status.done_share), *table)
+    return Group(*headline(status.run_name, tiles(status), width), *bar(status.progress), *table)
 
 
 def status_line(status: RunStatus) -> str:
     """A run's status in one line."""
     there = status.members
     if status.elapsed_s < 0:
-        wanted = "" if status.workers_wanted is None else f" of {status.workers_wanted}"
+        wanted = "" if status.min_workers is None else f" of {status.min_workers}"
         return f"{status.phase}: {len(there)}{wanted} workers are there"
     loss = mean_loss(status)
     steps = [m.steps for m in there] or [0]
     traffic = size(sum(m.bytes_up + m.bytes_down for m in there))
-    left = "" if status.left_s is None else f"  {status.done_share:.0%}, {span(status.left_s)} left"
+    left = "" if status.eta_s is None else f"  {status.progress:.0%}, {span(status.eta_s)} left"
     return (
         f"{status.elapsed_s:6.1f} s  round {status.round}  loss {NONE if loss is None else f'{loss:.4f}'}  "
         f"steps {min(steps)}–{max(steps)}  sent {traffic}{left}"

@@ -31,8 +31,8 @@ WORDS_WIDTH = 50
 CURVE_WIDTH = 20
 
 BLOCKS = "▁▂▃▄▅▆▇█"
-MARKS = {"none": " ", "awaited": ".", "arriving": "+", "whole": "#", "joining": "/", "suspended": "/", "silent": "!"}
-LEGEND = "▁…█ computing, · waiting; below: . awaited, + sending, # sent, / out, ! silent"
+MARKS = {"none": " ", "pending": ".", "arriving": "+", "complete": "#", "joining": "/", "suspended": "/", "silent": "!"}
+LEGEND = "▁…█ computing, · waiting; below: . pending, + sending, # sent, / out, ! silent"
 
 
 class Watch:

@@ -7,7 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import Reason
-from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_core.server.status import MemberStatus, RunStatus, is_fraction
 from loscar_deploy.common.units import size, span
 
 NONE = "–"
@@ -31,14 +31,14 @@ REASONS: dict[str, str] = {
 
 DOING = {
     "none": "not in the open round",
-    "awaited": "contribution awaited",
+    "pending": "contribution pending",
     "arriving": "contribution partly here",
-    "whole": "contribution here",
+    "complete": "contribution here",
     "joining": "joining",
     "suspended": "suspended: it missed a round",
     "silent": "silent",
 }
-"""How much of a member's contribution the server has; see `exchange`."""
+"""How much of a member's contribution the server has; see `upload_state`."""
 
 
 def _headings(kind: Any) -> dict[str, str]:
@@ -55,27 +55,28 @@ def written(name: str, value: Any) -> str:
     if value is None or value == "":
         return NONE
     if name.endswith("_s"):
-        return f"{span(value)} ago" if name.endswith("_ago_s") else span(value)
+        is_age = name.endswith("_ago_s") or name == "last_seen_s"
+        return f"{span(value)} ago" if is_age else span(value)
     if name.startswith("bytes_"):
         return size(value)
-    if name.endswith("_share"):
+    if is_fraction(name):
         return f"{value:.1%}"
     if isinstance(value, float):
         return f"{value:.4g}"
     return f"{value:,d}" if isinstance(value, int) else str(value)
 
 
-def exchange(member: MemberStatus, heartbeat_s: float) -> str:
+def upload_state(member: MemberStatus, heartbeat_s: float) -> str:
     """How much of a member's contribution the server has, or why there is none: a key of `DOING`."""
-    if member.heard_ago_s > SILENT_HEARTBEATS * heartbeat_s:
+    if member.last_seen_s > SILENT_HEARTBEATS * heartbeat_s:
         return "silent"
-    return member.state if member.state in ("joining", "suspended") else member.exchange
+    return member.state if member.state in ("joining", "suspended") else member.upload_state
 
 
 def cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
     """A member's figures in the order of `COLUMNS`."""
     found = {name: written(name, getattr(member, name)) for name in COLUMNS}
-    if exchange(member, heartbeat_s) == "silent":
+    if upload_state(member, heartbeat_s) == "silent":
         found["state"] = "silent"
     return list(found.values())
 
@@ -84,8 +85,8 @@ def tiles(status: RunStatus) -> dict[str, str]:
     """The run's figures by their headings. Before and after training, those that say nothing are left out."""
     states = Counter(m.state for m in status.members)
     members = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
-    if status.elapsed_s < 0 and status.workers_wanted is not None:
-        members += f"; round 1 waits for {status.workers_wanted}"
+    if status.elapsed_s < 0 and status.min_workers is not None:
+        members += f"; round 1 waits for {status.min_workers}"
     phase = f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase
     found = {"phase": phase, "members": members, "loss": mean_loss(status)}
     found |= {name: getattr(status, name) for name in _TILES if name not in found}

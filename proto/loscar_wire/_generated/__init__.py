@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "3765cc85b9b2d2eb38fd13dbd6b38c5d2e3dde8daa08c54792e38291c1ce653f"
+SHA256 = "79201ae14fd83f5ebef6c6c612b1d06a1fd5423c1e1ba9d5dc2a7720fe76bd61"

@@ -19,7 +19,7 @@ from typing import Any
 from loscar_core.protocol.messages import Reason
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
 from loscar_deploy.common.units import size, span
-from loscar_deploy.watch.words import COLUMNS, DOING, REASONS, cells, exchange, mean_loss, tiles, written
+from loscar_deploy.watch.words import COLUMNS, DOING, REASONS, cells, mean_loss, tiles, upload_state, written
 
 LANE_LOOKS = 180
 """Number of statuses that the lanes show, one per second."""
@@ -63,7 +63,7 @@ class _Trace:
         reported_s: when its last report was seen.
         losses: [look, run time in s, loss].
         segments: [look, from s, to s, waiting share, rounds merged]: between two reports.
-        marks: [look, time in s, what the server has of its contribution: see `words.exchange`].
+        marks: [look, time in s, what the server has of its contribution: see `words.upload_state`].
     """
 
     seen: MemberStatus | None = None
@@ -128,7 +128,7 @@ class History:
 
     def _note_departures(self, before: RunStatus) -> None:
         status = self._status
-        new = min(sum(status.departed.values()) - sum(before.departed.values()), len(status.departures))
+        new = min(sum(status.departure_counts.values()) - sum(before.departure_counts.values()), len(status.departures))
         for d in status.departures[len(status.departures) - new :]:
             detail = f" ({d.detail})" if d.detail else ""
             text = f"{d.name} left: {d.reason}, {REASONS.get(d.reason, '')}{detail}"
@@ -156,7 +156,7 @@ class History:
         if m.run_s != trace.seen.run_s:
             self._note_report(trace, trace.seen, m)
         trace.seen = m
-        trace.marks.append([self.number, self._now_s, exchange(m, self._status.heartbeat_s)])
+        trace.marks.append([self.number, self._now_s, upload_state(m, self._status.heartbeat_s)])
 
     def _note_report(self, trace: _Trace, old: MemberStatus, new: MemberStatus) -> None:
         run_s = new.run_s - old.run_s
@@ -181,7 +181,7 @@ class History:
             "look": self.number,
             "now_s": self._now_s,
             "window_s": LANE_LOOKS,
-            "run": {"name": status.run_name, "phase": status.phase, "round": status.round, "done": status.done_share},
+            "run": {"name": status.run_name, "phase": status.phase, "round": status.round, "done": status.progress},
             "heartbeat": span(status.heartbeat_s),
             "tiles": {**self._tiles(), **self._rates()},
             "reach": self._reach,
@@ -216,8 +216,8 @@ class History:
         return {"rounds/s": f"{rounds:.3g}", "traffic": f"{size(received)}/s in, {size(sent)}/s out"}
 
     def _member(self, m: MemberStatus) -> dict[str, Any]:
-        doing = exchange(m, self._status.heartbeat_s)
-        words = [f"silent for {span(m.heard_ago_s)}" if doing == "silent" else DOING[doing]]
+        doing = upload_state(m, self._status.heartbeat_s)
+        words = [f"silent for {span(m.last_seen_s)}" if doing == "silent" else DOING[doing]]
         segments = self._traces[m.name].segments
         if segments and doing != "silent":
             waiting = segments[-1][3]

@@ -341,16 +341,16 @@
       const x0 = Math.max(0, x(at - 1));
       const w = Math.max(1, x(Math.min(next, at + 2) - 1) - x0);
       const y = UPPER + GAP;
-      if (code === "awaited") {
-        c.fillStyle = colour("awaited");
+      if (code === "pending") {
+        c.fillStyle = colour("pending");
         c.fillRect(x0, y + LOWER / 2 - 2, w, 4);
-      } else if (code === "whole") {
-        c.fillStyle = colour("whole");
+      } else if (code === "complete") {
+        c.fillStyle = colour("complete");
         c.fillRect(x0, y, w, LOWER);
       } else if (code === "arriving") {
         hatch(x0, y, w, LOWER, colour("arriving"), 3, 0);
       } else if (code === "joining" || code === "suspended") {
-        hatch(x0, y, w, LOWER, colour("aside"), 6, -1);
+        hatch(x0, y, w, LOWER, colour("inactive"), 6, -1);
       } else if (code === "silent") {
         c.fillStyle = colour("silent");
         for (let d = x0; d < x0 + w; d += 4) c.fillRect(d, y + LOWER / 2 - 1, 2, 2);
