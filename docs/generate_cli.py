@@ -45,12 +45,12 @@ standard error.
 """
 
 FIGURES = """\
-## Figures of a run
+## Status fields
 
-`loscar status --json` prints them, and each line of [metrics.jsonl](run-folder.md#metricsjsonl) has them. Those with
-something under "shown as" are also on [the page](dashboard.md) and in the tables, in [Prometheus](metrics.md), and in
-[TensorBoard and Weights & Biases](writers.md). `_s` are seconds, `bytes_` bytes, `_fraction` a fraction of 1. Numbers that
-are not finite are null.
+`loscar status --json` prints these fields, and each line of [metrics.jsonl](run-folder.md#metricsjsonl) contains them.
+Fields with a label under "shown as" also appear in [the dashboard](dashboard.md), the terminal tables,
+[Prometheus](metrics.md), and [TensorBoard and Weights & Biases](writers.md). Names with `_s` are in seconds, and names
+with `bytes_` in bytes. Fractions are between 0 and 1. Numbers that are not finite are null.
 """
 
 SIGNALS = """\
@@ -176,7 +176,7 @@ def figures() -> str:
         (AverageStatus, "Each of `averages`"),
     ):
         rows = [f"| `{each.name}` | {each.metadata['heading']} | {each.metadata['text']} |" for each in fields(kind)]
-        pieces.append("\n".join([f"**{title}**", "", "| figure | shown as | |", "|---|---|---|", *rows]))
+        pieces.append("\n".join([f"**{title}**", "", "| field | shown as | |", "|---|---|---|", *rows]))
     return "\n\n".join(pieces)
 
 

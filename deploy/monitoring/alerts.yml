@@ -1,4 +1,4 @@
-# Alerts on the figures of docs/metrics.md. Prometheus shows them under /alerts; to be told of them, name an Alertmanager
+# Alerts on the metrics of docs/metrics.md. Prometheus shows them under /alerts; to be told of them, name an Alertmanager
 # in prometheus.yml.
 
 groups:
@@ -27,4 +27,4 @@ groups:
       - alert: LoscarContributionsRejected
         expr: sum by (service, reason) (increase(loscar_server_contributions_total{outcome="rejected"}[10m])) > 0
         annotations:
-          summary: "{{ $labels.service }} refuses what workers have learned: {{ $labels.reason }}"
+          summary: "{{ $labels.service }} is rejecting contributions: {{ $labels.reason }}"

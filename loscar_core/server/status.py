@@ -1,9 +1,10 @@
-"""What a server knows of its run at one moment: the one source of everything that shows or records a run.
+"""Status of a run at one moment, the single source for everything that displays or records a run.
 
-`loscar status`, the page, the terminal, metrics.jsonl, Prometheus, TensorBoard and Weights & Biases all read a
-`RunStatus`. A new figure is a field here and the line that fills it: the views go by the fields.
+`loscar status`, the dashboard, metrics.jsonl, Prometheus, TensorBoard and Weights & Biases all iterate over the fields
+of `RunStatus`. To report a new value, add a field here and fill it in `status_of`.
 
-A field's name tells its unit: `_s` are seconds, `_ago_s` seconds since something happened, `bytes_` bytes, `_fraction` a fraction of 1.
+The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since an event, and `bytes_` is bytes.
+`_fraction`, `progress` and `density` are fractions between 0 and 1.
 """
 
 from __future__ import annotations
@@ -27,15 +28,16 @@ QUARANTINED = "quarantined"
 """Shown in place of the state of a member whose updates the divergence guard discards."""
 
 MOST_PARTS = 64
-"""Of a round, looked at to say how much of a contribution is here."""
+"""Maximum number of buckets of a round that are inspected to determine `upload_state`."""
 
 
 def status_field(default: T, text: str, heading: str = "") -> T:
-    """A field of a status.
+    """Declare a field of a status dataclass.
 
     Args:
-        text: what it says, for schemas and docs.
-        heading: of its column or tile where people see it; empty for figures that are only in files.
+        default: Default value of the field.
+        text: Description for the JSON schema, the documentation and Prometheus.
+        heading: Label of the field's column or tile. Fields without a label appear only in JSON.
     """
     about = {"text": text, "heading": heading}
     found: Any = (
@@ -46,165 +48,179 @@ def status_field(default: T, text: str, heading: str = "") -> T:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """One member. Its own figures are those of its last heartbeat. Columns that have no room go from the end."""
+    """Status of one worker.
 
-    name: str = status_field("", "The member's name, unique in the run.")
-    slot: int = status_field(-1, "Its place in the sums.")
+    Values that the worker measures are from its last heartbeat. A narrow table omits the last columns first.
+    """
+
+    name: str = status_field("", "Name of the worker, unique in the run.")
+    slot: int = status_field(-1, "Index of the worker in the roster.")
     state: str = status_field(
         "",
-        "Its state: joining, active, suspended, straggler, or quarantined while its updates are discarded as too large.",
+        "One of joining, active, suspended, straggler, or quarantined (its updates are discarded as too large).",
         "state",
     )
-    steps: int = status_field(0, "Optimizer steps so far.", "steps")
+    steps: int = status_field(0, "Number of optimizer steps taken.", "steps")
     steps_per_second: float | None = status_field(
-        None, "Optimizer steps per second during its last heartbeats; null before the second one.", "steps/s"
+        None, "Optimizer steps per second over the recent heartbeats; null before the second heartbeat.", "steps/s"
     )
     work_fraction: float = status_field(
-        0.0, "Its share of all workers' recent steps, which determines its weight; 0 while it is quarantined.", "work"
+        0.0, "Fraction of all workers' recent steps, which determines the worker's weight; 0 while quarantined.", "work"
     )
     loss: float | None = status_field(
         None,
-        "Mean training loss of the steps since its last heartbeat, 64 at most; null before the first, and when it is "
-        "not finite.",
+        "Mean training loss of up to 64 steps since the previous heartbeat; null if unknown or not finite.",
         "loss",
     )
-    idle_fraction: float = status_field(0.0, "Share of its run time in which its training thread waited.", "waiting")
+    idle_fraction: float = status_field(0.0, "Fraction of the run time that the training thread spent waiting.", "idle")
     staleness: int = status_field(
-        0, "Staleness in rounds: committed by the server, and not merged by it at its last heartbeat.", "behind"
+        0, "Number of committed rounds that the worker had not merged at its last heartbeat.", "staleness"
     )
-    missed: int = status_field(0, "Rounds that were closed without it while it was active.", "missed")
+    missed: int = status_field(0, "Number of rounds that closed without the worker while it was active.", "missed")
     rtt_s: float | None = status_field(
-        None,
-        "Seconds that its last answered heartbeat took to the server and back; null before the first.",
-        "round trip",
+        None, "Round-trip time of the last acknowledged heartbeat in seconds; null before the first.", "RTT"
     )
-    local_steps: int = status_field(0, "N of its last contribution: steps from the merge before to the snapshot.", "N")
+    local_steps: int = status_field(
+        0, "Local steps (N) of the last contribution: steps from the previous merge to the snapshot.", "N"
+    )
     overlap_steps: int = status_field(
-        0, "Q of the merge before its last contribution: steps from the snapshot to the merge.", "Q"
+        0, "Overlap steps (Q) of the merge before the last contribution: steps from the snapshot to the merge.", "Q"
     )
-    last_seen_s: float = status_field(0.0, "Seconds since its last message.", "heard")
+    last_seen_s: float = status_field(0.0, "Seconds since the last message from the worker.", "last seen")
     bytes_up: int = status_field(
-        0, "Payload bytes that it has sent: encoded values and top-k indices, without headers and heartbeats.", "up"
+        0, "Payload bytes sent by the worker: encoded values and top-k indices, without headers and heartbeats.", "up"
     )
-    bytes_down: int = status_field(0, "Payload bytes that it has received.", "down")
+    bytes_down: int = status_field(0, "Payload bytes received by the worker.", "down")
     latency_s: float = status_field(
         0.0,
-        "Seconds from the end of a round's pause to its complete contribution, median of the last 16; 0 without any.",
-        "cycle",
+        "Median seconds from the end of the sync interval to a complete contribution (last 16); 0 if unknown.",
+        "latency",
     )
-    deadline_s: float = status_field(0.0, "Seconds for which it can hold up a usual round.", "deadline")
+    deadline_s: float = status_field(
+        0.0, "Maximum number of seconds that an ordinary round waits for the worker.", "deadline"
+    )
     contributed_ago_s: float | None = status_field(
-        None, "Seconds since it last sent a part of a contribution; null before the first.", "last contribution"
+        None,
+        "Seconds since the worker last sent a bucket of a contribution; null before the first.",
+        "last contribution",
     )
-    contributed: int = status_field(0, "Rounds that it has contributed to.", "contributed")
-    idle_s: float = status_field(0.0, "Seconds so far in which its training thread waited for the service.")
-    overhead_s: float = status_field(0.0, "Seconds so far that its training thread spent on averaging, without waits.")
-    run_s: float = status_field(0.0, "Seconds of run time at its last heartbeat.")
-    sent: int = status_field(0, "Contributions that it has taken from its model.")
-    included: int = status_field(0, "Those that are in an average.")
-    deferred: int = status_field(0, "Those that missed their round; their progress went out later.")
-    done: bool = status_field(False, "It takes no more steps, and waits for the run's end.")
-    merged_round: int = status_field(0, "The last round whose averages its anchor holds.")
+    contributed: int = status_field(0, "Number of rounds that the worker has contributed to.", "contributed")
+    idle_s: float = status_field(0.0, "Total seconds that the training thread spent waiting for synchronization.")
+    overhead_s: float = status_field(
+        0.0, "Total seconds that the training thread spent on synchronization, excluding waits."
+    )
+    run_s: float = status_field(0.0, "Run time in seconds at the last heartbeat.")
+    sent: int = status_field(0, "Number of contributions that the worker has taken from its model.")
+    included: int = status_field(0, "Number of contributions that were included in an aggregate.")
+    deferred: int = status_field(
+        0, "Number of contributions that missed their round; their progress is sent in a later round."
+    )
+    done: bool = status_field(False, "Whether the worker has stopped training and is waiting for the run to finish.")
+    merged_round: int = status_field(0, "Last round that the worker has merged into its anchor.")
     upload_state: str = status_field(
-        "none",
-        "What is here of its contribution to the open round: none (no round counts it), pending, arriving or complete.",
+        "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
     )
-    address: str = status_field("", "The host that it connects from; empty in a simulation.")
-    ticket: str = status_field("", "The name of its ticket; empty if the server issues no tickets.")
-    joined_ago_s: float = status_field(0.0, "Seconds since it joined.")
-    stream: int = status_field(0, "Number of its stream, never used again by this server process.")
+    address: str = status_field("", "Host that the worker connects from; empty in a simulation.")
+    ticket: str = status_field("", "Name of the worker's ticket; empty if the server issues no tickets.")
+    joined_ago_s: float = status_field(0.0, "Seconds since the worker joined.")
+    stream: int = status_field(0, "ID of the worker's stream, unique within this server process.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DepartureStatus:
-    """A member that has gone."""
+    """A worker's departure from the run."""
 
-    name: str = status_field("", "Its name.")
-    slot: int = status_field(-1, "The slot that it had.")
-    reason: str = status_field("", "Why, as a code.")
-    detail: str = status_field("", "Further details.")
-    ago_s: float = status_field(0.0, "Seconds since then.")
+    name: str = status_field("", "Name of the worker.")
+    slot: int = status_field(-1, "Slot that the worker held.")
+    reason: str = status_field("", "Reason code of the departure.")
+    detail: str = status_field("", "Additional details about the departure.")
+    ago_s: float = status_field(0.0, "Seconds since the departure.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RefusalStatus:
-    """Refusals of one kind to one peer."""
+    """Rejected calls of one peer that failed with the same error class."""
 
     address: str = status_field(
-        "", "Host that called; empty, like the name, in the sum over those that are not listed."
+        "", "Host of the peer; empty, like the name, in the entry that sums up all unlisted peers."
     )
-    name: str = status_field("", "The worker's name, if it gave one.")
-    kind: str = status_field("", "The error's class.")
-    count: int = status_field(0, "How often.")
-    detail: str = status_field("", "The last reason.")
-    ago_s: float = status_field(0.0, "Seconds since the last one.")
+    name: str = status_field("", "Name of the worker, if the peer sent one.")
+    kind: str = status_field("", "Name of the error class.")
+    count: int = status_field(0, "Number of rejections.")
+    detail: str = status_field("", "Error message of the latest rejection.")
+    ago_s: float = status_field(0.0, "Seconds since the latest rejection.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AverageStatus:
-    """A one-off average that a worker still needs."""
+    """An all-reduce that at least one worker still needs."""
 
-    label: str = status_field("", "Equal labels are averaged together.")
-    offered: int = status_field(0, "Vectors that are here, or in the answer.")
-    missing: int = status_field(0, "Workers whose vectors are missing, or that do not have the answer yet.")
-    answered: bool = status_field(False, "Whether the answer is complete.")
+    label: str = status_field("", "Label of the all-reduce; vectors with the same label are averaged together.")
+    offered: int = status_field(0, "Number of vectors that were received or are included in the result.")
+    missing: int = status_field(
+        0, "Number of workers that have not sent their vector, or have not received the result yet."
+    )
+    answered: bool = status_field(False, "Whether the result is complete.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunStatus:
-    """A run on its server."""
+    """Status of a run, as seen by its server."""
 
-    run_id: str = status_field("", "The run's number, 32 hexadecimal digits.")
-    run_name: str = status_field("", "The run's name as it was given, or the beginning of its number.")
+    run_id: str = status_field("", "ID of the run, 32 hexadecimal digits.")
+    run_name: str = status_field("", "Name of the run, or the first digits of its ID if it has no name.")
     end_marker: str = status_field(
-        "", "Identifies the run's end in model files: its id, followed by its generation if any."
+        "", "Marker of the run's end in model files: the run ID, followed by the generation if there is one."
     )
-    phase: str = status_field("", "waiting, recovering, transferring, syncing, running or finished.", "phase")
-    stop_reason: str = status_field("", "Why the run ends, or empty.")
+    phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
+    stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
     lost_progress: dict[str, str] = status_field(
-        {}, "The workers whose last progress the final model lacks, by name, each with the reason."
+        {}, "Workers whose last progress is missing from the final model, as a map from name to reason."
     )
     progress: float | None = status_field(
         None,
-        "Share of the run that is over, by the limit that it is nearest to; null before it, and without a limit.",
-        "done",
+        "Completed fraction of the run, by the nearest limit; null before the start or without a limit.",
+        "progress",
     )
     eta_s: float | None = status_field(
-        None, "Seconds until its end if it goes on as before; null when nothing tells.", "time left"
+        None, "Estimated seconds until the run finishes; null if there is no estimate.", "time left"
     )
-    elapsed_s: float = status_field(-1.0, "Run time in seconds, from the opening of round 1; -1 before it.", "run time")
-    round: int = status_field(0, "Rounds committed.", "round")
-    term: int = status_field(0, "The server's term: 1, and one more after each recovery.", "term")
-    epochs: float = status_field(0.0, "Epochs trained of the first data set that the workers share; 0 without one.")
-    num_parameters: int = status_field(0, "Size of the model in coordinates; 0 when it is not known yet.", "model")
-    coordinates: int = status_field(0, "Coordinates that the open round carries; 0 without one.", "a round carries")
-    density: float = status_field(0.0, "Share of the model that the open round carries; 0 without one.", "density")
-    wire_dtype: str = status_field("", "What a value of the open round is on the wire; empty without one.", "values")
+    elapsed_s: float = status_field(-1.0, "Run time in seconds since round 1 opened; -1 before the start.", "run time")
+    round: int = status_field(0, "Number of committed rounds.", "round")
+    term: int = status_field(0, "Term of the server, which starts at 1 and increases with each recovery.", "term")
+    epochs: float = status_field(
+        0.0, "Epochs completed on the first dataset that is split among the workers; 0 if there is none."
+    )
+    num_parameters: int = status_field(0, "Number of model parameters (coordinates); 0 if not known yet.", "parameters")
+    coordinates: int = status_field(0, "Number of coordinates in the open round; 0 if no round is open.", "round size")
+    density: float = status_field(
+        0.0, "Fraction of the model that the open round covers; 0 if no round is open.", "density"
+    )
+    wire_dtype: str = status_field("", "Wire dtype of the open round; empty if no round is open.", "wire dtype")
     sync_interval_s: float = status_field(
-        0.0, "Seconds from an ordinary round's opening to the contributions.", "pause"
+        0.0, "Seconds from the opening of an ordinary round until the workers contribute.", "sync interval"
     )
-    round_open_s: float = status_field(0.0, "Seconds since the open round was opened; 0 without one.", "round open for")
+    round_open_s: float = status_field(
+        0.0, "Seconds since the current round opened; 0 if no round is open.", "round age"
+    )
     bytes_in: int = status_field(
         0,
-        "Bytes of messages that this server process has received on members' streams; in a simulation as over the "
-        "links.",
+        "Message bytes that this server process received from workers; in a simulation, the bytes on the links.",
         "from workers",
     )
-    bytes_out: int = status_field(0, "Bytes of messages that it has sent there.", "to workers")
-    first_round: int = status_field(0, "First round that this server process closed, 0 when none yet.")
-    digest: int = status_field(0, "Digest of the consensus.")
-    min_workers: int | None = status_field(None, "Round 1 waits for this many workers; null for no number.")
+    bytes_out: int = status_field(0, "Message bytes that this server process sent to workers.", "to workers")
+    first_round: int = status_field(0, "First round that this server process committed; 0 if there is none yet.")
+    digest: int = status_field(0, "Digest of the global model.")
+    min_workers: int | None = status_field(None, "Number of workers that round 1 waits for; null if not set.")
     heartbeat_s: float = status_field(2.0, "Seconds between two heartbeats of a worker.")
-    protocol_version: int = status_field(0, "Of the protocol that the server speaks.")
-    config: dict[str, Any] = status_field({}, "The run's settings, by the names of the options.")
-    members: tuple[MemberStatus, ...] = status_field((), "The members by slot.")
-    departure_counts: dict[str, int] = status_field({}, "How many members have gone, by reason code.")
-    departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 of them, the oldest first.")
-    rejection_counts: dict[str, int] = status_field(
-        {}, "How many streams and calls were refused, by the error's class."
-    )
-    rejections: tuple[RefusalStatus, ...] = status_field((), "The refusals, the latest first.")
-    averages: tuple[AverageStatus, ...] = status_field((), "One-off averages that some worker still needs.")
+    protocol_version: int = status_field(0, "Protocol version of the server.")
+    config: dict[str, Any] = status_field({}, "Settings of the run, by option name.")
+    members: tuple[MemberStatus, ...] = status_field((), "Status of each worker, ordered by slot.")
+    departure_counts: dict[str, int] = status_field({}, "Number of departures, by reason code.")
+    departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
+    rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
+    rejections: tuple[RefusalStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
+    averages: tuple[AverageStatus, ...] = status_field((), "All-reduces that at least one worker still needs.")
 
 
 def is_fraction(name: str) -> bool:
@@ -213,7 +229,7 @@ def is_fraction(name: str) -> bool:
 
 
 def numbers(part: RunStatus | MemberStatus) -> dict[str, float | None]:
-    """The figures that people see, as far as they are numbers, by their names."""
+    """Return the numeric fields that have a heading, by name."""
     values = {each.name: getattr(part, each.name) for each in fields(part) if each.metadata["heading"]}
     return {name: value for name, value in values.items() if not isinstance(value, str)}
 

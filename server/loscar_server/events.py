@@ -1,23 +1,23 @@
-"""The event log of a server, one JSON line per event, for audits and tests.
+"""The event log of a server, with one JSON line per event, for audits and tests.
 
-A line is written before the event's consequences can reach a worker, so the log of a killed server lacks nothing that a
-worker knows. Successive server processes of a run append to one file. When that has grown beyond its limit, its
-lines move to FILE.1, and replace the lines there.
+A line is written before the consequences of its event can reach a worker, so the log of a killed server contains
+everything that any worker knows. Successive server processes of a run append to the same file. When the file exceeds
+its size limit, its lines replace the contents of FILE.1.
 
-    serving     a process started: pid
-    joined      name, slot, address, ticket
-    gone        name, slot, reason, detail
-    running     rounds are open: position, members, elapsed_s; recovered when the position is not the run's beginning;
-                remainder when the state came with what its rounds still had to carry, and aside: what that holds since
-                its last round (incarnation: its last round aside)
-    round       committed: PLAN, n (members that it was opened for), weights (per part, the fields of `BucketWeights`),
-                digest, previous (digest before it), parts (per part, who is in)
-    aside       the next rounds will carry a contribution that a member made aside: PLAN (of its own round), weights,
-                member, previous (digest of its state before), and position of the run's last round
-    finished    why
-    stepped-down, notice   text
+    serving       A server process started: pid.
+    joined        A worker joined: name, slot, address, ticket.
+    gone          A worker departed: name, slot, reason, detail.
+    running       Training started or resumed: position, members, elapsed_s, recovered (the position is past the start),
+                  has_residual (the state came with its error-feedback residual), async_applied (by incarnation, the
+                  last asynchronous round that was applied to the residual since the last committed round).
+    round         A round was committed: PLAN, n (number of members that it was opened for), weights (`BucketWeights` of
+                  each bucket), digest, previous (digest before the round), buckets (contributors of each bucket).
+    async-update  A straggler's update was applied to the residual: PLAN (of its asynchronous round), weights, member,
+                  previous (digest of the straggler's state before that round), position (of the last committed round).
+    finished, stepped-down, notice
+                  The run finished, the server stepped down, or it logged a notice: text.
 
-All lines have `event`, `time` (seconds since 1970) and `term`. PLAN stands for the fields of `written_plan`.
+Every line has `event`, `time` (Unix time in seconds) and `term`. PLAN stands for the fields of `written_plan`.
 """
 
 from __future__ import annotations

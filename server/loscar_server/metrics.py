@@ -59,7 +59,7 @@ _ERRORS: tuple[type[errors.LoscarError], ...] = (
     errors.ServerLostError,
 )
 KINDS = [error.__name__ for error in _ERRORS]
-"""Kinds of refusals; `LoscarError` stands for all others."""
+"""Error classes that label rejections; `LoscarError` stands for all other classes."""
 
 REASONS = [LATE, *(reason.value for reason in Reason)]
 OUTCOMES = {"included": [COMPLETE], "partial": REASONS, "missed": REASONS, "rejected": KINDS}
@@ -71,7 +71,7 @@ RENAMED = {
     "bytes_in": "received_bytes",
     "bytes_out": "sent_bytes",
 }
-"""Figures of the run's status that have another name as a metric."""
+"""Metric names of the status fields that do not follow the rule in `_unit`."""
 
 _RUN, _MEMBER = ({each.name: each.metadata["text"] for each in fields(kind)} for kind in (RunStatus, MemberStatus))
 
@@ -89,19 +89,19 @@ class ServerMetrics(Collector):
         self._rounds = Counter("loscar_server_rounds", "Rounds committed by this process.", ["kind"], registry=None)
         self._round_seconds = Histogram(
             "loscar_server_round_seconds",
-            "Time from a round's opening to its commit.",
+            "Time from the opening of a round to its commit.",
             buckets=ROUND_SECONDS,
             registry=None,
         )
         self._contributions = Counter(
             "loscar_server_contributions",
-            "Contributions that committed rounds waited for, by what became of them.",
+            "Contributions expected by committed rounds, by outcome and reason.",
             ["outcome", "reason"],
             registry=None,
         )
         self._overlap_steps = Histogram(
             "loscar_server_overlap_steps",
-            "Staleness: steps that a contributor trained between its previous snapshot and its merge.",
+            "Staleness in steps: optimizer steps between a contributor's previous snapshot and its merge.",
             buckets=OVERLAP_STEPS,
             registry=None,
         )
@@ -209,8 +209,10 @@ class ServerMetrics(Collector):
 
     def _about_run(self, status: RunStatus) -> Iterator[Metric]:
         info = {"version": self._version, "protocol_version": str(PROTOCOL_VERSION), "run_id": status.run_id}
-        yield InfoMetricFamily("loscar_server", "Which run this server holds.", info)
-        phases = GaugeMetricFamily("loscar_server_phase", "1 for the phase that the run is in.", labels=["phase"])
+        yield InfoMetricFamily("loscar_server", "Version and run ID of this server.", info)
+        phases = GaugeMetricFamily(
+            "loscar_server_phase", "1 for the current phase of the run, otherwise 0.", labels=["phase"]
+        )
         for phase in Phase:
             phases.add_metric([phase.value], int(status.phase == phase))
         yield phases
@@ -220,7 +222,7 @@ class ServerMetrics(Collector):
 
 
 def _unit(name: str) -> str:
-    """A figure's name with the unit spelled as Prometheus does."""
+    """Return the name of a status field with its unit spelled by the Prometheus conventions."""
     if name.startswith("bytes_"):
         return f"{name.removeprefix('bytes_')}_bytes"
     if is_fraction(name):
@@ -229,30 +231,36 @@ def _unit(name: str) -> str:
 
 
 def _about_members(status: RunStatus) -> Iterator[Metric]:
-    """The mean and the largest value of each figure over the members."""
-    states = GaugeMetricFamily("loscar_server_members", "Workers of the run by state.", labels=["state"])
+    """Yield the number of workers in each state, and the mean and maximum of each numeric member field."""
+    states = GaugeMetricFamily("loscar_server_members", "Number of workers, by state.", labels=["state"])
     for state in (*(state.value for state in STATES), QUARANTINED):
         states.add_metric([state], sum(m.state == state for m in status.members))
     yield states
     for name in numbers(MemberStatus()):
         known = [value for m in status.members if (value := getattr(m, name)) is not None]
         mean, largest = (sum(known) / len(known), max(known)) if known else (math.nan, math.nan)
-        yield GaugeMetricFamily(f"loscar_server_mean_{_unit(name)}", f"Mean over the workers: {_MEMBER[name]}", mean)
-        yield GaugeMetricFamily(f"loscar_server_max_{_unit(name)}", f"Largest of all workers: {_MEMBER[name]}", largest)
+        yield GaugeMetricFamily(f"loscar_server_mean_{_unit(name)}", f"Mean over all workers: {_MEMBER[name]}", mean)
+        yield GaugeMetricFamily(
+            f"loscar_server_max_{_unit(name)}", f"Maximum over all workers: {_MEMBER[name]}", largest
+        )
 
 
 def _about_others(status: RunStatus) -> Iterator[Metric]:
-    departures = CounterMetricFamily("loscar_server_departures", "Members that went.", labels=["reason"])
+    departures = CounterMetricFamily(
+        "loscar_server_departures", "Workers that left the run, by reason.", labels=["reason"]
+    )
     for reason in Reason:
         departures.add_metric([reason.value], status.departure_counts.get(reason, 0))
     yield departures
-    refusals = CounterMetricFamily("loscar_server_rejections", "Streams and calls refused.", labels=["kind"])
+    rejections = CounterMetricFamily(
+        "loscar_server_rejections", "Rejected streams and calls, by error class.", labels=["kind"]
+    )
     kinds = dict.fromkeys(KINDS, 0)
     for name, count in status.rejection_counts.items():
         kinds[kind_of(name)] += count
     for name, count in kinds.items():
-        refusals.add_metric([name], count)
-    yield refusals
+        rejections.add_metric([name], count)
+    yield rejections
 
 
 def kind_of(name: str) -> str:

@@ -164,7 +164,7 @@ def test_a_terminal_without_our_characters_shows_the_same(history: History) -> N
 
 def test_every_part_of_the_page_is_there(history: History) -> None:
     text = re.sub(r"\s+", " ", drawn(history))
-    assert "run mine phase running members 1 active loss 0.2 done 45.0% time left 11 s run time 9 s round 9" in text
+    assert "run mine phase running members 1 active loss 0.2 progress 45.0% time left 11 s run time 9 s round 9" in text
     assert "to workers 9.0 MB rounds/s 1 " in text
     assert "━━━" in text
     assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution pending" in text
@@ -208,7 +208,7 @@ def test_the_last_columns_are_left_out_where_there_is_no_room() -> None:
 
     assert all(heading in headings(250) for heading in COLUMNS.values())
     assert "contributed" not in headings(80)
-    assert all(heading in headings(80) for heading in ("state", "steps", "loss", "waiting", "missed", "round trip"))
+    assert all(heading in headings(80) for heading in ("state", "steps", "loss", "idle", "missed", "RTT"))
 
 
 def test_every_figure_says_what_it_is() -> None:

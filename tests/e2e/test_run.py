@@ -306,7 +306,7 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
         # Redrawn in place: the cursor goes up again.
         terminal.read_until(r"\x1b\[\d*A")
         terminal.read_until(r"round\x1b\[0m \x1b\[1m[1-9]")
-        assert "round trip" in terminal.text, "a heading"
+        assert "RTT" in terminal.text, "a heading"
         children = descendants(terminal.popen.pid)
         terminal.press_ctrl_c()
         terminal.read_until("the run folder is ")

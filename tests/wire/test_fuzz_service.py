@@ -361,5 +361,5 @@ def test_the_status_command_says_who_was_refused(town: Town, processes: Processe
     assert sum(r["count"] for r in status["rejections"]) == sum(status["rejection_counts"].values())
     asking = processes.loscar("status", "--server", town.server.address, "--token", "secret")
     assert asking.wait() == 0
-    [line] = [line for line in asking.out.splitlines() if line.startswith("refused clumsy 127.0.0.1 1 ×, last ")]
+    [line] = [line for line in asking.out.splitlines() if line.startswith("rejected clumsy 127.0.0.1 1 ×, last ")]
     assert "MalformedError: not a protocol message" in line

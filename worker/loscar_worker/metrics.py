@@ -29,19 +29,19 @@ STEPS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
 _COUNTERS: dict[str, tuple[str, Callable[[Session], float]]] = {
     "steps": ("Optimizer steps taken.", lambda s: s.steps),
-    "idle_seconds": ("Time in which training waited for the service, the final round apart.", lambda s: s.idle_s),
-    "overhead_seconds": ("Time that averaging took of the training thread, waits apart.", lambda s: s.service_s),
+    "idle_seconds": ("Time that training waited for synchronization, excluding the final round.", lambda s: s.idle_s),
+    "overhead_seconds": ("Training thread time spent on synchronization, excluding waits.", lambda s: s.service_s),
     "contributions_sent": ("Contributions taken from the model for a round.", lambda s: s.contributions["sent"]),
-    "sent_payload_bytes": ("Encoded values of contributions, without framing.", lambda s: s.bytes_up),
-    "received_payload_bytes": ("Encoded values of averages, without framing.", lambda s: s.bytes_down),
-    "reconnects": ("Times that a lost connection came back.", lambda s: s.reconnects),
+    "sent_payload_bytes": ("Payload bytes of contributions, excluding framing.", lambda s: s.bytes_up),
+    "received_payload_bytes": ("Payload bytes of aggregates, excluding framing.", lambda s: s.bytes_down),
+    "reconnects": ("Reconnections after a lost connection.", lambda s: s.reconnects),
 }
 _GAUGES: dict[str, tuple[str, Callable[[Session], float]]] = {
-    "run_seconds": ("Run time: seconds since the run's first round.", lambda s: s.run_s),
-    "idle_ratio": ("Share of this worker's own run time in which training waited.", lambda s: s.idle_fraction),
+    "run_seconds": ("Seconds since the first round of the run opened.", lambda s: s.run_s),
+    "idle_ratio": ("Fraction of this worker's run time that training spent waiting.", lambda s: s.idle_fraction),
     "round": ("Last round that this worker has committed.", lambda s: s.position.round),
-    "term": ("Server term that closed it.", lambda s: s.position.term),
-    "connected": ("1 while there is a stream to a server, else 0.", lambda s: s.connected),
+    "term": ("Server term of the last committed round.", lambda s: s.position.term),
+    "connected": ("1 while the worker is connected to a server, otherwise 0.", lambda s: s.connected),
 }
 
 
@@ -60,10 +60,10 @@ class WorkerMetrics(Collector):
             return Histogram(f"loscar_worker_{name}", text, buckets=buckets, registry=None)
 
         self._step_seconds = histogram(
-            "step_seconds", "Time of an optimizer step, averaging and waits apart.", STEP_SECONDS
+            "step_seconds", "Duration of an optimizer step, excluding synchronization and waits.", STEP_SECONDS
         )
         self._merge_seconds = histogram(
-            "merge_seconds", "Time that a round's merge took of the training thread.", MERGE_SECONDS
+            "merge_seconds", "Time that the merge of a round blocked the training thread.", MERGE_SECONDS
         )
         self._overlap_steps = histogram(
             "overlap_steps", "Steps from a contribution's snapshot to the merge of its round.", STEPS
@@ -97,7 +97,7 @@ class WorkerMetrics(Collector):
                 yield kind(f"loscar_worker_{name}", text, 0 if session is None else of(session))
         ledger = GaugeMetricFamily(
             "loscar_worker_contributions",
-            "Contributions by what became of them; a recovery can turn one outcome into another.",
+            "Number of contributions, by outcome. A recovery can change the outcome of a contribution.",
             labels=["outcome"],
         )
         for outcome in ("included", "deferred", "outstanding"):
@@ -105,9 +105,9 @@ class WorkerMetrics(Collector):
         yield ledger
         yield GaugeMetricFamily(
             "loscar_worker_rtt_seconds",
-            "Last heartbeat's time to the server and back.",
+            "Round-trip time of the last heartbeat.",
             None if session is None else session.round_trip_s,
         )
         names = {"run_id": "", "worker": ""} if session is None else {"run_id": session.run_id, "worker": session.name}
         info = {"version": self._version, **names}
-        yield InfoMetricFamily("loscar_worker", "Which worker of which run this is; empty before it has joined.", info)
+        yield InfoMetricFamily("loscar_worker", "Version, run ID and worker name (empty before joining).", info)

@@ -16,7 +16,7 @@ class RoundRecord:
         local_steps: steps from the previous merge to the snapshot (0 without a snapshot).
         overlap_steps: steps from the snapshot to the merge.
         snapshot_s: when the snapshot was taken, None without one.
-        received_s: when the answer was ready to be merged.
+        received_s: when the aggregate was ready to be merged.
         merged_s: when the merge was done.
         merge_s: how long the merge blocked the training thread.
         waited_s: how long the training thread waited for the service in this round; 0 for the final one.

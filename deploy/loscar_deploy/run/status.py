@@ -95,6 +95,6 @@ def _print_details(console: Console, status: RunStatus) -> None:
         console.print(f"{d.name} left {span(d.ago_s)} ago: {why}{detail}", highlight=False, markup=False)
     for r in status.rejections:
         peer = " ".join(filter(None, (r.name, r.address))) or "others"
-        text = f"refused {peer} {r.count} ×, last {span(r.ago_s)} ago: {r.kind}: {r.detail}"
+        text = f"rejected {peer} {r.count} ×, last {span(r.ago_s)} ago: {r.kind}: {r.detail}"
         console.print(text, highlight=False, markup=False)
     sys.stdout.flush()

@@ -32,8 +32,8 @@ REASONS: dict[str, str] = {
 DOING = {
     "none": "not in the open round",
     "pending": "contribution pending",
-    "arriving": "contribution partly here",
-    "complete": "contribution here",
+    "arriving": "contribution arriving",
+    "complete": "contribution complete",
     "joining": "joining",
     "suspended": "suspended: it missed a round",
     "silent": "silent",
