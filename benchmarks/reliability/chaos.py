@@ -1,4 +1,4 @@
-"""What becomes of a run whose processes and links fail all the time: `loscar chaos`, seed after seed.
+"""What becomes of a run whose processes and links fail all the time: `tests/support/chaos_run`, seed after seed.
 
 Target: no contribution lost or counted twice, all that each worker has learned in the final model, all models equal to
 the bit, nothing left behind, and an accuracy within one point of a run of equal duration in peace; for every seed.
@@ -15,6 +15,7 @@ next one went on with it. Most of the time all wait for each other, so several r
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -48,10 +49,12 @@ DEADLY += ["server killed,server killed with one worker ahead,server and worker 
 
 def run(seed: int, options: list[str]) -> dict[str, Any]:
     """One chaos run; its verdict."""
-    command = _bench.loscar(["chaos", "--json", "--seed", str(seed), *options])
-    done = subprocess.run([*command, "--log-level", "warning"], stdout=subprocess.PIPE, text=True, check=False)
+    command = [sys.executable, "-m", "chaos_run", "--json", "--log-level", "warning", "--seed", str(seed), *options]
+    paths = [str(_bench.ROOT / "tests" / "support"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment, check=False)
     if not done.stdout:
-        sys.exit(f"loscar chaos with seed {seed} ended with status {done.returncode}")
+        sys.exit(f"the chaos run with seed {seed} ended with status {done.returncode}")
     verdict: dict[str, Any] = json.loads(done.stdout)
     print(
         f"seed {seed}: {verdict['faults_total']} faults, {deaths([verdict])} deaths, {verdict['rounds']} rounds, "

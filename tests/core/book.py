@@ -18,6 +18,8 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+from chaos_run import accounting
+from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
 
 from loscar_core.protocol.history import Included, Lineage, Position, bits
 from loscar_core.protocol.plan import RoundPlan
@@ -28,14 +30,12 @@ from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.ledger import Record
-from loscar_deploy.lab import account
-from loscar_deploy.lab.account import Account, Closed, Content, Doubles, FromAside
 
 Key = tuple[Position, int, frozenset[tuple[bytes, Included]]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Taken(account.Taken):
+class Taken(accounting.Taken):
     """One contribution as its worker took it, with its statistics: NaN where it says that they are as they were."""
 
     statistics: Floats = field(default_factory=lambda: np.empty(0, np.float32))
@@ -73,7 +73,7 @@ class Node:
     statistics: Floats
     table: dict[bytes, Included]
     lineage: Lineage
-    came_in: dict[account.Taken, int]
+    came_in: dict[accounting.Taken, int]
     own: dict[Hashable, Doubles] = field(init=False)
     count: Counter[bytes] = field(init=False)
 
@@ -101,7 +101,7 @@ class Held:
     node: Node
     content: Content
     table: dict[bytes, Included]
-    came_in: set[account.Taken] = field(default_factory=set)
+    came_in: set[accounting.Taken] = field(default_factory=set)
 
 
 class Book:
@@ -114,7 +114,7 @@ class Book:
         self._cut = seed, dimension, statistics, sizes
         self._account = Account(seed, dimension, sizes)
         self._held: dict[int, Held] = {}
-        self._saved: dict[Key, tuple[Content, set[account.Taken]]] = {}
+        self._saved: dict[Key, tuple[Content, set[accounting.Taken]]] = {}
 
     def take(self, taken: Taken) -> None:
         self.taken.setdefault(taken.incarnation, []).append(taken)
@@ -143,7 +143,7 @@ class Book:
             return Held(state, node, content, table)
         self.adoptions += 1
         assert machine.rounds is not None
-        content, came_in = self._saved.get(_key(state), (node.content, set[account.Taken]()))
+        content, came_in = self._saved.get(_key(state), (node.content, set[accounting.Taken]()))
         if machine.rounds.remainder_lost >= state.position.round:
             content, came_in = node.content, set()
         content = content.copy()

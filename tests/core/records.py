@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from chaos_run.audit import Audit, Ending, Evidence, audit
 from cluster import Cluster
 from sim_worker import SimWorker
 
 from loscar_core.protocol.sizes import Sizes
-from loscar_deploy.lab.audit import Audit, Ending, Evidence, audit
 
 
 @dataclass
@@ -33,7 +33,7 @@ class Records:
 
     def audited(self) -> Audit:
         with pytest.MonkeyPatch.context() as patch:  # steps here are of 1, not of 0.01
-            patch.setattr("loscar_deploy.lab.audit.ROUNDING", Cluster.tolerance)
+            patch.setattr("chaos_run.audit.ROUNDING", Cluster.tolerance)
             names = [f"w{i}" for i in range(len(self.evidence.endings))]
             return audit(self.evidence, names, self.seed, self.start, self.sizes)
 

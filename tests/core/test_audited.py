@@ -1,4 +1,4 @@
-"""The audit of `loscar chaos` on random schedules: it passes what is right, and notices what is wrong."""
+"""The audit of `chaos_run` on random schedules: it passes what is right, and notices what is wrong."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from book import Book
 from chaos import Chaos
+from chaos_run.audit import Evidence
 from cluster import Cluster
 from records import Records
 from road import QUICK_S
@@ -22,7 +23,6 @@ from loscar_core.server import effects as fx
 from loscar_core.server.rounds import Rounds
 from loscar_core.worker import settlement
 from loscar_core.worker.open_round import WorkerRound
-from loscar_deploy.lab.audit import Evidence
 
 CARRYING = [fx.TakenIn, fx.RoundCommitted]
 MINORITIES = Chaos(cut=0.004, kill=0.01, kills=6, barely=True, statistics=(0,), final=FinalRound.NONE)

@@ -121,7 +121,6 @@ TRIED = {
     "server": [],
     "worker": ["--task", "tiny_task:Tiny", "--server", NOBODY],
     "loadtest": [],
-    "chaos": [],
     "invite": [],
 }
 
@@ -301,8 +300,6 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
     assert "--server 'x': expected HOST:PORT" in refused(3, "status", "--json", "--server", "x")
     assert "--server-key needs --server-cert" in refused(3, "doctor", "--json", "--server-key", tmp_path)
     assert not list(tmp_path.iterdir())
-    assert "--seconds '-1' is below 0" in refused(3, "chaos", "--json", "--seconds", "-1")
-    assert "--faults 0 is outside (0, ∞)" in refused(3, "chaos", "--json", "--faults", "0")
     assert "--churn-every '0s' must be above 0" in refused(3, "simulate", "--churn", "0.1", "--churn-every", "0s")
     few = ["simulate", "--json", "--task", "tiny_task:Tiny"]
     assert "churn 2 is outside [0, 1]" in refused(3, *few, "--churn", "2")
@@ -313,7 +310,6 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
     ("package", "command", "extra"),
     [
         ("torch", "simulate", "worker"),
-        ("psutil", "chaos", "lab"),
         ("matplotlib", "compare", "lab"),
         ("matplotlib", "report RUN", "lab"),
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),

@@ -20,6 +20,8 @@ from loscar_core.errors import ReplicaDivergedError
 from loscar_server.checkpoint import Checkpoints
 from loscar_server.events import read_events
 
+SUPPORT = Path(__file__).parents[1] / "support"
+
 pytestmark = pytest.mark.timeout(120)
 
 
@@ -245,9 +247,9 @@ def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
     """Stopped, it is waited for once, then suspended, then gone; continued, it comes back and what it had goes out.
     Stopped again, it has its name until the lease is over; then another process gets that."""
     server = processes.server(*crew.flags, "--workers", "3", "--lease", "3s", "--round-cap", "1s")
-    command = ["-m", "loscar_deploy.lab.chaos_worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
+    command = ["-m", "chaos_run.worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
     command += ["--workers", "3", "--folder", str(crew.folder), "--seed", str(CONFIG.seed), "--step-time", "0.01"]
-    process = processes.python(*command)
+    process = processes.python(*command, PYTHONPATH=str(SUPPORT))
     crew.join(dict.fromkeys(("w0", "w1"), server.address))
     rounds_go_on(crew, server)
 
@@ -270,7 +272,7 @@ def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
     crew.train_until(lambda: state() == "active", "it is back")
     rounds_go_on(crew, server)
     process.signal(signal.SIGSTOP)
-    again = processes.python(*command)
+    again = processes.python(*command, PYTHONPATH=str(SUPPORT))
     crew.train_until(lambda: len(events(crew, "gone")) == 2, "the old one is gone")
     process.signal(signal.SIGKILL)
     crew.train_until(lambda: state() == "active", "the new one takes part")

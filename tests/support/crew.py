@@ -14,12 +14,12 @@ from typing import Any
 
 import numpy as np
 import torch
+from chaos_run.audit import Audit, Evidence, audit
+from chaos_run.audit_log import AuditLog
 from processes import wait_until
 
 import loscar
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_deploy.lab.audit import Audit, Evidence, audit
-from loscar_deploy.lab.books import Books
 from loscar_deploy.links.link import LinkProxy
 from loscar_deploy.links.spec import LinkSpec
 from loscar_wire.transport import parse_address
@@ -45,7 +45,7 @@ class Crew:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.sessions: dict[str, loscar.Session] = {}
-        self.books: dict[str, Books] = {}
+        self.books: dict[str, AuditLog] = {}
         self.resting: set[str] = set()
         """Who does not train for the time being."""
         self._models: dict[str, torch.nn.Module] = {}
@@ -68,7 +68,7 @@ class Crew:
         def one(name: str) -> loscar.Session:
             model = self._models[name] = mlp((64, 64, 10))
             model.load_state_dict(self._model.state_dict())
-            books = self.books[name] = Books(self.folder, name, model)
+            books = self.books[name] = AuditLog(self.folder, name, model)
             return loscar.join(servers[name], model, name=name, observer=books, **options)
 
         with ThreadPoolExecutor(len(servers)) as pool:

@@ -26,7 +26,6 @@ COMMANDS = {
     "evaluate": "a saved model on the task's test data",
     "invite": "a ticket for another machine, or the end of one",
     "doctor": "looks for what usually goes wrong, and names it",
-    "chaos": "kills, stops and cuts off the processes of a run, and balances its books",
 }
 """The modules' names, with one line of help each."""
 

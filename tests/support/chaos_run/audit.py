@@ -2,8 +2,8 @@
 
 It compares three independent records: the server's event log lists who is in each committed round, the workers' books
 hold the contributions themselves, and at the end each worker writes its model and the sum of what it has learned (see
-`books`). From these it finds the history of the final state along the digest chain, works out each state anew (see
-`account`), and checks
+`audit_log`). From these it finds the history of the final state along the digest chain, works out each state anew (see
+`accounting`), and checks
 
 - replicas: all workers hold the same state, and after a final round their models are this state, to the bit;
 - rounds: each round's digest is that of the contributions that the server says are in it, each of them once;
@@ -26,11 +26,11 @@ from typing import Any
 
 import numpy as np
 
+from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
+from chaos_run.audit_log import read_sent
 from loscar_core.codec.values import ValueType
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.sizes import Sizes
-from loscar_deploy.lab.account import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
-from loscar_deploy.lab.books import read_sent
 from loscar_server.events import read_events, read_plan, read_weights
 
 Event = dict[str, Any]
@@ -50,7 +50,7 @@ class Ending:
 
     Attributes:
         values: the contents of its JSON file.
-        live, anchor, learned: see `books`.
+        live, anchor, learned: see `audit_log`.
     """
 
     values: dict[str, Any]
@@ -69,7 +69,7 @@ class Evidence:
 
     Attributes:
         events: the server's event log.
-        sent: every contribution, by the name of its file, see `books`.
+        sent: every contribution, by the name of its file, see `audit_log`.
         endings: of the workers that ended properly.
     """
 

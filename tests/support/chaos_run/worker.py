@@ -10,11 +10,11 @@ from typing import Any
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from chaos_run.audit_log import AuditLog
 from loscar_core.errors import LoscarError
 from loscar_deploy.common import logs
 from loscar_deploy.common import options as o
 from loscar_deploy.common.options import with_file
-from loscar_deploy.lab.books import Books
 from loscar_deploy.run.children import exit_with_parent
 from loscar_worker.app import run_worker
 from loscar_worker.options import WorkerOptions
@@ -23,11 +23,11 @@ from loscar_worker.session import Session
 
 def run(options: WorkerOptions, folder: Path) -> int:
     """Run one worker process to its end; returns its exit status."""
-    kept: list[Books] = []
+    kept: list[AuditLog] = []
     joined: list[Session] = []
 
-    def books_of(model: nn.Module, saved: dict[str, Any] | None) -> Books:
-        books = Books(folder, str(options.name), model, saved)
+    def books_of(model: nn.Module, saved: dict[str, Any] | None) -> AuditLog:
+        books = AuditLog(folder, str(options.name), model, saved)
         register_optimizer_step_pre_hook(books.stepping)
         register_optimizer_step_post_hook(books.stepped)
         kept.append(books)
@@ -40,7 +40,7 @@ def run(options: WorkerOptions, folder: Path) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="loscar chaos worker")
+    parser = argparse.ArgumentParser(prog="python -m chaos_run.worker")
     o.add(parser, WorkerOptions)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--exit-with-parent", action="store_true")

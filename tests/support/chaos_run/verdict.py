@@ -1,4 +1,4 @@
-"""`loscar chaos`: a run on this machine whose processes and links fail at random, and its audit.
+"""Runs a training on this machine whose processes and links fail at random, audits it, and reports the verdict.
 
 The run has real processes: a server that is restarted whenever it dies (alternately with and without its checkpoints),
 and workers behind one link proxy each. For some time, processes are killed or stopped, and links are cut or reset, at
@@ -14,10 +14,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from chaos_run.faults import plan_faults
+from chaos_run.options import ChaosOptions
+from chaos_run.runner import ChaosRun
 from loscar_core.errors import LoscarError
-from loscar_deploy.lab.chaos_faults import plan_faults
-from loscar_deploy.lab.chaos_run import ChaosRun
-from loscar_deploy.lab.options import ChaosOptions
 from loscar_wire.files import write_json
 
 ACCURACY_MARGIN = 0.01
@@ -39,7 +39,7 @@ async def execute(options: ChaosOptions) -> dict[str, Any]:
 async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     import torch
 
-    from loscar_deploy.lab.audit import Audit, Evidence, audit
+    from chaos_run.audit import Audit, Evidence, audit
     from loscar_worker.model import ModelView
     from loscar_worker.tasks import load_task
 

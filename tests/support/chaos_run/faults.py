@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from loscar_deploy.lab.options import KINDS, ChaosOptions
+from chaos_run.options import KINDS, ChaosOptions
 
 LEASE_S = 5.0
 """The run's lease; a few faults last longer than that."""

@@ -26,10 +26,10 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
+from chaos_run.accounting import Taken
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.ledger import Record
 from loscar_core.worker.updates import Moved, Reset, Update
-from loscar_deploy.lab.account import Taken
 from loscar_server.events import read_plan, written_plan
 from loscar_wire.files import write_json
 from loscar_wire.saved import decode_worker
@@ -63,7 +63,7 @@ def write_sent(file: int, record: Record, base: int) -> None:
     os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes() + chosen)
 
 
-class Books:
+class AuditLog:
     """An `Observer` that sums up what a worker learns, and writes down what it contributes.
 
     Args:

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from chaos_run.audit_log import AuditLog, read_sent, write_sent
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar_core.codec.values import ValueType
@@ -15,7 +16,6 @@ from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.selection.select import SelectionKind
 from loscar_core.worker.ledger import Record
 from loscar_core.worker.updates import Averaged, Moved, Reset, Update
-from loscar_deploy.lab.books import Books, read_sent, write_sent
 from loscar_worker.tasks.models import mlp
 
 SIZE = 4 * 2 + 2
@@ -52,7 +52,7 @@ class Trained:
 
     def __init__(self, folder: Path) -> None:
         self.model = mlp((4, 2))
-        self.books = Books(folder, "w0", self.model)
+        self.books = AuditLog(folder, "w0", self.model)
 
     def change(self, by: float) -> None:
         with torch.no_grad():

@@ -17,11 +17,11 @@ from typing import Any
 
 import psutil
 
+from chaos_run.faults import LEASE_S, Fault, killable_workers
+from chaos_run.options import ChaosOptions
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.options import written
-from loscar_deploy.lab.chaos_faults import LEASE_S, Fault, killable_workers
-from loscar_deploy.lab.options import ChaosOptions
 from loscar_deploy.links.link import LinkProxy
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.run.children import Child, Children
@@ -194,7 +194,7 @@ class ChaosRun:
         }
         if slot in killable_workers(options) and slot % 2 == 0:  # resumed from its state
             settings |= {"state": str(folder / f"{process.name}.state"), "state_every": "1s"}
-        return "loscar_deploy.lab.chaos_worker", settings
+        return "chaos_run.worker", settings
 
     async def _supervise(self, process: Process) -> None:
         """Keep a process running; report a failure if it dies without a fault."""

@@ -1,0 +1,45 @@
+"""Kills, pauses and disconnects the processes of a run at random, and audits the result."""
+
+from __future__ import annotations
+
+import sys
+from argparse import ArgumentParser
+
+import uvloop
+
+from chaos_run.options import ChaosOptions
+from chaos_run.verdict import execute, print_verdict
+from loscar_core.errors import LoscarError
+from loscar_core.protocol.config import RunConfig
+from loscar_deploy.common import logs
+from loscar_deploy.common import options as o
+from loscar_deploy.common.strict_json import print_json
+
+SETTINGS = ("density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
+"""Fields of `RunConfig` that the command line can set. The others keep their defaults."""
+
+
+def main() -> int:
+    """Run the chaos test and return the exit code, which is 0 if the audit passed."""
+    parser = ArgumentParser(prog="python -m chaos_run", description=__doc__)
+    parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
+    o.add(parser, ChaosOptions)
+    o.add_json(parser)
+    o.add(parser.add_argument_group("the run"), RunConfig, *SETTINGS)
+    args = parser.parse_args()
+    logs.configure(args.log_level, "text")
+    try:
+        config = RunConfig(**o.read(RunConfig, args, *SETTINGS))
+        verdict = uvloop.run(execute(ChaosOptions(**o.read(ChaosOptions, args), config=config)))
+    except LoscarError as error:
+        logs.say(error)
+        return error.exit_code
+    if args.json:
+        print_json(verdict)
+    else:
+        print_verdict(verdict)
+    return 0 if verdict["passed"] else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
