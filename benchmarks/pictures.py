@@ -98,7 +98,7 @@ def losses(scratch: Path) -> Figure:
     for density in DENSITIES:
         for number, (label, flags) in enumerate(variants.items()):
             common = ["--link", LOSSES_LINK, "--density", density, "--duration", f"{LOSSES_S}s"]
-            found = run(scratch / f"{density}-{number}", label, *common, "--evaluate-every", "1", *flags)
+            found = run(scratch / f"{density}-{number}", label, *common, "--eval-every", "1", *flags)
             series.setdefault(f"density {density}", []).append((label, found, number))
     figure = plots.loss_figure(series, "seconds", None)
     assert figure is not None

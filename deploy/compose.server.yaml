@@ -9,7 +9,7 @@ services:
     environment:
       LOSCAR_SECURITY: >-
         --advertise ${LOSCAR_ADVERTISE:?set it to this machine's address, as the others reach it}
-        --tickets /var/lib/loscar/checkpoints
+        --credentials-dir /var/lib/loscar/checkpoints
       # For commands in this container, such as the health check.
       LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/ticket"
     ports:

@@ -43,13 +43,13 @@ services:
       --listen 0.0.0.0:50051
       --run-id ${LOSCAR_RUN_ID:-loscar}
       --shard 0/2
-      --workers ${LOSCAR_WORKERS:-3}
+      --min-workers ${LOSCAR_WORKERS:-3}
       --density ${LOSCAR_DENSITY:-auto}
       --sync-interval ${LOSCAR_SYNC_INTERVAL:-auto}
       --rounds ${LOSCAR_ROUNDS:-200}
       --seed ${LOSCAR_SEED:-0}
       --linger ${LOSCAR_LINGER:-30s}
-      --checkpoints /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
+      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
       --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
       --resume
       ${LOSCAR_SERVER_ARGS:-}
@@ -62,12 +62,12 @@ services:
       --listen 0.0.0.0:50051
       --run-id ${LOSCAR_RUN_ID:-loscar}
       --shard 1/2
-      --workers ${LOSCAR_WORKERS:-3}
+      --min-workers ${LOSCAR_WORKERS:-3}
       --density ${LOSCAR_DENSITY:-auto}
       --sync-interval ${LOSCAR_SYNC_INTERVAL:-auto}
       --seed ${LOSCAR_SEED:-0}
       --linger ${LOSCAR_LINGER:-30s}
-      --checkpoints /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
+      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
       --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
       --resume
       ${LOSCAR_SERVER_ARGS:-}

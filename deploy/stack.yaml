@@ -66,7 +66,7 @@ services:
       --rounds ${LOSCAR_ROUNDS:-200}
       --seed ${LOSCAR_SEED:-0}
       --linger ${LOSCAR_LINGER:-30s}
-      --checkpoints /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
+      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
       --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
       --resume
       ${LOSCAR_SERVER_ARGS:-}

@@ -49,7 +49,7 @@ class Worker:
 def run(workers: list[Worker], rounds: int) -> float:
     """Returns how many seconds it would take if messages arrived every 10 ms."""
     now = 0.0
-    server = ServerMachine(RunConfig(rounds=rounds), ServerLimits(workers=len(workers)), b"a run in memory!", now)
+    server = ServerMachine(RunConfig(rounds=rounds), ServerLimits(min_workers=len(workers)), b"a run in memory!", now)
     messages = deque((peer, worker.engine.hello()) for peer, worker in enumerate(workers))
     while messages:
         peer, message = messages.popleft()

@@ -2,7 +2,7 @@
 
 It fits 64 weights and a bias, as `torch.nn.Linear(64, 1)` would, so the official worker can join the same run.
 
-    loscar server --listen 127.0.0.1:50051 --workers 2 --duration 1m
+    loscar server --listen 127.0.0.1:50051 --min-workers 2 --duration 1m
     python examples/smallest_worker.py 127.0.0.1:50051 first
 """
 

@@ -184,7 +184,7 @@ class DivergedError(ProtocolError):
     exit_code = 13
     hint = (
         "the training diverged: check this worker's learning rate and data, or clip gradients; if its large updates "
-        "are intended, raise the server's --norm-bound"
+        "are intended, raise the server's --divergence-factor"
     )
 
 

@@ -1,7 +1,7 @@
 """Options: fields of the configuration's dataclasses, with their help texts and bounds.
 
 The command line, its help and completion, configuration files and docs/cli.md are made from these fields. A field's
-name says its unit: `lease_s` is a duration, `average_bytes` a size in bytes.
+name says its unit: `worker_timeout_s` is a duration, `average_bytes` a size in bytes.
 """
 
 from __future__ import annotations

@@ -213,7 +213,7 @@ def test_the_example_of_ones_own_loop_runs(tmp_path: Path) -> None:
     script.write_text(example, encoding="utf-8")
     environment = dict(os.environ, OMP_NUM_THREADS="1")
     command = [sys.executable, "-m", "loscar_deploy", "server", "--listen", "127.0.0.1:0", "--json"]
-    command += ["--workers", "2", "--rounds", "5", "--local-steps", "5", "--linger", "0s"]
+    command += ["--min-workers", "2", "--rounds", "5", "--local-steps", "5", "--linger", "0s"]
     processes: list[subprocess.Popen[str]] = []
 
     def start(arguments: list[str]) -> subprocess.Popen[str]:

@@ -59,14 +59,14 @@ class Wait:
 LISTENS = "listening on"
 HERE = {"127.0.0.1:50051": "127.0.0.1:{port}"}
 SERVER = {"0.0.0.0:50051": "127.0.0.1:{port}", "0.0.0.0:8080": "127.0.0.1:0", "--duration 10m": "--rounds 4"}
-SERVER["--workers 3"] = "--workers 1"
+SERVER["--min-workers 3"] = "--min-workers 1"
 SAVED = (
-    "loscar server --listen 127.0.0.1:50051 --run-id mine --workers 2 --duration 10m --checkpoints checkpoints "
-    "--checkpoint-every 30s"
+    "loscar server --listen 127.0.0.1:50051 --run-id mine --min-workers 2 --duration 10m "
+    "--checkpoint-dir checkpoints --checkpoint-every 30s"
 )
 SOON = {"--checkpoint-every 30s": "--checkpoint-every 1s"}
 TRAIN = "loscar worker --server 127.0.0.1:50051 --name {} --state {}.state --state-every 30s"
-SHORT = "--duration 3s --workers 2"
+SHORT = "--duration 3s --min-workers 2"
 
 SAVED_FILES = {"spirals.py": "tasks.md", "elastic.py": "methods.md"}
 """What the reader has saved from which page."""
@@ -74,8 +74,8 @@ SAVED_FILES = {"spirals.py": "tasks.md", "elastic.py": "methods.md"}
 SCENARIOS = {
     "quickstart": (
         Step(
-            "loscar server --listen 0.0.0.0:50051 --run-id first-run --workers 3 --duration 10m --linger 30m "
-            "--checkpoints checkpoints --dashboard 0.0.0.0:8080",
+            "loscar server --listen 0.0.0.0:50051 --run-id first-run --min-workers 3 --duration 10m --linger 30m "
+            "--checkpoint-dir checkpoints --dashboard 0.0.0.0:8080",
             SERVER,
             more="--advertise 127.0.0.1",
             says="Further tickets",

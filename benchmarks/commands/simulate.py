@@ -33,7 +33,7 @@ def timed(workers: int, rounds: int, interval_s: float, *, separate: bool) -> tu
     """Processor seconds until the first merge and after it, and the result."""
     config = RunConfig(rounds=rounds, density=1.0, value_type=ValueType.FLOAT32, sync_interval_s=interval_s)
     links = parse_links("rtt=100ms,rate=20mbit", workers)
-    limits = ServerLimits(workers=workers, lease_s=60.0, heartbeat_s=2.0, max_members=4096)
+    limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=2.0, max_workers=4096)
     plan = SimulationPlan(
         load_task("digits"), config, workers, links, (0.01,) * workers, limits=limits, separate=separate
     )

@@ -123,7 +123,17 @@ def train(maker: Callable[[nn.Module], torch.optim.Optimizer], half: int | None,
 
 def joined(maker: Callable[[nn.Module], torch.optim.Optimizer]) -> list[float]:
     """The two workers' test losses."""
-    options = ["--listen", "127.0.0.1:0", "--json", "--workers", "2", "--max-steps", str(STEPS), "--log-level", "error"]
+    options = [
+        "--listen",
+        "127.0.0.1:0",
+        "--json",
+        "--min-workers",
+        "2",
+        "--max-steps",
+        str(STEPS),
+        "--log-level",
+        "error",
+    ]
     options += PACE.split()
     with subprocess.Popen(_bench.loscar(["server", *options]), stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None

@@ -113,7 +113,7 @@ async def over_links(address: str, plan: LoadPlan) -> Measured:
 
 
 def measure(name: str, selection: str, density: float, dtype: str, coordinates: int, rounds: int) -> dict[str, Any]:
-    flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", str(WORKERS)]
+    flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", str(WORKERS)]
     flags += ["--density", str(density), "--selection", selection, "--wire-dtype", dtype]
     flags += ["--final-round", "none", "--linger", "0s"]
     server = subprocess.Popen(_bench.loscar(flags), stdout=subprocess.PIPE, text=True)

@@ -136,8 +136,17 @@ class Trial(Processes):
 
     def serve(self) -> None:
         """Start the server, or start it again."""
-        flags = ["server", "--listen", self.address or "127.0.0.1:0", "--json", "--log-level", "info", "--workers", "2"]
-        flags += ["--checkpoints", str(self._folder / "checkpoints"), "--resume", "--run-id", "billion"]
+        flags = [
+            "server",
+            "--listen",
+            self.address or "127.0.0.1:0",
+            "--json",
+            "--log-level",
+            "info",
+            "--min-workers",
+            "2",
+        ]
+        flags += ["--checkpoint-dir", str(self._folder / "checkpoints"), "--resume", "--run-id", "billion"]
         self.server = self.start(_bench.loscar(flags))
         self._own, self._bytes = OwnMemory(self.server.pid), 0  # from before it reads its checkpoint
         self.address = json.loads(self.server.stdout.readline())["listening"]

@@ -142,8 +142,8 @@ async def stop(address: str) -> None:
 def measure(parameters: int, link: str, options: list[str], training: list[str]) -> dict[str, Any]:
     """The figures of one run, with these options of the server and of the workers."""
     with tempfile.TemporaryDirectory() as folder, Processes() as processes:
-        flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", "2"]
-        flags += ["--linger", "0s", "--checkpoints", folder, "--checkpoint-every", "10s"]
+        flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", "2"]
+        flags += ["--linger", "0s", "--checkpoint-dir", folder, "--checkpoint-every", "10s"]
         server = processes.start(_bench.loscar([*flags, *options]))
         address = json.loads(server.stdout.readline())["listening"]
         own, server_most, workers = OwnMemory(server.pid), [], []

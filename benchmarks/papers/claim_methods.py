@@ -33,7 +33,7 @@ METHODS = {
 def measure(method: str, seed: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
         flags = ["--link", "rtt=200ms,rate=5mbit", "--slowdown", "1,1,1,2", "--duration", "25s", "--seed", str(seed)]
-        flags += ["--target-loss", str(LOSS), "--evaluate-every", "2", "--method", method, *METHODS[method]]
+        flags += ["--target-loss", str(LOSS), "--eval-every", "2", "--method", method, *METHODS[method]]
         summary = _bench.run_summary(flags, Path(scratch) / "run")
     kept = ("seconds_to_target", "wall_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction")
     traffic = sum(summary["bytes_up"]) + sum(summary["bytes_down"])

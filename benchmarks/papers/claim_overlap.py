@@ -37,7 +37,7 @@ def measure(task: str, workers: int, target: float, overlap: str, seed: int, mor
         flags += ["--local-steps", str(LOCAL), "--overlap-steps", overlap, "--step-time", f"{STEP_MS}ms"]
         flags += ["--aggregation", "mean"]  # the paper's
         flags += ["--link", f"rtt={ROUND_TRIP_MS}ms,rate=10mbit", "--target-loss", str(target)]
-        flags += ["--duration", "180s", "--evaluate-every", "1", "--seed", str(seed), *more]
+        flags += ["--duration", "180s", "--eval-every", "1", "--seed", str(seed), *more]
         summary = _bench.run_summary(flags, Path(scratch) / "run")
     kept = ("seconds_to_target", "wall_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
     return {"task": task, "overlap_steps": overlap, "seed": seed, **{key: summary[key] for key in kept}}

@@ -32,7 +32,7 @@ def measure(mode: str, seed: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
         flags = ["--workers", "4", "--slowdown", "1,2,3,4", "--step-time", "15ms", "--link", "rtt=100ms,rate=20mbit"]
         flags += ["--aggregation", "mean"]  # the paper's
-        flags += ["--target-loss", str(TARGET), "--duration", "180s", "--evaluate-every", "1", "--seed", str(seed)]
+        flags += ["--target-loss", str(TARGET), "--duration", "180s", "--eval-every", "1", "--seed", str(seed)]
         summary = _bench.run_summary([*flags, *MODES[mode]], Path(scratch) / "run")
     kept = ("seconds_to_target", "wall_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
     return {"mode": mode, "seed": seed, **{key: summary[key] for key in kept}}

@@ -64,7 +64,7 @@ DEFAULTS = {
     "small": {"batch": 8, "steps": 1200, "lr": 2e-3, "megabytes": 20},
     "large": {"batch": 16, "steps": 20_000, "lr": 6e-4, "megabytes": 100},
     "pretrained": {"batch": 2, "steps": 24, "lr": 1e-4, "megabytes": 2, "tested": 1 << 12, "diloco_steps": 12}
-    | {"link": "rtt=50ms,rate=100mbit", "evaluate_every": 0, "size": "pretrained"},
+    | {"link": "rtt=50ms,rate=100mbit", "eval_every": 0, "size": "pretrained"},
 }
 PROSE = re.compile(r'^[ \t]*(#.*|[rR]?"""[\s\S]*?""")[ \t]*\n|  #.*', re.MULTILINE)
 """Comments and docstrings. Some code is taken for one, after a string that ends on a line of its own."""
@@ -224,7 +224,7 @@ def ring(size: int, times: int, links: Sequence[LinkSpec]) -> dict[str, float]:
 def with_loscar(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     """`loscar run`; its folder is `run`."""
     flags = {"task": "benchmarks.races.language_model:Text", "data-dir": folder, "max-steps": options.steps}
-    flags |= {"slowdown": 1, "step-time": 0, "evaluate-every": options.evaluate_every, "batch-size": options.batch}
+    flags |= {"slowdown": 1, "step-time": 0, "eval-every": options.eval_every, "batch-size": options.batch}
     flags |= {name: getattr(options, name) for name in ("workers", "link", "device", "lr")}
     summary = _bench.run_summary([f"--{name}={value}" for name, value in flags.items()], folder / "run")
     per_step = options.batch * SIZES[options.size]["context"]
@@ -287,7 +287,7 @@ def options_of() -> argparse.Namespace:
     parser.add_argument("--megabytes", type=float, help="of code")
     parser.add_argument("--tested", type=int, default=1 << 14, help="tokens at the text's end to test with")
     parser.add_argument("--diloco-steps", type=int, default=50, help="between DiLoCo's averages (default 50)")
-    parser.add_argument("--evaluate-every", type=int, default=100, help="rounds between tests (default 100)")
+    parser.add_argument("--eval-every", type=int, default=100, help="rounds between tests (default 100)")
     parser.add_argument("--price", type=float, default=0.0, help="of an hour of a device")
     parser.add_argument("--price-gb", type=float, default=0.0, help="of a gigabyte of traffic")
     options = parser.parse_args()

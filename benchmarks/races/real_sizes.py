@@ -82,8 +82,8 @@ def product(options: argparse.Namespace, aggregation: Aggregation, machines: int
     """One run of LOSCAR, or of one machine."""
     weight = options.params / sum(p.numel() for p in new_model().parameters())
     seconds, steps_s = options.steps * STEP_S, steps_of(machines, STEP_S, SLOW)
-    config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, evaluate_every=options.evaluate_every)
-    limits = ServerLimits(machines, lease_s=1e9, round_cap_s=1e9, sizes=sizes_of(weight))
+    config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, evaluate_every=options.eval_every)
+    limits = ServerLimits(machines, worker_timeout_s=1e9, round_timeout_s=1e9, sizes=sizes_of(weight))
     large = {"limits": limits, "max_virtual_s": 1e9, "value_weight": weight}
     result, curve = simulated(config, options.lr, steps_s, parse_links(options.link, machines), **large)
     assert result.tuning is not None
@@ -262,7 +262,7 @@ def main() -> int:
     parser.add_argument("--lr", type=float, default=1e-3, help="learning rate (default .001, the best for one machine)")
     parser.add_argument("--seeds", default="0,1,2", help="default 0,1,2")
     parser.add_argument("--ways", default=",".join(WAYS), help="default all of them")
-    parser.add_argument("--evaluate-every", type=int, default=EVALUATED, help="rounds between tests (default 100)")
+    parser.add_argument("--eval-every", type=int, default=EVALUATED, help="rounds between tests (default 100)")
     parser.add_argument("--grid", action="store_true", help="several machines, models and links, one seed")
     options = parser.parse_args()
     if options.grid:

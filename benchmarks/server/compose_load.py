@@ -96,7 +96,7 @@ def stack_with(engine: Engine, **settings: str) -> Iterator[Stack]:
 
 def load(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
     """`loscar loadtest` in a worker's container, against the server's."""
-    flags = f"--workers {SYNTHETIC} --density {DENSITY} --final-round none"
+    flags = f"--min-workers {SYNTHETIC} --density {DENSITY} --final-round none"
     with stack_with(engine, LOSCAR_ROUNDS="1000000", LOSCAR_SERVER_ARGS=flags) as stack:
         stack.up("server")
         stack.status_when(lambda s: True, "the server answers")
@@ -114,7 +114,7 @@ def train(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
     """A real training; its workers are told apart by their limits."""
     links = dict.fromkeys(("LOSCAR_LINK", "LOSCAR_LINK_SLOW", "LOSCAR_LINK_SLOWER"), case.link)
     cpus = {"LOSCAR_CPUS": "0.6", "LOSCAR_CPUS_SLOW": "0.3", "LOSCAR_CPUS_SLOWER": "0.15"}
-    flags = f"--workers {WORKERS} --events {EVENTS}"
+    flags = f"--min-workers {WORKERS} --event-log {EVENTS}"
     with stack_with(
         engine, LOSCAR_ROUNDS=str(rounds), LOSCAR_LINGER="10m", LOSCAR_SERVER_ARGS=flags, **links, **cpus
     ) as stack:

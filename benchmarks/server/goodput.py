@@ -50,7 +50,7 @@ def ours(
         more: options of the server.
         selection, density: the same for the clients.
     """
-    flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", str(CLIENTS)]
+    flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", str(CLIENTS)]
     flags += [*more, "--final-round", "none", "--linger", "0s"]
     server = subprocess.Popen(_bench.loscar(flags), stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None

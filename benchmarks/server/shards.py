@@ -94,7 +94,7 @@ async def client(number: int, addresses: list[str], pids: list[int], dimension: 
 def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, Any]:
     """A turn: rounds a second, and processor seconds a round of the clients and of each server."""
     selection, density, _ = CASES[case]
-    flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", str(CLIENTS)]
+    flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", str(CLIENTS)]
     flags += ["--density", str(density), "--selection", selection, "--final-round", "none", "--linger", "0s"]
     flags += ["--wire-dtype", "float32"]
     servers: list[subprocess.Popen[str]] = []

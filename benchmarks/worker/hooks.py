@@ -66,7 +66,7 @@ def main() -> int:
     logging.getLogger("loscar").setLevel("ERROR")
     model = nn.Sequential(*(nn.Linear(60, 60) for _ in range(74)))
     optimizer = Idle(model.parameters(), {})
-    command = ["server", "--listen", "127.0.0.1:0", "--json", "--workers", "1", "--duration", "1h", *PACE.split()]
+    command = ["server", "--listen", "127.0.0.1:0", "--json", "--min-workers", "1", "--duration", "1h", *PACE.split()]
     with subprocess.Popen(
         _bench.loscar([*command, "--log-level", "error"]), stdout=subprocess.PIPE, text=True
     ) as server:

@@ -97,7 +97,7 @@ def evaluate(figures: dict[str, Any]) -> dict[str, Any]:
 
 def measure(pace: list[str], steps: int) -> list[dict[str, Any]]:
     environment = dict(os.environ, OMP_NUM_THREADS="1")
-    options = ["--listen", "127.0.0.1:0", "--workers", str(WORKERS), "--json", "--log-level", "warning"]
+    options = ["--listen", "127.0.0.1:0", "--min-workers", str(WORKERS), "--json", "--log-level", "warning"]
     options += ["--density", str(DENSITY), *pace, "--overlap-steps", "auto"]
     options += ["--final-round", "none", "--linger", "1s"]
     server = subprocess.Popen(_bench.loscar(["server", *options]), stdout=subprocess.PIPE, text=True, env=environment)

@@ -65,7 +65,7 @@ def run_with_a_second_worker() -> Iterator[str]:
         return out.readline()
 
     try:
-        flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--workers", "2"]
+        flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", "2"]
         flags += ["--density", str(DENSITY), "--local-steps", "1", "--overlap-steps", "auto"]
         server = json.loads(first_line([*flags, "--final-round", "none", "--linger", "0s"]))["listening"]
         addresses = []

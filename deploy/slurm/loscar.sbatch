@@ -109,7 +109,7 @@ start_server() {
     mkfifo "$scratch/listening"
     # shellcheck disable=SC2086  # options are split on purpose
     python3 -c "$shielded" "$program" server --listen "${LOSCAR_LISTEN:-0.0.0.0:0}" --run-id "$run" \
-        --rounds 2000 --linger 2m --json --checkpoints "$folder/checkpoints" --resume \
+        --rounds 2000 --linger 2m --json --checkpoint-dir "$folder/checkpoints" --resume \
         --token-file "$folder/token" ${LOSCAR_SERVER_SECURITY---insecure} ${LOSCAR_SERVER_ARGS:-} \
         >"$scratch/listening" 2>>"$folder/server.log" &
     server=$!

@@ -110,7 +110,9 @@ class RunConfig:
     rounds: int | None = option(None, "end after this many rounds", "N", least=1)
     duration_s: float | None = option(None, "end after this much run time", "TIME", above=0, most=LONGEST_S)
     max_steps: int | None = option(None, "end when one worker has taken this many steps", "N", least=1)
-    evaluate_every: int = option(0, "test the live models' average every N rounds; 0 for never", "N", least=0)
+    evaluate_every: int = option(
+        0, "test the live models' average every N rounds; 0 for never", "N", name="eval_every", least=0
+    )
     final_round: FinalRound = option(FinalRound.DENSE, "how the run ends: dense or none", "KIND")
     seed: int = option(0, "seeds selections, models and data order", "N", least=0, most=MAX_SEED)
     shard: Shard = option(Shard(), "average only one of N ranges of the model, K from 0 on", "K/N", parse=parse_shard)

@@ -168,7 +168,7 @@ class Attendance:
         if self._short_since is None:
             return None
         limits = self._limits
-        return self._short_since + min(max(limits.recover_after_s, limits.heartbeat_s), limits.lease_s)
+        return self._short_since + min(max(limits.recovery_timeout_s, limits.heartbeat_s), limits.worker_timeout_s)
 
     def looked_elsewhere(self, now: float) -> None:
         """Note that they were sent there; those that find no server come back."""

@@ -122,7 +122,7 @@ def choose(claims: list[Claim], *, waited: bool) -> Choice | None:
 
     Args:
         claims: one per worker that knows the run.
-        waited: `--recover-after` has passed, so a state without a majority may be chosen.
+        waited: `--recovery-timeout` has passed, so a state without a majority may be chosen.
 
     Returns:
         None if it is too early to decide, or if no worker has committed a round.

@@ -256,7 +256,7 @@ class Feeds:
                 messages += self._rounds.open.closed_answers()
             member.become_caught_up()
             if stream.indices is None and self._very_large:
-                member.loads_until_s = now + self._limits.round_cap_s
+                member.loads_until_s = now + self._limits.round_timeout_s
         return messages
 
     # --- the rounds -----------------------------------------------------------------------------------------

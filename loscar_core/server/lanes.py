@@ -82,7 +82,7 @@ class Lanes:
 
     def absent(self) -> dict[bytes, float]:
         """The workers that are gone, and until when they may come back."""
-        reserve_s, gone = self._common.limits.slot_reserve_s, MemberState.GONE
+        reserve_s, gone = self._common.limits.slot_ttl_s, MemberState.GONE
         return {w: a.member.heard_s + reserve_s for w, a in self._aside.items() if a.member.state is gone}
 
     def forget_absent(self, now: float) -> None:

@@ -20,7 +20,7 @@ def _factor(text: str) -> float:
     try:
         return math.inf if text == "off" else float(text)
     except ValueError:
-        raise ConfigError(f"norm bound must be a number above 1 or 'off', got {text!r}") from None
+        raise ConfigError(f"divergence factor must be a number above 1 or 'off', got {text!r}") from None
 
 
 class InitialModel(Protocol):
@@ -40,7 +40,7 @@ class ServerLimits:
     """The limits of one server. Beside the options, which describe themselves:
 
     Attributes:
-        workers: None opens round 1 `start_grace_s` after the last join.
+        min_workers: None opens round 1 `start_delay_s` after the last join.
         heartbeat_s: interval of the members' heartbeats.
         deadline_cycles: a member's deadline in units of its own median cycle.
         max_backlog_rounds: unsent rounds after which a member is sent values instead of answers.
@@ -53,13 +53,15 @@ class ServerLimits:
         sizes: how models are cut; workers must have the same.
     """
 
-    workers: int | None = option(None, "round 1 waits for this many workers", "N", least=1)
+    min_workers: int | None = option(None, "round 1 waits for this many workers", "N", least=1)
     init_from_worker: str | None = option(None, "take the initial model from this worker, and wait for it", "NAME")
-    start_grace_s: float = option(5.0, "without --workers: the wait after a join", "TIME", least=0)
-    lease_s: float = option(15.0, "silence after which a member is gone", "TIME", above=0)
-    round_cap_s: float = option(120.0, "longest time one member can hold up a round", "TIME", above=0)
-    recover_after_s: float = option(60.0, "longest wait for lost workers, at a restart and at the end", "TIME", least=0)
-    norm_bound: float = option(
+    start_delay_s: float = option(5.0, "without --min-workers: the wait after a join", "TIME", least=0)
+    worker_timeout_s: float = option(15.0, "silence after which a member is gone", "TIME", above=0)
+    round_timeout_s: float = option(120.0, "longest time one member can hold up a round", "TIME", above=0)
+    recovery_timeout_s: float = option(
+        60.0, "longest wait for lost workers, at a restart and at the end", "TIME", least=0
+    )
+    divergence_factor: float = option(
         6.0, "discard updates that are F times as large as usual; off disables this guard", "F", above=1, parse=_factor
     )
     minority: Position | None = option(
@@ -69,11 +71,11 @@ class ServerLimits:
         name="without_majority",
         parse=parse_position,
     )
-    max_members: int = option(4096, "members at a time", "N", least=1)
+    max_workers: int = option(4096, "members at a time", "N", least=1)
     max_dimension: int = option(64 * 10**9, "largest model, in coordinates", "N", name="max_params", least=1)
     heartbeat_s: float = 2.0
     deadline_cycles: float = 4.0
-    slot_reserve_s: float = option(600.0, "keep a member's slot this long after it has left", "TIME", least=0)
+    slot_ttl_s: float = option(600.0, "keep a member's slot this long after it has left", "TIME", least=0)
     max_backlog_rounds: int = 8
     consolidation_share: float = 0.0
     spill: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
@@ -84,12 +86,15 @@ class ServerLimits:
         check_bounds(self)
         if self.init_from_worker is not None and self.initial_model is not None:
             raise ConfigError("--init-from and --init-from-worker both choose the initial model: give one of them")
-        if self.workers is not None and self.workers > self.max_members:
-            raise ConfigError(f"workers {self.workers} is above the most members, {self.max_members}")
+        if self.min_workers is not None and self.min_workers > self.max_workers:
+            raise ConfigError(f"--min-workers {self.min_workers} is above --max-workers {self.max_workers}")
         for name in ("heartbeat_s", "deadline_cycles"):
             if not getattr(self, name) > 0:
                 raise ConfigError(f"{name} {getattr(self, name)} is not positive")
         if not 0 <= self.consolidation_share < 1:
             raise ConfigError(f"consolidation_share {self.consolidation_share} is outside 0..1")
-        if self.heartbeat_s * 2 > self.lease_s:
-            raise ConfigError(f"a lease of {self.lease_s} s needs heartbeats at least every {self.lease_s / 2} s")
+        if self.heartbeat_s * 2 > self.worker_timeout_s:
+            raise ConfigError(
+                f"a worker timeout of {self.worker_timeout_s} s needs heartbeats "
+                f"at least every {self.worker_timeout_s / 2} s"
+            )

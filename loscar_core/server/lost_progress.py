@@ -78,4 +78,4 @@ class LostProgress:
     def _why_late(self, member: Member) -> str:
         if self._rounds.is_idle(member):
             return "it has taken no steps recently, so the final round did not wait for it"
-        return f"its contribution did not arrive within --round-cap ({self._rounds.limits.round_cap_s:g} s)"
+        return f"its contribution did not arrive within --round-timeout ({self._rounds.limits.round_timeout_s:g} s)"

@@ -96,7 +96,7 @@ class ServerMachine(Server):
         self.run_id, self.layout = saved.run_id, saved.layout
         self.terms = Terms(self.limits, saved.term)
         self.attendance = Attendance(self.limits, self.terms)
-        self.shares = ShareBook(self.limits.lease_s, saved.data)
+        self.shares = ShareBook(self.limits.worker_timeout_s, saved.data)
         self.enter(Phase.RECOVERING)
         self.stage = Search(self, recovers=True, checkpoint=saved)
         self.config = replace(self.config, generation=saved.config.generation)
@@ -237,7 +237,7 @@ class ServerMachine(Server):
         """Time has passed: leases, deadlines, start and recovery waits."""
         self.now = now
         for member in self.members.silent(now):
-            self.dismiss(member, Reason.LEASE_EXPIRED, f"nothing heard for {self.limits.lease_s:g} s")
+            self.dismiss(member, Reason.LEASE_EXPIRED, f"nothing heard for {self.limits.worker_timeout_s:g} s")
         self.stage.tick()
         self._go_on()
         return self._flush()
@@ -497,7 +497,7 @@ class ServerMachine(Server):
 
     def _deserted_until(self) -> float:
         """Until when workers may still come, if none is here: they may hold a run that an earlier server had."""
-        return self.members.alone_since_s + self.limits.recover_after_s
+        return self.members.alone_since_s + self.limits.recovery_timeout_s
 
     @property
     def end_is_known(self) -> bool:

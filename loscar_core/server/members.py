@@ -270,9 +270,9 @@ class Member:
             stretch: size of the round in units of a usual one, at least 1.
         """
         if len(self._cycles_s) < 3:
-            return limits.round_cap_s
+            return limits.round_timeout_s
         own = limits.deadline_cycles * self.cycle_s * max(1.0, stretch)
-        return min(limits.round_cap_s, max(DEADLINE_FLOOR_S, own))
+        return min(limits.round_timeout_s, max(DEADLINE_FLOOR_S, own))
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,7 +364,7 @@ class MemberTable:
         since = self._kept_waiting.setdefault(hello.incarnation, now)
         while len(self._kept_waiting) > KEPT_WAITING_REMEMBERED:
             del self._kept_waiting[next(iter(self._kept_waiting))]
-        left_s = since + self._limits.lease_s - now
+        left_s = since + self._limits.worker_timeout_s - now
         if hello.term == 0 and left_s > 0:
             raise RefusedError(
                 f"the name {hello.name!r} belongs to a worker that was heard {now - present.heard_s:.0f} s ago: unless "
@@ -398,11 +398,11 @@ class MemberTable:
         if hello.incarnation in self._superseded:
             raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
         present = self.named(hello.name)
-        if len(self) - (present is not None) >= self._limits.max_members:
-            raise RefusedError(f"the server is full: {self._limits.max_members} members")
+        if len(self) - (present is not None) >= self._limits.max_workers:
+            raise RefusedError(f"the server is full: {self._limits.max_workers} members")
         if hello.slot is not None:
-            if not 0 <= hello.slot < self._limits.max_members:
-                raise ConfigError(f"slot {hello.slot} is outside 0..{self._limits.max_members - 1}")
+            if not 0 <= hello.slot < self._limits.max_workers:
+                raise ConfigError(f"slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")
             self._expire(now)
             holder = self._holder(hello.slot, hello.name)
             # Further shards assign the same slots as shard 0, even if a slot is still reserved for its last holder.
@@ -476,7 +476,7 @@ class MemberTable:
         self.alone_since_s = now
         if reason is Reason.SUPERSEDED:
             self._superseded.append(member.incarnation)
-        self._reserved[member.slot] = (member.name, now + self._limits.slot_reserve_s)
+        self._reserved[member.slot] = (member.name, now + self._limits.slot_ttl_s)
         # The number of reserved slots is limited, since bitmaps and rosters grow with it.
         while len(self._reserved) > self._most + SPARE_SLOTS:
             del self._reserved[next(iter(self._reserved))]
@@ -496,11 +496,11 @@ class MemberTable:
     def silent(self, now: float) -> list[Member]:
         """Members whose lease has run out. It is renewed for those that load a very large model."""
         for member in self.by_peer.values():
-            if not member.holds and member.heard_s + self._limits.lease_s <= now < member.loads_until_s:
+            if not member.holds and member.heard_s + self._limits.worker_timeout_s <= now < member.loads_until_s:
                 self.heard(member, now)
-        return [m for m in self.by_peer.values() if now >= m.heard_s + self._limits.lease_s]
+        return [m for m in self.by_peer.values() if now >= m.heard_s + self._limits.worker_timeout_s]
 
     def next_lease_end(self) -> float | None:
         """When the next lease runs out if no message comes."""
         longest = next(iter(self._by_silence.values()), None)
-        return None if longest is None else longest.heard_s + self._limits.lease_s
+        return None if longest is None else longest.heard_s + self._limits.worker_timeout_s

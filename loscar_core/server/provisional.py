@@ -43,7 +43,7 @@ class ProvisionalRun:
         considered: frozenset[Point] = frozenset(),
         abandoned: frozenset[Point] = frozenset(),
     ) -> None:
-        self.until_s = now + (0.0 if sure else min(limits.recover_after_s, PROVISIONAL_S))
+        self.until_s = now + (0.0 if sure else min(limits.recovery_timeout_s, PROVISIONAL_S))
         self._limits = limits
         self._begun = begun
         self._considered = considered
@@ -69,7 +69,7 @@ class ProvisionalRun:
         Raises:
             RefusedError: there are fewer so far; the worker may try again.
         """
-        since = now - self._limits.recover_after_s
+        since = now - self._limits.recovery_timeout_s
         self._rivals = {i: t for i, t in self._rivals.items() if t >= since} | {hello.incarnation: now}
         present = 0 if self._begun else sum(m.hello.holds_state for m in workers)
         present = present or len(workers)

@@ -98,7 +98,7 @@ class Rounds(Lane):
         super().__init__(replica, config, limits)
         self.remainder_lost = 0
         self.deserted_s: float | None = None
-        self.missing = MissingWorkers(limits.recover_after_s)
+        self.missing = MissingWorkers(limits.recovery_timeout_s)
         self.awaited: dict[bytes, float] = {}
         self.late: list[Member] = []
         rounds_off = config.value_type is not ValueType.FLOAT32 and not limits.sizes.is_large(replica.vector.size)
@@ -109,7 +109,9 @@ class Rounds(Lane):
         self._attendance = attendance
         self._first_opened_s = 0.0  # server clock when the open round was opened for the first time
         merge_precision = LAST_BIT["bfloat16" if limits.sizes.is_very_large(replica.vector.size) else "float32"]
-        self.weighting = Weighting(config.aggregation_rule, limits.norm_bound, replica.vector.size, merge_precision)
+        self.weighting = Weighting(
+            config.aggregation_rule, limits.divergence_factor, replica.vector.size, merge_precision
+        )
         self._spare: Floats | None = None  # memory of the last round, for the next one
         self._stretch = 1.0  # size of the open round in units of those that members' cycles were measured with
         self._bytes: deque[int] = deque(maxlen=CYCLE_SAMPLES)  # sizes of the last rounds
@@ -153,7 +155,7 @@ class Rounds(Lane):
             return False
         stretch = count / self.tuning.count
         slowest_s = max((m.cycle_s for m in self.members.active()), default=0.0)
-        return stretch * slowest_s <= self.limits.round_cap_s
+        return stretch * slowest_s <= self.limits.round_timeout_s
 
     def start(self, plan: RoundPlan, now: float, *, again: bool = False) -> None:
         """Open a round for the available members.
@@ -215,9 +217,9 @@ class Rounds(Lane):
             return  # No worker has progress that belongs to this generation.
         rounds_per_s = ROUND_RATE_MARGIN * last_round / elapsed_s if elapsed_s > 0 else 0.0
         for worker, entry in self.replica.inclusion.latest_by_worker().items():
-            window_s = self.limits.recover_after_s
+            window_s = self.limits.recovery_timeout_s
             if entry.aside:
-                window_s = max(window_s, self.limits.slot_reserve_s)
+                window_s = max(window_s, self.limits.slot_ttl_s)
             is_recent = last_round - entry.round <= max(RECENT_SENT, window_s * rounds_per_s)
             if is_recent and entry.round > 0:
                 self.missing.add(worker, "", entry.round, now)
@@ -392,7 +394,7 @@ class Rounds(Lane):
     def _due(self, member: Member) -> float:
         """The deadline of a member in the open round. What is late for the final one is lost, so that waits longest."""
         if self.is_last:
-            longest_s = self.limits.round_cap_s
+            longest_s = self.limits.round_timeout_s
             return self.asked_s + (min(IDLE_GRACE_S, longest_s) if self.is_idle(member) else longest_s)
         return self.asked_s + member.deadline_s(self.limits, self._stretch)
 
@@ -400,7 +402,7 @@ class Rounds(Lane):
         """When a member past its deadline stops counting for the quorum, unless it sends something."""
         if self.is_last and self.is_idle(member):
             return due
-        return max(due, member.contributed_s) + self.limits.round_cap_s
+        return max(due, member.contributed_s) + self.limits.round_timeout_s
 
     def next_deadline(self, now: float) -> float | None:
         """The next deadline of a member in the open round; may be too early, never too late.
@@ -509,7 +511,7 @@ class Rounds(Lane):
     @property
     def latest_s(self) -> float:
         """Until when one worker can hold up the open round, however often that begins again."""
-        return self._first_opened_s + self.limits.round_cap_s
+        return self._first_opened_s + self.limits.round_timeout_s
 
     def counted_workers(self) -> list[str]:
         """Return the names of the active members, the contributing stragglers, and the recently missing workers."""

@@ -240,8 +240,8 @@ class Run(Stage):
         are ready, those whose links are much slower get only as long again.
         """
         if self.server.holds_run:
-            return self.members.expected_since_s + max(self.limits.start_grace_s, self.limits.lease_s)
-        latest = self._feeds.last_s + self.limits.round_cap_s
+            return self.members.expected_since_s + max(self.limits.start_delay_s, self.limits.worker_timeout_s)
+        latest = self._feeds.last_s + self.limits.round_timeout_s
         if self._mostly_ready_s is None or why_no_stragglers(self.rounds):
             return latest
         took_s = self._mostly_ready_s - self._feeds.since_s
@@ -340,7 +340,7 @@ class Run(Stage):
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
         """Record and log that the final model lacks the last progress of these workers, and notify them."""
         for name, reason in reasons.items():
-            if name not in self.server.lost_progress and len(self.server.lost_progress) < self.limits.max_members:
+            if name not in self.server.lost_progress and len(self.server.lost_progress) < self.limits.max_workers:
                 self.server.lost_progress[name] = reason
                 self.server.warn(describe_lost_progress(name, reason))
                 self._notify_of_lost_progress(name)
@@ -401,7 +401,7 @@ class Run(Stage):
     def _bring_back_at(self) -> float | None:
         """When those aside take part in the rounds again, unless one of the others comes back within a lease."""
         since_s = self.rounds.deserted_s
-        return None if since_s is None or not self.lanes.here else since_s + self.limits.lease_s
+        return None if since_s is None or not self.lanes.here else since_s + self.limits.worker_timeout_s
 
     def _empty_until(self) -> float | None:
         """Until when a run that is to end, and in which no member can contribute, waits for one: as long as workers may
@@ -412,7 +412,7 @@ class Run(Stage):
         until = max(rounds.missing.expected(self.now).values(), default=self.now)
         if self.members.by_peer:
             since_s = max(rounds.deserted_s, self.members.expected_since_s)
-            until = max(until, since_s + self.limits.round_cap_s)
+            until = max(until, since_s + self.limits.round_timeout_s)
         return until if self.now < until else None
 
     def _wait_for_more(self) -> None:

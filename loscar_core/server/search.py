@@ -90,7 +90,7 @@ class Search(Stage):
             worker = worker_of(member.incarnation)
             self._heard.pop(worker, None)
             self._claims[member.peer] = self._heard[worker] = claim
-            if len(self._heard) > self.limits.max_members:
+            if len(self._heard) > self.limits.max_workers:
                 del self._heard[next(iter(self._heard))]
 
     def left(self, member: Member, *, for_good: bool) -> None:
@@ -109,7 +109,7 @@ class Search(Stage):
 
     @property
     def missing_at_start(self) -> int:
-        here, wanted = len(self.members), self.limits.workers or 0
+        here, wanted = len(self.members), self.limits.min_workers or 0
         is_source_missing = self.limits.init_from_worker is not None and self._chosen_donor() is None
         return max(int(is_source_missing), wanted - here) if self.server.phase is Phase.WAITING else 0
 
@@ -156,15 +156,15 @@ class Search(Stage):
     @property
     def _waits_until_s(self) -> float:
         """Server clock when the wait for a majority ends."""
-        return self._since_s + self.limits.recover_after_s
+        return self._since_s + self.limits.recovery_timeout_s
 
     def _recover(self) -> Run | None:
         """Choose the state to go on from, by the members' claims and the checkpoint."""
         waited, saved = self.now >= self._waits_until_s, self._checkpoint
         self._considered = frozenset((c.position, c.digest) for c in self._claims.values())
         choice = self._choice = choose(abandoned_last(list(self._claims.values()), self._abandoned), waited=waited)
-        workers, wanted = len(self.members), self.limits.workers
-        settled = self.now >= self.members.expected_since_s + self.limits.start_grace_s
+        workers, wanted = len(self.members), self.limits.min_workers
+        settled = self.now >= self.members.expected_since_s + self.limits.start_delay_s
         if choice is not None and len(self._holders()) == 1 and wanted != 1 and not settled:
             return None  # more workers may be about to come back
         held = choice.position if choice is not None else saved.replica.position if saved is not None else None
@@ -304,15 +304,15 @@ class Search(Stage):
 
     def _replace_slow_donor(self) -> None:
         """Replace a donor that does not deliver (R12)."""
-        if self._transfer is not None and self.now >= self._transfer.overdue_at(self.limits.lease_s):
+        if self._transfer is not None and self.now >= self._transfer.overdue_at(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
             self.server.dismiss(donor, Reason.LEASE_EXPIRED, "it was asked for the model, and nothing more of it came")
 
     def due(self) -> Iterator[float | None]:
         if self._transfer is not None:
-            yield self._transfer.overdue_at(self.limits.lease_s)
+            yield self._transfer.overdue_at(self.limits.worker_timeout_s)
         if self.recovers:
-            yield from self.server.later(self.members.expected_since_s + self.limits.start_grace_s, self._waits_until_s)
+            yield from self.server.later(self.members.expected_since_s + self.limits.start_delay_s, self._waits_until_s)
         elif self.server.phase is Phase.WAITING and self.members.by_peer:
             yield from self.server.later(self.server.complete_at())
 

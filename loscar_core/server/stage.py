@@ -110,7 +110,7 @@ class Server:
         self.members = MemberTable(limits, now)
         self.terms = Terms(limits)
         self.attendance = Attendance(limits, self.terms)
-        self.shares = ShareBook(limits.lease_s)
+        self.shares = ShareBook(limits.worker_timeout_s)
         self.now = now
         self.out: list[fx.ServerEffect] = []
         self._lost_s: float | None = None  # server clock when the start first lost a worker that it had waited for
@@ -152,7 +152,7 @@ class Server:
                 slot=member.slot,
                 config=self.config,
                 heartbeat_s=self.limits.heartbeat_s,
-                lease_s=self.limits.lease_s,
+                lease_s=self.limits.worker_timeout_s,
                 roster=tuple(i or b"" for i in self.members.roster),
                 elapsed_s=self.stage.elapsed_s(self.now),
                 waiting_for=self.stage.missing_at_start,
@@ -211,30 +211,30 @@ class Server:
 
     def is_complete(self) -> bool:
         """Whether as many workers are here as the start waits for."""
-        wanted = self.limits.workers
+        wanted = self.limits.min_workers
         return (wanted is not None and len(self.members) >= wanted) or self.now >= self.complete_at()
 
     def complete_at(self) -> float:
         """When the start stops waiting for more workers. If one has met this run before, others may hold a state of it,
         so they get more time.
 
-        Round 1 waits for as many as `--workers` says; but once they have all been here, those that have left do not
+        Round 1 waits for as many as `--min-workers` says; but once they have all been here, those that have left do not
         hold it up for ever, however often they come back (R17).
         """
         begins = self.phase is Phase.WAITING and self.terms.newest > 0
-        grace_s = max(self.limits.start_grace_s, self.limits.recover_after_s if begins else 0.0)
+        grace_s = max(self.limits.start_delay_s, self.limits.recovery_timeout_s if begins else 0.0)
         after_join = self.members.expected_since_s + grace_s
         if self.holds_run:
             return after_join
-        latest = math.inf if self._lost_s is None else self._lost_s + max(grace_s, self.limits.round_cap_s)
-        return latest if self.limits.workers is not None else min(after_join, latest)
+        latest = math.inf if self._lost_s is None else self._lost_s + max(grace_s, self.limits.round_timeout_s)
+        return latest if self.limits.min_workers is not None else min(after_join, latest)
 
     def count_lost(self) -> None:
         """A worker has joined or left: note when those that are here began to wait for one that was here."""
         here, absent = len(self.members), self.members.absent(self.now)
         if here == 0:
             self._lost_s = None
-        elif self._lost_s is None and absent and here + absent >= (self.limits.workers or 0):
+        elif self._lost_s is None and absent and here + absent >= (self.limits.min_workers or 0):
             self._lost_s = self.now
 
 

@@ -292,7 +292,7 @@ def status_of(
         bytes_out=bytes_out,
         first_round=first_round,
         digest=state.digest if state else 0,
-        min_workers=machine.limits.workers,
+        min_workers=machine.limits.min_workers,
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
         config=settings_of(machine.config),

@@ -89,6 +89,6 @@ class Terms:
         worker = worker_of(hello.incarnation)
         if worker in members:
             since = self._reports.setdefault(worker, now)
-            if not elsewhere and now >= since + self._limits.recover_after_s:
+            if not elsewhere and now >= since + self._limits.recovery_timeout_s:
                 return True
         return 2 * len(self._reports) > len(members) or not members

@@ -23,15 +23,17 @@ class Weighting:
 
     Args:
         aggregation: The run's aggregation rule.
-        norm_bound: Factor of the divergence guard.
+        divergence_factor: Factor of the divergence guard.
         dimension: Number of parameters of the model.
         merge_precision: Relative error with which workers merge an average.
     """
 
-    def __init__(self, aggregation: Aggregation, norm_bound: float, dimension: int, merge_precision: float) -> None:
+    def __init__(
+        self, aggregation: Aggregation, divergence_factor: float, dimension: int, merge_precision: float
+    ) -> None:
         self.aggregation = aggregation
         self.work = WorkTracker()
-        self.guard = DivergenceGuard(norm_bound, self.work, merge_precision)
+        self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
         self._dimension = dimension
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:

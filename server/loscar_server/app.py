@@ -96,11 +96,13 @@ class ServerProcess:
     def __init__(self, options: ServerOptions, observe: Callable[[fx.ServerEffect], None] | None = None) -> None:
         self._options = options
         self._observe = observe
-        self._events = None if options.events is None else EventLog(options.events)
+        self._events = None if options.event_log is None else EventLog(options.event_log)
         self.address = ""
         self._has_restarted = False
         limits = replace(options.limits, spill=in_temporary_file)
-        self._checkpoints = None if options.checkpoints is None else Checkpoints(options.checkpoints, options.keep)
+        self._checkpoints = (
+            None if options.checkpoint_dir is None else Checkpoints(options.checkpoint_dir, options.keep_checkpoints)
+        )
         saved, name = self._saved_state()
         run_id = run_id_bytes(name) if name else os.urandom(16)
         if options.init_from is not None and saved is None:  # The file may be gone by the time a run is resumed.
@@ -401,9 +403,9 @@ class ServerProcess:
     def check_saved(self) -> None:
         """Raises SystemRefusedError if, after `close`, there is no checkpoint of the run's end, but should be."""
         replica = self.service.machine.replica
-        if self._options.checkpoints and replica and replica.position not in (self._saved, self._resumed):
+        if self._options.checkpoint_dir and replica and replica.position not in (self._saved, self._resumed):
             raise SystemRefusedError(
-                f"the final model of run {self.service.machine.run_name} is not in {self._options.checkpoints}: "
+                f"the final model of run {self.service.machine.run_name} is not in {self._options.checkpoint_dir}: "
                 "only its workers may have it"
             )
 

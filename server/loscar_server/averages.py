@@ -82,7 +82,7 @@ class AverageDesk:
         if not len(self._gatherings):
             return
         if departure.reason in COMEBACK:
-            self._known[who] = self._clock() + self._machine.limits.lease_s
+            self._known[who] = self._clock() + self._machine.limits.worker_timeout_s
             if departure.reason in SENT_AWAY:
                 self._elsewhere.add(who)
         else:

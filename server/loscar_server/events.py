@@ -64,8 +64,8 @@ class EventLog:
         try:
             self._file = open_to_append(path)
         except OSError as error:
-            raise ConfigError(f"--events {path} cannot be written: {error.strerror or error}") from None
-        self._expendable = Expendable(f"--events {path}")
+            raise ConfigError(f"--event-log {path} cannot be written: {error.strerror or error}") from None
+        self._expendable = Expendable(f"--event-log {path}")
         with self._expendable:
             self._end_torn_line()
 

@@ -45,10 +45,12 @@ class ServerOptions:
     listen: str = option("127.0.0.1:50051", "port 0 takes a free one", "HOST:PORT")
     run_id: str | None = option(None, "name of the run (default: a new one)", "ID")
     linger_s: float = option(300.0, "serve the final model this long after the end", "TIME", least=0)
-    events: Path | None = option(None, "append a JSON line for every event and round", "FILE")
-    checkpoints: Path | None = option(None, "write the run's state here regularly", "DIR")
+    event_log: Path | None = option(None, "append a JSON line for every event and round", "FILE")
+    checkpoint_dir: Path | None = option(None, "write the run's state here regularly", "DIR")
     checkpoint_every_s: float = option(60.0, "how often", "TIME", above=0)
-    keep: int = option(10, "how many are kept: the newest 3, and older ones at growing intervals", "N", least=1)
+    keep_checkpoints: int = option(
+        10, "how many are kept: the newest 3, and older ones at growing intervals", "N", least=1
+    )
     resume: bool | str = option(
         False, "continue from the newest checkpoint, or roll the run back to this file or round", "CHECKPOINT"
     )

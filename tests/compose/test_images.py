@@ -86,7 +86,7 @@ def test_no_user_with_rights() -> None:
             3, "0.0.0.0 can be reached from outside", id="no TLS",
         ),
         pytest.param(
-            SERVER_IMAGE, ("--tmpfs", "/mnt:ro"), "server --checkpoints /mnt/checkpoints",
+            SERVER_IMAGE, ("--tmpfs", "/mnt:ro"), "server --checkpoint-dir /mnt/checkpoints",
             3, "checkpoints in /mnt/checkpoints: Read-only file system", id="volume of checkpoints",
         ),
         pytest.param(

@@ -35,7 +35,7 @@ def test_a_standby_takes_over_over_links(stacks: Callable[..., Stack]) -> None:
         LOSCAR_ROUNDS="100000",
         LOSCAR_LINK="rtt=20ms,rate=20mbit",
         LOSCAR_LINK_SLOW="rtt=60ms,rate=10mbit",
-        LOSCAR_SERVER_ARGS="--lease 6s --start-grace 1s --recover-after 5s",
+        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s --recovery-timeout 5s",
     )
     stack.up("server", "standby", "worker", "worker-slow")
     workers = [stack.container(service) for service in ("worker", "worker-slow")]
@@ -72,7 +72,7 @@ def test_a_model_over_two_servers(stacks: Callable[..., Stack]) -> None:
         LOSCAR_LINGER="1s",
         LOSCAR_LINK="rtt=20ms,rate=20mbit",
         LOSCAR_LINK_SLOW="rtt=60ms,rate=10mbit",
-        LOSCAR_SERVER_ARGS="--lease 6s --start-grace 1s --recover-after 5s",
+        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s --recovery-timeout 5s",
     )
     stack.up("server", "shard", "worker", "worker-slow")
     for service in ("server", "shard"):

@@ -32,7 +32,7 @@ def stack(stacks: Callable[..., Stack]) -> Stack:
         LOSCAR_ROUNDS="100000",
         LOSCAR_STATE_EVERY="2s",
         LOSCAR_CHECKPOINT_EVERY="5s",
-        LOSCAR_SERVER_ARGS="--lease 6s --start-grace 1s",
+        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
         # Together they leave room on two cores, or it would not be the limits that tell the workers apart.
         LOSCAR_CPUS="0.6",
         LOSCAR_CPUS_SLOW="0.3",

@@ -100,7 +100,7 @@ def stack(swarm: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swa
         tmp_path_factory.mktemp("swarm"),
         LOSCAR_ROUNDS="100000",
         LOSCAR_CHECKPOINT_EVERY="5s",
-        LOSCAR_SERVER_ARGS="--lease 6s --start-grace 1s",
+        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
         LOSCAR_CPUS="0.6",
         LOSCAR_CPUS_SLOW="0.3",
         LOSCAR_CPUS_SLOWER="0.15",

@@ -203,7 +203,7 @@ class Audit:
         if current is None or server.phase is not Phase.RUNNING:
             return math.inf
         assert server.rounds is not None
-        late = max(watch.since, server.rounds.asked_s) + server.limits.round_cap_s
+        late = max(watch.since, server.rounds.asked_s) + server.limits.round_timeout_s
         if self.now <= late:
             return late
         there = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]

@@ -137,13 +137,13 @@ class _Schedule:
             final_round=chaos.final,
         )
         limits = ServerLimits(
-            workers=n,
-            lease_s=30.0 if chaos.jumps else 1e6,
+            min_workers=n,
+            worker_timeout_s=30.0 if chaos.jumps else 1e6,
             heartbeat_s=1.0,
-            round_cap_s=2.0 if chaos.deadlines else 1e6,
-            recover_after_s=100.0,
-            start_grace_s=1.0,
-            slot_reserve_s=20.0,
+            round_timeout_s=2.0 if chaos.deadlines else 1e6,
+            recovery_timeout_s=100.0,
+            start_delay_s=1.0,
+            slot_ttl_s=20.0,
             max_backlog_rounds=chaos.backlog,
         )
         limits = replace(limits, **chaos.limits)  # type: ignore[arg-type]
@@ -158,7 +158,7 @@ class _Schedule:
         )
         self.cluster.late_snapshots = chaos.late_snapshots
         # Who is late for the final round loses something. A worker may be at a stale server for longer than it waits.
-        self.cluster.complete = limits.round_cap_s >= 1e6 and not chaos.zombies
+        self.cluster.complete = limits.round_timeout_s >= 1e6 and not chaos.zombies
         self.cluster.retried = (WrongRoundError, RefusedError)  # who has lost its way tries again, or elsewhere
         self.traitors = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.traitors)]
         if self.traitors:

@@ -58,7 +58,11 @@ class Cluster(Audit):
         super().__init__()
         self.config = config
         patient = ServerLimits(
-            workers=workers or None, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e9, start_grace_s=0.5
+            min_workers=workers or None,
+            worker_timeout_s=1e6,
+            round_timeout_s=1e6,
+            recovery_timeout_s=1e9,
+            start_delay_s=0.5,
         )
         self.limits = replace(limits or patient, sizes=sizes)
         self.twin = ModelView(Vector(np.zeros(dimension, np.float32), statistics))
@@ -73,7 +77,7 @@ class Cluster(Audit):
         self.retried: tuple[type[LoscarError], ...] = ()
         self.late_snapshots = False
         self.events: list[fx.ServerEffect] = []
-        self.log: list[dict[str, Any]] = []  # as of a server with --events
+        self.log: list[dict[str, Any]] = []  # as of a server with --event-log
         self.faults = 0  # broken links, and servers and workers that died, as a random schedule has counted them
         self._peers = 0
         self.streams: dict[int, Stream] = {}

@@ -63,7 +63,9 @@ class Desk:
         sizes: Sizes = Sizes(),
     ) -> None:
         given: dict[str, Any] = {"selection": SelectionKind.ALL, "local_steps": 1} | (config or {})
-        patience: dict[str, Any] = {"lease_s": 1e6, "recover_after_s": 60.0, "start_grace_s": 5.0} | (limits or {})
+        patience: dict[str, Any] = {"worker_timeout_s": 1e6, "recovery_timeout_s": 60.0, "start_delay_s": 5.0} | (
+            limits or {}
+        )
         patience["sizes"] = sizes
         self.now = 0.0
         self.machine = ServerMachine(RunConfig(**given), ServerLimits(**patience), RUN, self.now)
@@ -134,11 +136,11 @@ class Desk:
         """All of them join at once, the first gives the model, and round 1 opens."""
         for peer in peers:
             self.hello(peer, **changes)
-        self.tick(self.now + self.machine.limits.start_grace_s)
+        self.tick(self.now + self.machine.limits.start_delay_s)
         donor = next(p for p in peers if self.last(p, SendState) is not None)
         self.give_model(donor)
         self.ready(*peers)
-        self.tick(self.now + self.machine.limits.start_grace_s)
+        self.tick(self.now + self.machine.limits.start_delay_s)
         assert self.machine.phase == "running", self.machine.phase
         return self
 

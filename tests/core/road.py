@@ -46,12 +46,12 @@ class Road(Cluster):
         **config: object,
     ) -> None:
         patient = ServerLimits(
-            workers=workers,
-            lease_s=LEASE_S,
-            round_cap_s=1e6,
-            recover_after_s=60.0,
-            start_grace_s=0.5,
-            slot_reserve_s=30.0,
+            min_workers=workers,
+            worker_timeout_s=LEASE_S,
+            round_timeout_s=1e6,
+            recovery_timeout_s=60.0,
+            start_delay_s=0.5,
+            slot_ttl_s=30.0,
             **(limits or {}),
         )
         settings: Any = {"seed": 5} | config

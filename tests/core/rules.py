@@ -153,7 +153,7 @@ def no_attendance(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: where workers know other addresses, half of the last round's members are needed. Whoever is left goes on."""
     patch.setattr(Attendance, "suffices", lambda self, members: True)
     patch.setattr(Attendance, "may_be_elsewhere", lambda self, position: False)
-    return Chaos(workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recover_after_s": 3.0})
+    return Chaos(workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recovery_timeout_s": 3.0})
 
 
 def no_look_elsewhere(patch: pytest.MonkeyPatch) -> Chaos:
@@ -162,7 +162,7 @@ def no_look_elsewhere(patch: pytest.MonkeyPatch) -> Chaos:
     return RESTARTS
 
 
-TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_cap_s": 20.0})
+TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_timeout_s": 20.0})
 
 
 def names_for_all(patch: pytest.MonkeyPatch) -> Chaos:

@@ -153,7 +153,7 @@ def test_one_that_is_away_at_the_end_finds_it_over(final: FinalRound) -> None:
     road.until_aside()
     road.cut(road.thin)
     road.stop()
-    road.go(road.limits.recover_after_s + 5 * SLOW_S)  # it may come back
+    road.go(road.limits.recovery_timeout_s + 5 * SLOW_S)  # it may come back
     assert all(w.finished for w in road.quick)
     road.connect(road.thin)
     road.until_finished()
@@ -295,9 +295,9 @@ def test_its_copy_of_the_model_is_freed_once_it_will_not_come_back() -> None:
     road.until_aside()
     lanes, worker = road.machine.stage.lanes, worker_of(road.thin.engine.incarnation)  # type: ignore[attr-defined]
     road.cut(road.thin)
-    road.go(road.limits.slot_reserve_s / 2)
+    road.go(road.limits.slot_ttl_s / 2)
     assert worker in lanes
-    road.go(road.limits.slot_reserve_s / 2)
+    road.go(road.limits.slot_ttl_s / 2)
     assert worker not in lanes
     road.connect(road.thin)
     road.go(5)
@@ -475,7 +475,7 @@ def test_the_end_waits_for_a_member_that_was_put_aside_since_it_missed_a_round()
 def test_the_end_does_not_wait_longer_for_it_than_any_round() -> None:
     road = Road()
     road.until_aside()
-    road.machine.limits = road.machine.rounds.limits = replace(road.limits, round_cap_s=30.0)  # type: ignore[union-attr]
+    road.machine.limits = road.machine.rounds.limits = replace(road.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
     road.go(5)
     road.slow_s = 25.0  # its last progress takes minutes
     road.stop()
@@ -496,7 +496,7 @@ def test_a_large_model_whose_end_takes_several_rounds() -> None:
 def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
     """Until a worker knows how long its steps are, it has no copies ready. Its empty messages say nothing either."""
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
+    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
     for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
         desk.now += 0.4
         desk.contribute(1)
@@ -510,7 +510,7 @@ def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
 @pytest.mark.parametrize(("slow", "state"), [(3, MemberState.ACTIVE), (20, MemberState.STRAGGLER)])
 def test_a_few_slow_rounds_put_nobody_aside_with_a_very_large_model(slow: int, state: MemberState) -> None:
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
+    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
     for late_s in [0.0] * 16 + [5.0] * slow:
         if desk.member(2).state is MemberState.ACTIVE:
             desk.now += 0.4

@@ -49,8 +49,8 @@ HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
 @pytest.mark.parametrize("what", HELLOS)
 def test_a_hello_that_is_refused_changes_nothing(what: str) -> None:
     changes, error, text = HELLOS[what]
-    desk = Desk(limits={"round_cap_s": 1e6}).start(1, 2)
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)  # too late to give way to another state
+    desk = Desk(limits={"round_timeout_s": 1e6}).start(1, 2)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)  # too late to give way to another state
     desk.contribute(1)
     desk.contribute(2)
     desk.contribute(1)
@@ -141,7 +141,7 @@ def test_a_position_without_a_term_does_not_take_back_a_run_that_has_just_begun(
 
 def test_ready_without_a_position_is_refused_before_the_first_round() -> None:
     """The run would wait for it without a word."""
-    desk = Desk(limits={"workers": 1})
+    desk = Desk(limits={"min_workers": 1})
     desk.hello(1)
     desk.give_model(1)
     desk.send(1, Ready(Position()))
@@ -150,7 +150,7 @@ def test_ready_without_a_position_is_refused_before_the_first_round() -> None:
 
 @pytest.mark.parametrize("bad", ["purpose", "total", "offset", "odd", "empty", "long", "nan"])
 def test_an_initial_model_that_makes_no_sense(bad: str) -> None:
-    desk = Desk(limits={"workers": 2})
+    desk = Desk(limits={"min_workers": 2})
     desk.hello(1)
     desk.hello(2)
     good = VectorChunk(Purpose.INITIAL_MODEL, 0, 8, desk.vector.tobytes())

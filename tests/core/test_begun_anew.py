@@ -57,7 +57,7 @@ def test_the_run_itself_is_taken_up_again(rounds: int, first_back: int) -> None:
     assert desk.closed[9].goodbye == Goodbye(Reason.STEPPED_DOWN, "another state of this run has turned up")
     desk.hello(19, "w9", **own)
     desk.hello(3 - first_back, **held)
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     asked = [peer for peer in (1, 2, 19) if desk.last(peer, SendState) == SendState(Purpose.ANCHOR)]
     assert asked in ([1], [2])
 
@@ -69,13 +69,15 @@ def test_what_was_begun_anew_is_all_there_is_when_the_others_leave_again() -> No
     desk.hello(1, **held)
     desk.drop(1)
     desk.hello(19, "w9", **own)
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     assert desk.last(19, SendState) == SendState(Purpose.ANCHOR)
 
 
 def test_losses_of_what_was_begun_anew_are_not_held_against_the_run_itself() -> None:
     """Two of the three workers that began the run anew were lost; the three that hold the run itself go on at once."""
-    limits = ServerLimits(workers=3, lease_s=1e6, round_cap_s=1e6, recover_after_s=60.0, start_grace_s=0.5)
+    limits = ServerLimits(
+        min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=60.0, start_delay_s=0.5
+    )
     run = Cluster(3, RunConfig(density=1.0, local_steps=1), limits=limits, booked=False)
     run.connect_all()
     run.run(until=lambda: all(w.engine.anchor.position.round >= 5 for w in run.workers))

@@ -207,7 +207,9 @@ def test_who_cannot_keep_up_gets_values_instead_of_answers() -> None:
     run = Cluster(
         2,
         RunConfig(density=0.1, local_steps=0, overlap_steps=1, rounds=30),
-        limits=ServerLimits(workers=2, lease_s=1e6, round_cap_s=1.0, max_backlog_rounds=2, start_grace_s=0.5),
+        limits=ServerLimits(
+            min_workers=2, worker_timeout_s=1e6, round_timeout_s=1.0, max_backlog_rounds=2, start_delay_s=0.5
+        ),
         seed=4,
     )
     run.connect_all()
@@ -245,7 +247,7 @@ def test_a_stream_that_is_given_up_is_begun_again_from_the_start() -> None:
     run = Cluster(
         1,
         RunConfig(density=0.1, local_steps=0, overlap_steps=1, rounds=40, selection=SelectionKind.SWEEP),
-        limits=ServerLimits(workers=1, lease_s=1e6, max_backlog_rounds=2),
+        limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, max_backlog_rounds=2),
         sizes=Sizes(stream=5),
     )
     run.connect_all()
@@ -313,7 +315,7 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
         RunConfig(seed=3, density=0.1, local_steps=1, overlap_steps=1, rounds=30, selection=SelectionKind.RANDOM),
         dimension=40,
         statistics=statistics,
-        limits=ServerLimits(workers=1, lease_s=1e6, round_cap_s=1e6, start_grace_s=0.5),
+        limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
         sizes=Sizes(stream=5, stream_growth=1),
     )
     regular, joiner = run.workers
@@ -384,7 +386,7 @@ def test_interrupted_catch_ups_in_random_schedules(kill: float, monkeypatch: pyt
 def loading() -> Desk:
     """Peer 2 was just sent a very large model, and says and reads nothing while it loads that."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "value_type": ValueType.INT8}
-    desk = Desk(dimension=1 << 14, config=config, limits={"lease_s": 15.0}, sizes=Sizes(rounded=1)).start(1)
+    desk = Desk(dimension=1 << 14, config=config, limits={"worker_timeout_s": 15.0}, sizes=Sizes(rounded=1)).start(1)
     desk.contribute(1)
     desk.hello(2)
     assert desk.member(2).stream is None

@@ -73,7 +73,7 @@ def test_a_dense_round_makes_the_consensus_whole() -> None:
 
 def test_a_dense_round_may_take_as_much_longer_as_it_is_larger() -> None:
     """A worker on a slow link, whose usual rounds take five seconds, is waited for."""
-    desk = sparse(0.5, round_cap_s=1e4)
+    desk = sparse(0.5, round_timeout_s=1e4)
     for _ in range(4):
         desk.contribute(1)
         desk.tick(desk.now + 5)

@@ -221,7 +221,7 @@ def beat(desk: Desk, peer: int, told: DataShare) -> DataShare:
 def test_a_lost_workers_share_goes_to_the_next_one() -> None:
     """At once if it said goodbye; if its connection broke, once it does not come back for as long as a lease."""
     told = DataShare("data", 100, wanted=10)
-    desk = Desk(limits={"lease_s": LEASE_S}).start(1, 2, 3)
+    desk = Desk(limits={"worker_timeout_s": LEASE_S}).start(1, 2, 3)
     assert [beat(desk, peer, told).held for peer in (1, 2)] == [((0, 10),), ((10, 20),)]
     desk.send(1, Leave(Reason.LEFT))
     assert beat(desk, 3, told).held == ((0, 10),)
@@ -232,7 +232,7 @@ def test_a_lost_workers_share_goes_to_the_next_one() -> None:
 
 
 def test_who_comes_back_in_time_goes_on_with_what_it_holds() -> None:
-    desk = Desk(limits={"lease_s": LEASE_S}).start(1, 2)
+    desk = Desk(limits={"worker_timeout_s": LEASE_S}).start(1, 2)
     beat(desk, 1, DataShare("data", 100, wanted=10))
     desk.drop(1)
     desk.hello(3, "w1", incarnation=incarnation("w1"))

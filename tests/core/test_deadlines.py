@@ -17,7 +17,7 @@ from loscar_core.server.members import Member, MemberState
 
 
 def test_one_miss_suspends_and_ready_brings_back() -> None:
-    desk = Desk(limits={"round_cap_s": 100.0}).start(1, 2, 3)
+    desk = Desk(limits={"round_timeout_s": 100.0}).start(1, 2, 3)
     t0 = desk.now
     desk.contribute(1)
     desk.contribute(2)
@@ -75,7 +75,7 @@ def test_nobody_waits_for_a_newcomer_before_it_contributes() -> None:
 
 def test_a_silent_majority_holds_up_one_round_for_twice_the_cap() -> None:
     """They say that they are ready, send heartbeats, and never contribute."""
-    desk = Desk(limits={"round_cap_s": 20.0}).start(*range(1, 8))
+    desk = Desk(limits={"round_timeout_s": 20.0}).start(*range(1, 8))
     opened, honest, silent = desk.now, (1, 2, 3), (4, 5, 6, 7)
     for peer in honest:
         desk.contribute(peer)
@@ -91,7 +91,7 @@ def test_a_silent_majority_holds_up_one_round_for_twice_the_cap() -> None:
 
 
 def test_a_round_of_silent_members_is_closed_for_those_that_wait() -> None:
-    desk = Desk(limits={"round_cap_s": 20.0}).start(1, 2)
+    desk = Desk(limits={"round_timeout_s": 20.0}).start(1, 2)
     desk.tick(desk.now + 100)
     assert desk.round == 0  # a long pause of all: there is nobody else
     desk.hello(3)
@@ -103,7 +103,7 @@ def test_a_round_of_silent_members_is_closed_for_those_that_wait() -> None:
 
 
 def test_a_deadline_is_four_of_the_member_s_own_cycles() -> None:
-    desk = Desk(limits={"round_cap_s": 1000.0, "deadline_cycles": 4.0}).start(1, 2)
+    desk = Desk(limits={"round_timeout_s": 1000.0, "deadline_cycles": 4.0}).start(1, 2)
     for cycle in 20.0, 30.0, 40.0:
         desk.tick(desk.now + 5)
         desk.contribute(1)
@@ -126,7 +126,7 @@ def test_a_deadline_is_four_of_the_member_s_own_cycles() -> None:
 @pytest.mark.parametrize("moves", [True, False])
 def test_a_cycle_is_measured_by_the_parameters_whatever_the_statistics_do(moves: bool) -> None:
     """Buffers that never change, such as masks, are parts without values. They may be most of a round's parts."""
-    desk = Desk(statistics=1 << 14, limits={"round_cap_s": 1000.0, "deadline_cycles": 4.0}).start(1)
+    desk = Desk(statistics=1 << 14, limits={"round_timeout_s": 1000.0, "deadline_cycles": 4.0}).start(1)
     for _ in range(3):
         desk.tick(desk.now + 5)
         assert desk.machine.round is not None
@@ -138,7 +138,7 @@ def test_a_cycle_is_measured_by_the_parameters_whatever_the_statistics_do(moves:
 
 
 def test_short_cycles_do_not_make_short_deadlines() -> None:
-    desk = Desk(limits={"round_cap_s": 1000.0}).start(1, 2)
+    desk = Desk(limits={"round_timeout_s": 1000.0}).start(1, 2)
     for _ in range(4):
         desk.now += 0.1
         desk.contribute(1)
@@ -147,7 +147,7 @@ def test_short_cycles_do_not_make_short_deadlines() -> None:
 
 
 def test_a_worker_that_became_slower_gets_in_again() -> None:
-    desk = Desk(limits={"round_cap_s": 1000.0}).start(1, 2)
+    desk = Desk(limits={"round_timeout_s": 1000.0}).start(1, 2)
     for _ in range(6):
         desk.now += 1
         desk.contribute(1)
@@ -179,7 +179,7 @@ def test_a_worker_that_became_slower_gets_in_again() -> None:
 
 def test_a_quorum_is_half_of_the_active() -> None:
     for members, needed in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
-        desk = Desk(limits={"round_cap_s": 10.0}).start(*range(1, members + 1))
+        desk = Desk(limits={"round_timeout_s": 10.0}).start(*range(1, members + 1))
         desk.tick(desk.now + 11)  # past everybody's deadline
         for peer in range(1, needed):
             desk.contribute(peer)
@@ -190,7 +190,7 @@ def test_a_quorum_is_half_of_the_active() -> None:
 
 
 def test_who_is_absent_counts_as_zero() -> None:
-    desk = Desk(limits={"round_cap_s": 10.0}).start(1, 2, 3, 4)
+    desk = Desk(limits={"round_timeout_s": 10.0}).start(1, 2, 3, 4)
     desk.contribute(1, 4.0)
     desk.contribute(3, 8.0)
     desk.tick(desk.now + 10)
@@ -275,7 +275,7 @@ def test_a_reconnect_within_the_open_round_counts() -> None:
 
 def test_one_that_is_back_in_its_round_holds_it_up_until_its_own_deadline() -> None:
     """Its deadline passes before those of the others that the server had been waiting for without it."""
-    desk = Desk(limits={"round_cap_s": 100.0}).start(1, 2, 3, 4)
+    desk = Desk(limits={"round_timeout_s": 100.0}).start(1, 2, 3, 4)
     for _ in range(3):
         # Three fast cycles for all but the fourth, which is thrice as slow.
         opened = desk.now
@@ -309,7 +309,7 @@ def test_the_work_of_a_round_grows_with_its_members_and_not_with_their_square(
 ) -> None:
     """In the order in which they contributed before, nobody is looked at for every contribution of the others."""
     count, rounds = 60, 8
-    desk = Desk(limits={"workers": count})
+    desk = Desk(limits={"min_workers": count})
     peers = range(1, count + 1)
     desk.start(*peers)
     looked = 0

@@ -189,7 +189,7 @@ def test_a_run_ends_when_nobody_trains_any_more() -> None:
 
 
 def test_who_was_lost_a_moment_ago_may_come_back_to_train() -> None:
-    desk = Desk(limits={"recover_after_s": 60.0}).start(1, 2)
+    desk = Desk(limits={"recovery_timeout_s": 60.0}).start(1, 2)
     desk.drop(2)
     desk.now += 59
     done(desk, 1)
@@ -227,7 +227,7 @@ def test_who_comes_after_the_end_with_another_model_means_another_run() -> None:
 
 def in_the_middle(n: int, **limits: float) -> Cluster:
     """A sparse run that is told to end while its rounds go on: most of what was learned is in no round yet."""
-    given = {"lease_s": 1e6, "round_cap_s": 1e6, "recover_after_s": 60.0, "start_grace_s": 0.5} | limits
+    given = {"worker_timeout_s": 1e6, "round_timeout_s": 1e6, "recovery_timeout_s": 60.0, "start_delay_s": 0.5} | limits
     run = Cluster(n, RunConfig(seed=5, value_type=ValueType.FLOAT32, density=0.05), limits=ServerLimits(n, **given))
     run.connect_all()
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 6)
@@ -288,7 +288,7 @@ def test_a_run_that_everybody_has_left_ends_after_a_minute() -> None:
 
 def test_the_final_round_waits_longer_for_a_slow_worker_than_others_do() -> None:
     """A pause of some seconds costs it a usual round, whose progress the next one brings. There is no next one here."""
-    desk = Desk(limits={"round_cap_s": 100.0}).start(1, 2, 3)
+    desk = Desk(limits={"round_timeout_s": 100.0}).start(1, 2, 3)
     for _ in range(4):
         for peer in 1, 2, 3:
             desk.contribute(peer)
@@ -318,7 +318,7 @@ def until_over(desk: Desk, *heard: int, most_s: float) -> float:
 
 @pytest.mark.parametrize("member", ["never ready", "silent"])
 def test_a_run_ends_although_the_only_member_contributes_nothing(member: str) -> None:
-    desk = Desk(limits={"lease_s": 15.0, "round_cap_s": 100.0}).start(1, 2)
+    desk = Desk(limits={"worker_timeout_s": 15.0, "round_timeout_s": 100.0}).start(1, 2)
     if member == "never ready":
         desk.drop(2)
         desk.hello(2, "another")
@@ -329,7 +329,7 @@ def test_a_run_ends_although_the_only_member_contributes_nothing(member: str) ->
 
 def test_whoever_is_still_receiving_the_model_is_told_that_the_run_is_over() -> None:
     """Nobody could contribute to the final round for too long."""
-    desk = Desk(limits={"round_cap_s": 100.0}).start(1)
+    desk = Desk(limits={"round_timeout_s": 100.0}).start(1)
     desk.contribute(1)
     desk.stop()
     desk.contribute(1)  # to round 2
@@ -344,7 +344,7 @@ def test_whoever_is_still_receiving_the_model_is_told_that_the_run_is_over() -> 
 @pytest.mark.parametrize("both", [False, True])
 def test_the_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> None:
     """Streams break when some of its parts are answered already: the others take in the progress of all the same."""
-    desk = Desk(dimension=6, sizes=SMALL, config={"rounds": 1}, limits={"round_cap_s": 100.0}).start(1, 2)
+    desk = Desk(dimension=6, sizes=SMALL, config={"rounds": 1}, limits={"round_timeout_s": 100.0}).start(1, 2)
     for peer in 1, 2:
         desk.contribute(peer)
     assert desk.machine.round is not None
@@ -371,7 +371,7 @@ def test_the_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> Non
 
 def test_whoever_only_says_that_it_is_ready_holds_up_the_end_once() -> None:
     """The final round of a large model is many."""
-    desk = Desk(dimension=32, limits={"round_cap_s": 100.0}, sizes=Sizes(large=2)).start(1, 2, 3)
+    desk = Desk(dimension=32, limits={"round_timeout_s": 100.0}, sizes=Sizes(large=2)).start(1, 2, 3)
     desk.stop()
     since = desk.now
     while desk.machine.phase is not Phase.FINISHED:
@@ -408,7 +408,7 @@ def test_the_final_round_begins_again_once_for_all_that_come_back() -> None:
 
 def test_the_final_round_waits_for_who_still_receives_what_it_has_missed() -> None:
     """It has been here for longer than lost workers are waited for."""
-    desk = Desk(limits={"recover_after_s": 60.0, "round_cap_s": 100.0}).start(1, 2, 3)
+    desk = Desk(limits={"recovery_timeout_s": 60.0, "round_timeout_s": 100.0}).start(1, 2, 3)
     desk.drop(3)
     desk.hello(4, "w3", term=1, position=Position(1, 0), lineage=Lineage())
     for _ in range(3):
@@ -443,7 +443,7 @@ def test_the_work_of_the_final_round_does_not_grow_with_the_square_of_those_that
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     count = 60
-    desk = Desk(limits={"workers": count}).start(*range(1, count + 1))
+    desk = Desk(limits={"min_workers": count}).start(*range(1, count + 1))
     looked, original = 0, Member.worker.fget  # type: ignore[attr-defined]
 
     def counted(member: Member) -> bytes:

@@ -47,7 +47,7 @@ SIZES = Sizes(explicit_part=16)
 
 
 def desk_of(*peers: int, sizes: Sizes = SIZES, **config: Any) -> Desk:
-    return Desk(dimension=D, config=TOPK | config, limits={"round_cap_s": 50.0}, sizes=sizes).start(*peers)
+    return Desk(dimension=D, config=TOPK | config, limits={"round_timeout_s": 50.0}, sizes=sizes).start(*peers)
 
 
 def messages_of(desk: Desk, delta: np.ndarray, message_bytes: int = 1 << 18) -> list[Contribution]:
@@ -569,7 +569,7 @@ def test_a_server_that_cannot_hold_the_run_does_not_cost_it_its_workers() -> Non
     held = claimed(after(5, 1, 2, 3, value=1.0)) | {"config": config}
     desk = Desk()
     desk.hello(1, "w1", **held)
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     assert desk.last(1, SendState) == SendState(Purpose.ANCHOR)
     offer = StateOffer(
         position=held["position"],

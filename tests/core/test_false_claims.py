@@ -238,7 +238,7 @@ def test_a_worker_that_is_alone_is_not_believed_what_cannot_be() -> None:
     run = Returned(1)
     changes = plan_of_last(run, count=9)
     run.come_back(1, **changes)
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recover_after_s)
+    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)
     run.offer(1, **changes)
     run.desk.ready(1)
     run.desk.hello(2)
@@ -272,7 +272,7 @@ def test_newcomers_do_not_keep_out_the_one_that_holds_more() -> None:
     desk, behind, vector = run.desk, run.held["recent"][2], np.full(8, 3.0, np.float32)
     before = {"position": behind.position, "digest": behind.digest, "recent": run.held["recent"][:3]}
     run.come_back(1, **before, vector_checksum=checksum_of(vector, run.state.statistics))
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     run.offer(1, vector, position=behind.position, digest=behind.digest)
     desk.ready(1)
     desk.tick(desk.now + 10)
@@ -285,7 +285,9 @@ def test_newcomers_do_not_keep_out_the_one_that_holds_more() -> None:
 
 def test_a_run_whose_rounds_had_no_contribution_yet_is_recovered() -> None:
     """The first steps took longer than a round may, and somebody waited to take part."""
-    limits = ServerLimits(workers=3, round_cap_s=20.0, recover_after_s=60.0, start_grace_s=1.0, lease_s=1e6)
+    limits = ServerLimits(
+        min_workers=3, round_timeout_s=20.0, recovery_timeout_s=60.0, start_delay_s=1.0, worker_timeout_s=1e6
+    )
     run = Cluster(3, RunConfig(seed=1, rounds=5, density=0.5), limits=limits)
     run.connect_all()
     run.drain()

@@ -34,7 +34,7 @@ def test_slots_of_names_that_never_come_back_are_given_to_others() -> None:
 
 
 def test_claims_of_workers_that_have_left_a_recovery_are_not_kept_without_end() -> None:
-    desk = Desk(limits={"max_members": 20, "workers": 3})
+    desk = Desk(limits={"max_workers": 20, "min_workers": 3})
     lineage = Lineage(((1, 1),))
     for i in range(200):
         desk.hello(1 + i, f"passer-by {i}", position=Position(1, 5), digest=7, lineage=lineage, members=3, term=1)

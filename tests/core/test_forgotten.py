@@ -92,7 +92,9 @@ def cluster_of(n: int) -> Cluster:
         local_steps=2,
         final_round=FinalRound.NONE,
     )
-    limits = ServerLimits(workers=n, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e9, start_grace_s=0.5)
+    limits = ServerLimits(
+        min_workers=n, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
+    )
     cluster = Cluster(n, config, limits=limits, booked=False)
     cluster.connect_all()
     return cluster

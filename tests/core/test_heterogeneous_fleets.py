@@ -145,7 +145,7 @@ def test_a_diverging_worker_is_named_and_does_not_ruin_the_model(
 
 
 def test_without_the_guard_the_same_burst_ruins_the_model() -> None:
-    run = Run(task(), [1, 1], lr_factor=burst, limits=ServerLimits(2, norm_bound=float("inf")))
+    run = Run(task(), [1, 1], lr_factor=burst, limits=ServerLimits(2, divergence_factor=float("inf")))
     assert run.loss() > 1.5 * loss_alone()
 
 

@@ -41,7 +41,7 @@ def test_a_worker_gets_the_smallest_free_slot() -> None:
 
 
 def test_a_slot_is_kept_for_its_name_for_a_while() -> None:
-    desk = Desk(limits={"slot_reserve_s": 100.0})
+    desk = Desk(limits={"slot_ttl_s": 100.0})
     desk.hello(1)
     desk.hello(2)
     desk.drop(1)
@@ -100,7 +100,7 @@ def owned(name: str, process: int = 1) -> dict[str, bytes]:
 
 
 def test_a_name_belongs_to_the_process_that_has_it() -> None:
-    desk = Desk(limits={"lease_s": 15.0})
+    desk = Desk(limits={"worker_timeout_s": 15.0})
     for peer in (1, 2, 3):
         desk.hello(peer, **owned(f"w{peer}"))
     # Nobody else gets it, with an incarnation of its own, or with the one that everybody is told.
@@ -173,7 +173,7 @@ def test_a_new_incarnation_does_not_take_the_old_one_s_contribution_for_its_own(
 
 def test_a_worker_whose_slot_has_changed_knows_its_contribution_by_the_roster() -> None:
     run = cluster_of(2, density=1.0, local_steps=3)
-    run.machine.limits = replace(run.limits, slot_reserve_s=0.0)
+    run.machine.limits = replace(run.limits, slot_ttl_s=0.0)
     run.machine.members._limits = run.machine.limits
     run.drain()
     mover, other = run.workers
@@ -199,7 +199,7 @@ def test_a_worker_whose_slot_has_changed_knows_its_contribution_by_the_roster() 
 
 
 def test_silence_ends_a_membership_and_any_message_renews_it() -> None:
-    desk = Desk(limits={"lease_s": 15.0}).start(1, 2)
+    desk = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2)
     t0 = desk.now
     for member in 1, 2:
         desk.send(member, Heartbeat(7, 0))
@@ -218,7 +218,7 @@ def test_silence_ends_a_membership_and_any_message_renews_it() -> None:
 
 
 def test_every_departure_has_a_reason() -> None:
-    desk = Desk(limits={"lease_s": 15.0}).start(1, 2, 3, 4)
+    desk = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
     desk.drop(1)
     desk.send(2, Leave(Reason.DIVERGED, "bad memory"))
     desk.send(3, Contribution(9, 1, 0, 0, b"", 0))
@@ -230,7 +230,7 @@ def test_every_departure_has_a_reason() -> None:
 
 
 def test_a_full_server_refuses() -> None:
-    desk = Desk(limits={"max_members": 2})
+    desk = Desk(limits={"max_workers": 2})
     desk.hello(1)
     desk.hello(2)
     desk.hello(3)

@@ -21,7 +21,9 @@ from loscar_core.server.effects import MemberGone, Notice
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.stage import Phase
 
-LIMITS = ServerLimits(workers=5, lease_s=1e6, round_cap_s=1e6, recover_after_s=30.0, start_grace_s=0.5)
+LIMITS = ServerLimits(
+    min_workers=5, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5
+)
 
 
 def after_a_death(*, other_servers: bool) -> Cluster:
@@ -167,7 +169,7 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
     """One of three went on from a round before the last one; when the others are back, none of what it contributed is
     lost, however much it had forgotten by then, and none counts twice. The same if it was restarted meanwhile, from its
     saved state."""
-    limits = ServerLimits(lease_s=1e6, round_cap_s=1e6, recover_after_s=30.0, start_grace_s=0.5)
+    limits = ServerLimits(worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5)
     run = Cluster(3, RunConfig(seed=5, rounds=None, density=1.0, local_steps=1), limits=limits)
     for worker in run.workers:
         worker.engine.other_servers = False
@@ -212,7 +214,7 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
 def test_a_majority_is_not_sent_away_before_the_run_goes_on(ready_at_once: bool) -> None:
     """The others, or a large state, may take longer than a server without a majority keeps its workers."""
     run = Returned(1, 2, 3)
-    run.desk = desk = Desk(limits={"start_grace_s": 100.0, "recover_after_s": 60.0})
+    run.desk = desk = Desk(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
     for peer in (1, 2):
         desk.hello(peer, f"w{peer}", **run.held, **OTHERS)
     run.offer(1, run.state.vector)
@@ -230,7 +232,7 @@ def test_a_run_that_is_to_end_does_so_when_a_minority_was_sent_to_look_elsewhere
     run = Returned(1, 2, 3)
     run.desk.hello(1, "w1", **run.held, **OTHERS)
     run.desk.stop()
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recover_after_s)
+    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)
     assert run.desk.closed.keys() == {1}
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recover_after_s)  # it may come back
+    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)  # it may come back
     assert run.desk.machine.phase is Phase.FINISHED

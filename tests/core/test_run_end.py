@@ -95,8 +95,10 @@ def test_complete_run_reports_no_lost_progress() -> None:
 def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_log() -> None:
     desk = trained_desk()
     desk.contribute(1)
-    desk.tick(desk.now + desk.machine.limits.round_cap_s)
-    text = "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-cap"
+    desk.tick(desk.now + desk.machine.limits.round_timeout_s)
+    text = (
+        "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-timeout"
+    )
     assert [notice.is_warning for notice in desk.logged(fx.Notice) if notice.text.startswith(text)] == [True]
     assert [message.text.startswith(text) for message in desk.got(2, LogMessage)] == [True]
     assert not desk.got(1, LogMessage)
@@ -118,7 +120,7 @@ def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(a
     desk.stop()
     desk.contribute(1)
     desk.contribute(1)
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     assert desk.machine.phase == "finished"
     desk.hello(3, "w2", position=state.position, digest=state.digest, lineage=state.lineage, term=1)
     assert desk.machine.lost_progress == {"w2": reason}
@@ -133,8 +135,8 @@ def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
     run.slow_s = 1e9
     run.go(1)
     for worker in run.workers:  # All stay connected while the round's time runs out.
-        run.machine.members.heard(run.member(worker), run.now + run.limits.round_cap_s)
-    run.tick(run.limits.round_cap_s)
+        run.machine.members.heard(run.member(worker), run.now + run.limits.round_timeout_s)
+    run.tick(run.limits.round_timeout_s)
     assert run.machine.lost_progress.keys() == {run.thin.name}
 
 
@@ -146,7 +148,7 @@ def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
     *_, saved = desk.machine.saved_state()
     assert saved is not None
     desk.machine = ServerMachine(desk.machine.config, desk.machine.limits, RUN, desk.now, saved)
-    desk.tick(desk.now + desk.machine.limits.recover_after_s)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     assert (desk.machine.phase, desk.machine.stop_reason, desk.round) == ("finished", "enough", 1)
 
 

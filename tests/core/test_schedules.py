@@ -70,7 +70,7 @@ def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pyte
 def test_some_parts_in_and_others_not() -> None:
     desk_parts = 3
     run = cluster_of(2, sizes=SMALL, density=0.2, selection=SelectionKind.RANDOM, local_steps=3)
-    run.limits = ServerLimits(workers=2, lease_s=1e6, round_cap_s=50.0, sizes=SMALL)
+    run.limits = ServerLimits(min_workers=2, worker_timeout_s=1e6, round_timeout_s=50.0, sizes=SMALL)
     run.machine.limits = run.limits
     run.drain()
     first, second = run.workers

@@ -21,7 +21,7 @@ from loscar_core.server.members import Member, MemberState, MemberTable, Stream
 from loscar_core.server.stage import LEADS_TO, Phase
 from loscar_core.server.terms import MAX_TERM_LEAD, Terms
 
-LIMITS = ServerLimits(recover_after_s=60.0, heartbeat_s=2.0, lease_s=15.0)
+LIMITS = ServerLimits(recovery_timeout_s=60.0, heartbeat_s=2.0, worker_timeout_s=15.0)
 
 
 def hello(name: str, **changes: Any) -> Hello:

@@ -42,7 +42,7 @@ def awaited(desk: Desk) -> int:
 
 
 def test_a_barrier_waits_for_all() -> None:
-    desk = Desk(limits={"workers": 3})
+    desk = Desk(limits={"min_workers": 3})
     for peer in 1, 2:
         desk.hello(peer)
     assert [desk.last(p, Welcome).waiting_for for p in (1, 2)] == [2, 1]  # type: ignore[union-attr]
@@ -65,7 +65,7 @@ def test_a_barrier_waits_for_all() -> None:
 
 
 def test_the_start_does_not_wait_for_ever_for_a_worker_that_left_before_the_others_came() -> None:
-    desk = Desk(limits={"workers": 2, "round_cap_s": 60.0})
+    desk = Desk(limits={"min_workers": 2, "round_timeout_s": 60.0})
     desk.hello(1)
     desk.drop(1)
     desk.hello(2)
@@ -81,7 +81,7 @@ def test_the_start_does_not_wait_for_ever_for_a_worker_that_left_before_the_othe
 @pytest.mark.parametrize("again", [False, True])
 def test_the_start_does_not_wait_for_ever_for_a_worker_that_was_here(*, again: bool) -> None:
     """It leaves at once, and may come back and leave again and again."""
-    desk = Desk(limits={"workers": 3, "round_cap_s": 60.0})
+    desk = Desk(limits={"min_workers": 3, "round_timeout_s": 60.0})
     desk.hello(1)
     desk.hello(2)
     desk.drop(2)
@@ -110,7 +110,7 @@ def test_the_start_does_not_wait_for_ever_for_a_worker_that_was_here(*, again: b
 
 def test_the_nearest_of_those_with_the_same_model_gives_it() -> None:
     """The first worker's model counts; whoever else has it may have the better link."""
-    desk = Desk(limits={"workers": 4})
+    desk = Desk(limits={"min_workers": 4})
     desk.hello(1)
     desk.hello(2, vector_checksum=99)
     desk.hello(3)
@@ -121,7 +121,7 @@ def test_the_nearest_of_those_with_the_same_model_gives_it() -> None:
 
 
 def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
-    desk = Desk(limits={"start_grace_s": 5.0})
+    desk = Desk(limits={"start_delay_s": 5.0})
     assert desk.machine.next_wakeup() is None
     desk.hello(1)
     desk.tick(4.9)
@@ -153,7 +153,7 @@ def test_a_worker_that_comes_during_the_transfer_takes_part_like_any_other() -> 
     assert told is not None
     assert not told.recovering
     assert told.term == 1
-    run = Cluster(1, RunConfig(rounds=3), limits=ServerLimits(start_grace_s=1.0, lease_s=1e6))
+    run = Cluster(1, RunConfig(rounds=3), limits=ServerLimits(start_delay_s=1.0, worker_timeout_s=1e6))
     run.connect_all()
     run.deliver_up(run.workers[0])
     run.tick(2.0)
@@ -166,7 +166,7 @@ def test_a_worker_that_comes_during_the_transfer_takes_part_like_any_other() -> 
 
 
 def test_a_donor_that_leaves_in_the_middle_is_replaced() -> None:
-    desk = Desk(limits={"workers": 2})
+    desk = Desk(limits={"min_workers": 2})
     desk.hello(1)
     desk.hello(2)
     desk.send(1, VectorChunk(Purpose.INITIAL_MODEL, 0, 8, desk.vector[:3].tobytes()))
@@ -243,14 +243,14 @@ def test_whoever_holds_a_round_joins_no_other_run() -> None:
 
 
 def test_a_run_ended_before_it_began_tells_everybody() -> None:
-    desk = Desk(limits={"workers": 2})
+    desk = Desk(limits={"min_workers": 2})
     desk.hello(1)
     desk.stop()
     assert desk.machine.phase is Phase.FINISHED
     assert desk.closed[1].goodbye == Goodbye(Reason.FINISHED, "enough")
     desk.hello(2)
     assert desk.closed[2].goodbye is not None
-    syncing = Desk(limits={"workers": 1})
+    syncing = Desk(limits={"min_workers": 1})
     syncing.hello(1)
     syncing.give_model(1)
     syncing.stop()
@@ -263,7 +263,7 @@ def test_a_run_ended_before_it_began_tells_everybody() -> None:
 def test_a_worker_that_does_not_give_the_model_is_replaced(purpose: Purpose) -> None:
     """It has the length of a lease for each usual message. While it comes back, the others have their turn."""
     held = claimed(after(3, 1, 2, 3, value=1.0)) if purpose is Purpose.ANCHOR else {}
-    desk = Desk(limits={"lease_s": 15.0, "start_grace_s": 1.0}, sizes=Sizes(stream=2))
+    desk = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=Sizes(stream=2))
 
     def pass_time(seconds: int) -> None:
         for _ in range(seconds):
@@ -294,7 +294,7 @@ def test_a_worker_that_does_not_give_the_model_is_replaced(purpose: Purpose) -> 
 
 def test_a_worker_that_is_never_ready_does_not_hold_up_the_start() -> None:
     """Nor does one that is started again and again. The time in which one is sent the model does not count."""
-    desk = Desk(limits={"workers": 3, "round_cap_s": 60.0}, dimension=20, sizes=SMALL)
+    desk = Desk(limits={"min_workers": 3, "round_timeout_s": 60.0}, dimension=20, sizes=SMALL)
     for peer in 1, 2, 3:
         desk.hello(peer, vector_checksum=peer if peer == 3 else checksum_of(desk.vector, desk.statistics))
     desk.give_model(1)

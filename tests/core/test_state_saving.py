@@ -41,7 +41,9 @@ Arrays = dict[str, NDArray[Any]]
 
 def cluster_of(n: int, *, seed: int = 0, kind: type[Cluster] = Cluster, dimension: int = 40, **config: Any) -> Cluster:
     given: dict[str, Any] = {"density": 0.4, "selection": SelectionKind.SWEEP, "local_steps": 2, "rounds": 30}
-    limits = ServerLimits(workers=n, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e9, start_grace_s=0.5)
+    limits = ServerLimits(
+        min_workers=n, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
+    )
     cluster = kind(n, RunConfig(**given | config), seed=seed, limits=limits, dimension=dimension)
     cluster.connect_all()
     return cluster

@@ -42,7 +42,7 @@ class Workers(Desk):
                 if buffers:
                     self.send(peer, self.contribution(buffers[peer], part=1))
         if self.round == previous_round:
-            self.tick(self.now + self.machine.limits.round_cap_s)
+            self.tick(self.now + self.machine.limits.round_timeout_s)
         assert self.round == previous_round + 1
         for peer in range(len(contributions)):
             self.drained(peer)

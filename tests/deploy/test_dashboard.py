@@ -114,7 +114,7 @@ def idle() -> Iterator[str]:
 
 @pytest.mark.slow
 def test_a_run_with_a_fault_and_the_server_s_end_while_pages_are_open(processes: Processes) -> None:
-    flags = ["--workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
+    flags = ["--min-workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
     url = json.loads(server.out)["dashboard"]
     assert state_of(url)["tiles"]["members"] == "none; round 1 waits for 2"

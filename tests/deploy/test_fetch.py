@@ -38,7 +38,7 @@ def fetch(processes: Processes, *arguments: str) -> Process:
 
 def test_a_running_server_gives_its_model(processes: Processes, tmp_path: Path) -> None:
     """To whoever has the token, and each time that of the last committed round."""
-    flags = ["--start-grace", "0s", "--density", "0.3", "--local-steps", "2", "--token", "t", "--linger", "1h"]
+    flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", "--token", "t", "--linger", "1h"]
     server = processes.server(*flags)
     train(processes, server, "--token", "t").says("joined run")
     refused = fetch(processes, "--server", server.address, "--out", str(tmp_path / "no"))
@@ -78,7 +78,7 @@ def test_a_running_server_gives_its_model(processes: Processes, tmp_path: Path) 
 @pytest.mark.slow
 def test_what_a_run_has_left_is_evaluated(processes: Processes, tmp_path: Path) -> None:
     """The default file, of a server whose run is over; it is what the worker has left with, and a model of the task."""
-    flags = ["--start-grace", "0s", "--density", "0.3", "--local-steps", "2", "--rounds", "4", "--linger", "1h"]
+    flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", "--rounds", "4", "--linger", "1h"]
     server = processes.server(*flags)
     ends = tmp_path / "ends.safetensors"
     worker = train(processes, server, "--save-model", str(ends))
@@ -119,7 +119,7 @@ def test_a_server_without_a_model_is_named(processes: Processes, tmp_path: Path)
 )
 def test_a_file_that_cannot_be_written_is_named(processes: Processes, tmp_path: Path, out: str, cause: str) -> None:
     """Before anybody is asked, where that can be known."""
-    server = processes.server("--start-grace", "0s", "--local-steps", "2")
+    server = processes.server("--start-delay", "0s", "--local-steps", "2")
     worker = train(processes, server)
     worker.says("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round")
@@ -133,7 +133,7 @@ def test_a_full_disk_leaves_nothing(processes: Processes, tmp_path: Path) -> Non
     full = Path("/dev/full")
     if not full.exists():
         pytest.skip("no /dev/full on this machine")
-    server = processes.server("--start-grace", "0s", "--local-steps", "2")
+    server = processes.server("--start-delay", "0s", "--local-steps", "2")
     train(processes, server).says("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round")
     os.symlink(full, tmp_path / "model.safetensors.part")
@@ -146,7 +146,7 @@ def test_a_full_disk_leaves_nothing(processes: Processes, tmp_path: Path) -> Non
 
 def test_a_server_does_not_end_while_its_model_is_on_the_way(processes: Processes) -> None:
     """A billion parameters take longer over 100 Mbit/s than a server lingers."""
-    server = processes.server("--workers", "1", "--linger", "0s", "--final-round", "none")
+    server = processes.server("--min-workers", "1", "--linger", "0s", "--final-round", "none")
     model = torch.nn.Linear(4096, 2048, bias=False)
     # The window stays small, so the server cannot send ahead.
     with grpc.insecure_channel(server.address, [NO_PROXY, ("grpc.http2.bdp_probe", 0)]) as channel:

@@ -128,7 +128,7 @@ def test_what_only_records_a_run_never_ends_it(processes: Processes, tmp_path: P
     rounds.parent.mkdir(parents=True)
     for path in (metrics, events):
         path.symlink_to("/dev/full")
-    options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --evaluate-every 20 --out {out}"
+    options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --eval-every 20 --out {out}"
     run = processes.line(f"ulimit -f 8; exec loscar run {options}", cwd=SUPPORT)  # no file may have more than 8 KiB
     assert run.wait() == 0, run.err
     assert load_file(out / "model.safetensors")
@@ -137,10 +137,10 @@ def test_what_only_records_a_run_never_ends_it(processes: Processes, tmp_path: P
     said = f"--rounds-log {rounds} cannot be written: File too large; everything else goes on"
     assert (out / "logs" / "w0.log").read_text().count(said) == 1
     assert 0 < len(rounds.read_text().splitlines()) < 60
-    server = processes.server("--events", str(events))
+    server = processes.server("--event-log", str(events))
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM
-    assert f"--events {events} cannot be written: No space left on device; everything else goes on" in server.err
+    assert f"--event-log {events} cannot be written: No space left on device; everything else goes on" in server.err
     assert Path("/dev/full").is_char_device()
 
 
@@ -161,7 +161,7 @@ def test_a_run_waits_for_room_for_its_model(processes: Processes, tmp_path: Path
 def test_a_disk_that_is_full_from_the_start_is_no_wrong_option(tmp_path: Path) -> None:
     """systemd starts a server again after this error, and not after one that another attempt does not change."""
     with room_for(0), pytest.raises(SystemRefusedError, match=f"checkpoints in {tmp_path}: File too large"):
-        ServerProcess(ServerOptions(checkpoints=tmp_path))
+        ServerProcess(ServerOptions(checkpoint_dir=tmp_path))
 
 
 def test_events_after_a_full_disk_are_whole(tmp_path: Path) -> None:

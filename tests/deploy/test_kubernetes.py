@@ -295,7 +295,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             assert args.server == environment["LOSCAR_SERVERS"]
         mounts = [Path(mount["mountPath"]) for mount in container["volumeMounts"]]
         assert any(args.token_file.is_relative_to(mount) for mount in mounts)
-        for file in filter(None, (getattr(args, name, None) for name in ("checkpoints", "state", "save_model"))):
+        for file in filter(None, (getattr(args, name, None) for name in ("checkpoint_dir", "state", "save_model"))):
             [inside] = (file.relative_to(mount) for mount in mounts if file.is_relative_to(mount))
             assert inside.parts[0] == environment["LOSCAR_RUN_ID"], "another run would replace it"
 
@@ -340,7 +340,7 @@ def test_containers_train_answer_their_probes_and_drain(tmp_path: Path, processe
         probe.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     node = Node(tmp_path / "node", processes)
-    listening = {"LOSCAR_ARGS": f"--listen {address} --start-grace 0s --linger 0s --rounds 1000000"}
+    listening = {"LOSCAR_ARGS": f"--listen {address} --start-delay 0s --linger 0s --rounds 1000000"}
     server = node.start("StatefulSet", "loscar-server", **listening)
     server.says("listening on")
 

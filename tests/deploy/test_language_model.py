@@ -27,7 +27,7 @@ def result_of(out: Path, *flags: str) -> dict[str, Any]:
 @pytest.mark.timeout(600)
 def test_three_ways_learn_a_text(tmp_path: Path) -> None:
     out = tmp_path / "language_model.json"
-    result = result_of(out, "--evaluate-every", "2", "--price", "3600", "--price-gb", "1000")
+    result = result_of(out, "--eval-every", "2", "--price", "3600", "--price-gb", "1000")
     ours, joint, diloco = result["ways"].values()
     for way in (ours, joint, diloco):
         assert way["loss"] < 6.5, "an untrained model has ln 1024 = 6.9"

@@ -100,7 +100,7 @@ def test_the_answer() -> None:
 
 
 def test_a_server_that_is_there_can_be_measured(processes: Processes) -> None:
-    server = processes.server("--workers", "4", "--density", "0.05", "--token", "secret")
+    server = processes.server("--min-workers", "4", "--density", "0.05", "--token", "secret")
     found = result_of(
         loadtest(processes, "--server", server.address, "--token", "secret", "--rounds", "10", "--no-reference")
     )
@@ -112,14 +112,14 @@ def test_a_server_that_is_there_can_be_measured(processes: Processes) -> None:
 
 
 def test_contributions_have_their_real_size(processes: Processes) -> None:
-    server = processes.server("--workers", "4", "--density", "0.05", "--wire-dtype", "int8")
+    server = processes.server("--min-workers", "4", "--density", "0.05", "--wire-dtype", "int8")
     found = result_of(loadtest(processes, "--server", server.address, "--rounds", "10", "--no-reference"))
     assert status_of(server.address).bytes_in > 1000 * found["contributions"]
 
 
 @pytest.mark.slow
 def test_a_run_that_ends_too_soon_is_an_error(processes: Processes) -> None:
-    server = processes.server("--workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
+    server = processes.server("--min-workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
     process = loadtest(processes, "--server", server.address, "--rounds", "50", "--no-reference")
     assert process.wait() == 20
     assert "the run was over after 5 rounds, before enough were measured" in process.err

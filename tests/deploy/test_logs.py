@@ -42,7 +42,9 @@ def read(terminal: int) -> str:
 
 
 def test_every_line_of_a_run_names_run_and_worker(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--run-id", "logged", "--log-format", "json", "--log-level", "debug")
+    server = processes.server(
+        "--min-workers", "1", "--run-id", "logged", "--log-format", "json", "--log-level", "debug"
+    )
     flags = ["--server", server.address, "--task", "tiny_task:Tiny", "--name", "w0", "--step-time", "2ms"]
     worker = processes.loscar("worker", *flags, "--log-format", "json", cwd=SUPPORT)
     worker.says("joined run")
@@ -69,7 +71,7 @@ def test_every_line_of_a_run_names_run_and_worker(processes: Processes) -> None:
 
 def test_a_collected_log_is_json_throughout_and_has_no_ticket(processes: Processes, tmp_path: Path) -> None:
     """As in a container, whose standard output goes there too. The ticket is asked for."""
-    flags = ["--listen", "0.0.0.0:0", "--checkpoints", str(tmp_path), "--run-id", "quiet"]
+    flags = ["--listen", "0.0.0.0:0", "--checkpoint-dir", str(tmp_path), "--run-id", "quiet"]
     server = processes.loscar("server", *flags, LOSCAR_LOG_FORMAT="")
     server.says("The ticket for other machines")
     server.signal(signal.SIGTERM)

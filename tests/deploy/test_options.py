@@ -40,13 +40,19 @@ CHANGED: dict[type, dict[str, Any]] = {
         "shard": Shard(0, 3),
     },
     ServerLimits: {
-        "workers": 3,
-        "lease_s": 25.5,
-        "norm_bound": 2.5,
+        "min_workers": 3,
+        "worker_timeout_s": 25.5,
+        "divergence_factor": 2.5,
         "minority": Position(2, 15),
         "max_dimension": 10**6,
     },
-    ServerOptions: {"listen": "[::1]:5", "run_id": "-x", "events": Path("a b"), "keep": 1, "resume": True},
+    ServerOptions: {
+        "listen": "[::1]:5",
+        "run_id": "-x",
+        "event_log": Path("a b"),
+        "keep_checkpoints": 1,
+        "resume": True,
+    },
     StreamLimits: {"joins_per_second": 1, "average_bytes": 1 << 30},
     WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3, "slowdown": 1.5, "lr": 1e-4},
 }

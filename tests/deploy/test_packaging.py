@@ -251,7 +251,7 @@ def test_a_server_serves_from_the_wheel_and_what_it_depends_on(bare: Path, tmp_p
     assert "_shtab_loscar" in run(bare / "loscar", "--print-completion", "bash", cwd=tmp_path)
     findings = json.loads(run(bare / "loscar", "doctor", "--json", cwd=tmp_path))
     assert {f["check"]: f["state"] for f in findings}["torch"] == "warning", "nothing of this environment is seen there"
-    command = [bare / "loscar", "server", "--listen", "0.0.0.0:0", "--checkpoints", tmp_path, "--json"]
+    command = [bare / "loscar", "server", "--listen", "0.0.0.0:0", "--checkpoint-dir", tmp_path, "--json"]
     command += ["--dashboard", "127.0.0.1:0"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as server:
         try:

@@ -28,7 +28,7 @@ from loscar_deploy.cli.commands.plan import question_of
 from loscar_deploy.cli.main import build_parser, main
 from loscar_deploy.common import options
 from loscar_deploy.lab.plan import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
-from loscar_deploy.lab.plan_report import round_cap_s
+from loscar_deploy.lab.plan_report import round_timeout_s
 from loscar_deploy.lab.speedup import expected_speedup
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import FRAME_BYTES
@@ -200,7 +200,7 @@ def test_long_rounds_are_waited_for() -> None:
     config = RunConfig(density=0.5)
     asked = Question(1_000_000, (Seat(1.0, SLOW, 2),), config)
     plans = [Plan(asked, 500_000, ValueType.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
-    assert [round_cap_s(plan) for plan in plans] == [None, 400]
+    assert [round_timeout_s(plan) for plan in plans] == [None, 400]
 
 
 # --- the command --------------------------------------------------------------------------------------------
@@ -215,9 +215,9 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
     attempt = build_parser().parse_args(shlex.split(lines["try"])[1:])
     for args in (server, attempt):
         assert options.run_config(args) == RunConfig(density=0.02)
-        assert options.server_limits(args) == ServerLimits(workers=options.server_limits(args).workers)
+        assert options.server_limits(args) == ServerLimits(min_workers=options.server_limits(args).min_workers)
     assert plan["round_cap_seconds"] is None
-    assert (server.listen, server.advertise, server.workers) == ("0.0.0.0:50051", "train.example.org", "8")
+    assert (server.listen, server.advertise, server.min_workers) == ("0.0.0.0:50051", "train.example.org", "8")
     assert (attempt.link, attempt.step_time, attempt.slowdown) == ("4g", "350ms", "1")
     workers = [build_parser().parse_args(shlex.split(line)[1:]) for line in lines["workers"]]
     assert [w.slot for w in workers] == [str(i) for i in range(8)]

@@ -46,7 +46,7 @@ def simulate(folder: Path, *flags: str) -> Path:
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Two runs of unequal workers over a slow link: one blocks, the other has a name that is no harmless one."""
     folder = tmp_path_factory.mktemp("runs")
-    common = ["--workers", "2", "--slowdown", "1,2", "--link", "rtt=200ms,rate=1mbit", "--evaluate-every", "3"]
+    common = ["--workers", "2", "--slowdown", "1,2", "--link", "rtt=200ms,rate=1mbit", "--eval-every", "3"]
     simulate(folder / NAME, *common, "--rounds", "9", "--target-loss", "0.05")
     simulate(folder / "blocking", *common, "--rounds", "6", "--local-steps", "10", "--overlap-steps", "0")
     return folder

@@ -33,7 +33,7 @@ REAL = {
 }
 BLOCKING = ["--link", "none", "--overlap-steps", "0", "--local-steps", "4", "--density", "0.5", "--duration", "10m"]
 SIMULATED = {
-    "churn": ["--churn", "0.5", "--churn-every", "1s", "--away", "1s", "--evaluate-every", "5", "--duration", "5s"],
+    "churn": ["--churn", "0.5", "--churn-every", "1s", "--away", "1s", "--eval-every", "5", "--duration", "5s"],
     "simulated dppf": ["--method", "dppf", "--local-steps", "4", "--rounds", "20", "--target-loss", "2.0"],
 }
 

@@ -40,7 +40,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
-    summary = simulated(capsys, "--out", str(out), "--evaluate-every", "4", "--slowdown", "1,2", "--duration", "20s")
+    summary = simulated(capsys, "--out", str(out), "--eval-every", "4", "--slowdown", "1,2", "--duration", "20s")
     names = {str(p.relative_to(out)) for p in out.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "evaluations.jsonl", "model.safetensors", "summary.json"}
     assert names == expected | {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
@@ -133,7 +133,7 @@ def test_a_plan_is_for_all_its_workers() -> None:
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_newcomer_contributes_to_the_round_that_it_finds_open(seed: int, capsys: pytest.CaptureFixture[str]) -> None:
     """Whoever forgot that round would hold it up until its deadline, which for a newcomer is the two minutes of
-    `--round-cap`."""
+    `--round-timeout`."""
     flags = ["--workers", "8", "--seed", str(seed), "--churn", "0.1", "--churn-every", "1s", "--away", "700ms"]
     flags += ["--density", "0.05", "--wire-dtype", "float32", "--sync-interval", "250ms"]
     summary = simulated(capsys, *flags, "--rounds", "25", "--slowdown", "2")
@@ -167,7 +167,7 @@ def test_a_worker_behind_a_thin_link_takes_no_steps_after_the_end(capsys: pytest
 
 
 def test_a_regression_has_no_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--task", "tiny_task:Regression", "--workers", "2", "--rounds", "2", "--evaluate-every", "1"]
+    flags = ["--task", "tiny_task:Regression", "--workers", "2", "--rounds", "2", "--eval-every", "1"]
     assert main(["simulate", *flags]) == 0
     printed = capsys.readouterr().out
     assert printed.count("test loss") == 3

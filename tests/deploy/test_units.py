@@ -205,7 +205,7 @@ def test_both_commands_train_with_tls_and_a_token_and_sigterm_ends_no_run(tmp_pa
         return expanded(name, "w0", {**common, "STATE_DIRECTORY": str(states[role]), **environment})[1:]
 
     server = processes.loscar(
-        *start("loscar-server.service", "server", LOSCAR_LISTEN=listen, LOSCAR_ARGS="--start-grace 0s --linger 0s")
+        *start("loscar-server.service", "server", LOSCAR_LISTEN=listen, LOSCAR_ARGS="--start-delay 0s --linger 0s")
     )
     worker = processes.loscar(
         *start(

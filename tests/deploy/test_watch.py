@@ -226,7 +226,7 @@ async def _stop(address: str) -> None:
 
 @pytest.mark.slow
 def test_a_server_that_goes_is_missed_by_name(processes: Processes) -> None:
-    server = processes.server("--workers", "2")
+    server = processes.server("--min-workers", "2")
     watcher = processes.loscar("status", "--server", server.address, "--watch")
     watcher.says("the run is waiting")
     server.popen.kill()
@@ -241,8 +241,10 @@ def test_a_server_that_goes_is_missed_by_name(processes: Processes) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_a_run_with_a_death_is_watched(processes: Processes) -> None:
-    run = ("--workers", "2", "--local-steps", "3", "--density", "0.5")
-    server = processes.server(*run, "--linger", "5m", "--recover-after", "0s")  # the end waits for nobody who is dead
+    run = ("--min-workers", "2", "--local-steps", "3", "--density", "0.5")
+    server = processes.server(
+        *run, "--linger", "5m", "--recovery-timeout", "0s"
+    )  # the end waits for nobody who is dead
     names = ("w0", "w1")
     workers = [processes.loscar(*WORKER, "--server", server.address, "--name", n, cwd=SUPPORT) for n in names]
     plain = processes.loscar("status", "--server", server.address, "--watch")

@@ -112,7 +112,7 @@ def same(read: list[Point], written: list[Point]) -> bool:
 def test_both_have_the_figures_of_a_local_run(processes: Processes, tmp_path: Path) -> None:
     out = tmp_path / "out"
     flags = ["--workers", "2", "--link", "none", "--sync-interval", "20ms", "--duration", "3s", "--json"]
-    flags += ["--evaluate-every", "20", "--out", str(out), *BOTH]
+    flags += ["--eval-every", "20", "--out", str(out), *BOTH]
     run = processes.loscar("run", *TINY, *flags, cwd=SUPPORT, **OFFLINE)
     assert run.wait(150) == 0, run.err
     assert "the run goes on without it" not in run.err
@@ -132,7 +132,7 @@ def test_both_have_the_figures_of_a_local_run(processes: Processes, tmp_path: Pa
 
 @pytest.mark.slow
 def test_a_run_of_several_machines_is_written_by_whoever_watches_it(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--workers", "2", "--local-steps", "5", "--duration", "3s", "--linger", "5m")
+    server = processes.server("--min-workers", "2", "--local-steps", "5", "--duration", "3s", "--linger", "5m")
     workers = [
         processes.loscar("worker", *TINY, "--server", server.address, "--name", f"w{i}", cwd=SUPPORT) for i in (0, 1)
     ]

@@ -66,7 +66,7 @@ def serve(processes: Processes, *flags: str) -> tuple[Server, str]:
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     processes = Processes(tmp_path_factory.mktemp("watched"))
     try:
-        watched = Watched(*serve(processes, "--workers", "2"), processes)
+        watched = Watched(*serve(processes, "--min-workers", "2"), processes)
         for name in ("w0", "w1"):
             watched.join(name)
         yield watched
@@ -168,7 +168,7 @@ def test_a_worker_that_is_killed(run: Watched, opened: Opened, seen: Seen) -> No
 
 
 def test_a_server_that_is_gone_is_missed(processes: Processes, opened: Opened) -> None:
-    server, url = serve(processes, "--workers", "2")
+    server, url = serve(processes, "--min-workers", "2")
     page = opened(f"{url}#token={TOKEN}")
     playwright.expect(page.locator("#no-lanes")).to_be_visible()
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
@@ -176,14 +176,14 @@ def test_a_server_that_is_gone_is_missed(processes: Processes, opened: Opened) -
     server.signal(signal.SIGKILL)
     playwright.expect(page.locator("#connection")).to_contain_text("No answer from the server. What is shown is of")
     playwright.expect(page.locator("#announce")).to_contain_text("No answer from the server")
-    again = processes.server(*RUN, "--workers", "3", "--dashboard", url.split("/")[2])
+    again = processes.server(*RUN, "--min-workers", "3", "--dashboard", url.split("/")[2])
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
     playwright.expect(page.locator("#run-id")).to_contain_text(again.run_id[:8])
     playwright.expect(page.locator("#headline")).to_contain_text("none; round 1 waits for 3")
 
 
 def test_how_to_take_part_and_then_how_to_take_the_model(processes: Processes, opened: Opened, tmp_path: Path) -> None:
-    server, url = serve(processes, "--workers", "1", "--duration", "5s")
+    server, url = serve(processes, "--min-workers", "1", "--duration", "5s")
     page = opened(f"{url}#token={TOKEN}", "phone")
     reach = page.locator("#reach")
     options = f"--server {server.address} --token-file token"

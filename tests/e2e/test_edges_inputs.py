@@ -35,7 +35,7 @@ Refused = Callable[..., str]
 OWN_HINTS = {
     NO_RUN_FOLDER,
     "give an address of this machine, or 0.0.0.0 for all of them",
-    "choose another folder with --checkpoints",
+    "choose another folder with --checkpoint-dir",
 }
 """Of errors whose next step is not their class's."""
 
@@ -106,7 +106,6 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         ("--rounds inf", "--rounds 'inf' is not a whole number"),
         ("--max-steps 1.5", "--max-steps '1.5' is not a whole number"),
         ("--seed -1", "--seed '-1' is below 0"),
-        ("--workers 0", "--workers '0' is below 1"),
     ],
 )
 def test_what_all_members_of_a_run_share(refused: Refused, command: str, options: str, said: str) -> None:
@@ -141,6 +140,7 @@ def test_every_duration_and_size_is_read_by_the_same_rules(refused: Refused, com
 @pytest.mark.parametrize(
     ("options", "said"),
     [
+        ("--workers 0", "--workers '0' is below 1"),
         ("--link sloth", "link: unknown item 'sloth': use one of none, lan, wan"),
         ("--link rtt=200", "link: a delay of 100 s is outside 0 s to 60 s (a bare number is seconds)"),
         ("--link wan;lan;none", "link: 3 specs given for 4 workers"),
@@ -166,16 +166,17 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--listen 127.0.0.1:99999", "--listen '127.0.0.1:99999': expected HOST:PORT"),
         ("--listen ::1:50051", "put an IPv6 host in brackets: [::1]:50051"),
         ("--listen 0.0.0.0:0 --token t", "0.0.0.0 can be reached from outside: give --tls-cert and --tls-key"),
-        ("--listen 0.0.0.0:0 --checkpoints DIR/file", "DIR/file/tickets.pem: File exists"),
+        ("--listen 0.0.0.0:0 --checkpoint-dir DIR/file", "DIR/file/tickets.pem: File exists"),
         ("--advertise a:b", "--advertise 'a:b': expected HOST:PORT"),
         ("--advertise a --token t", "--advertise is for tickets: a server with other security options makes none"),
-        ("--resume", "--resume needs --checkpoints"),
-        ("--checkpoints DIR/file", "checkpoints in DIR/file: File exists"),
-        ("--checkpoints DIR --checkpoint-every 0s", "--checkpoint-every '0s' must be above 0"),
-        ("--events DIR", "--events DIR cannot be written: Is a directory"),
-        ("--lease 0s", "--lease '0s' must be above 0"),
-        ("--norm-bound 1", "norm bound 1.0 is outside (1, ∞)"),
-        ("--norm-bound large", "norm bound must be a number above 1 or 'off', got 'large'"),
+        ("--resume", "--resume needs --checkpoint-dir"),
+        ("--checkpoint-dir DIR/file", "checkpoints in DIR/file: File exists"),
+        ("--checkpoint-dir DIR --checkpoint-every 0s", "--checkpoint-every '0s' must be above 0"),
+        ("--event-log DIR", "--event-log DIR cannot be written: Is a directory"),
+        ("--min-workers 0", "--min-workers '0' is below 1"),
+        ("--worker-timeout 0s", "--worker-timeout '0s' must be above 0"),
+        ("--divergence-factor 1", "divergence factor 1.0 is outside (1, ∞)"),
+        ("--divergence-factor large", "divergence factor must be a number above 1 or 'off', got 'large'"),
         ("--run-id=", "--run-id is empty: give a value or leave it out"),
         ("--token=é", "the token must be printable ASCII"),
         ("--tls-cert DIR/file", "--tls-cert and --tls-key belong together"),
@@ -356,7 +357,7 @@ def worker(server: Server, *options: str, task: str = "tiny_task:Tiny") -> list[
 def test_a_worker_that_is_not_of_the_run(
     refused: Refused, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server = processes.server("--workers", "1", "--max-members", "100")
+    server = processes.server("--min-workers", "1", "--max-workers", "100")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="first"):
         assert refused(5, *worker(server, task="tiny_task:Other")) == (
             "wrong model: the run's parameters have 0.weight float32[16x12] "

@@ -89,7 +89,9 @@ def test_a_worker_looks_for_its_server(processes: Processes, deaf: tuple[str, Ca
     in_vain = worker(processes, nowhere, "--connect-timeout", "3s")
     patient = worker(processes, late, "--connect-timeout", "1m")
     patient.says("no server at")
-    server = processes.server("--workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "0s", listen=late)
+    server = processes.server(
+        "--min-workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "0s", listen=late
+    )
     assert patient.wait() == 0
     assert server.wait() == 0
     assert patient.err.count("no server at") == 1
@@ -183,7 +185,7 @@ def test_a_signal_while_the_result_is_evaluated_changes_nothing(processes: Proce
 def test_a_run_goes_on_without_a_killed_worker_and_leaves_nobody_when_it_is_killed(
     processes: Processes, tmp_path: Path
 ) -> None:
-    run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--evaluate-every", "5")
+    run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
     run.says(" round ")
     children = started(run, 4)
     next(c for c in children if "worker" in c.cmdline()).kill()
@@ -211,8 +213,8 @@ def test_a_run_goes_on_without_a_killed_worker_and_leaves_nobody_when_it_is_kill
 @pytest.mark.slow
 def test_members_of_a_deployment_leave_one_by_one(processes: Processes, tmp_path: Path) -> None:
     """SIGTERM, SIGINT, SIGKILL and NaN each take one worker; the last one stays until the server is asked to stop."""
-    run = ("--workers", "5", "--sync-interval", "40ms", "--density", "0.5")
-    server = processes.server(*run, "--recover-after", "0s")  # the end waits for nobody who was killed
+    run = ("--min-workers", "5", "--sync-interval", "40ms", "--density", "0.5")
+    server = processes.server(*run, "--recovery-timeout", "0s")  # the end waits for nobody who was killed
     result = tmp_path / "result.json"
     state = tmp_path / "soon gone" / "state"
     state.parent.mkdir()
@@ -249,7 +251,7 @@ def test_members_of_a_deployment_leave_one_by_one(processes: Processes, tmp_path
 
 @pytest.mark.slow
 def test_a_laptop_that_sleeps_for_longer_than_its_lease_comes_back(processes: Processes) -> None:
-    server = processes.server("--workers", "2")
+    server = processes.server("--min-workers", "2")
     laptop, other = (worker(processes, server.address, "--name", name) for name in ("laptop", "other"))
     wait_until(lambda: status_of(server.address).phase == "running", "the run starts")
     laptop.signal(signal.SIGSTOP)
@@ -268,7 +270,7 @@ def test_a_laptop_that_sleeps_for_longer_than_its_lease_comes_back(processes: Pr
 
 def test_one_more_signal_ends_a_server_and_a_worker_at_once(processes: Processes) -> None:
     """Neither could end in order: the worker is in a step of ten minutes, the server waits for a worker."""
-    server = processes.server("--workers", "2", "--round-cap", "10m", "--local-steps", "1")
+    server = processes.server("--min-workers", "2", "--round-timeout", "10m", "--local-steps", "1")
     slow = worker(processes, server.address, "--step-time", "10m", "--name", "slow")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="idle") as session:
         wait_until(lambda: status_of(server.address).phase == "running", "the run starts")
@@ -289,7 +291,7 @@ def test_one_more_signal_ends_a_server_and_a_worker_at_once(processes: Processes
 
 @pytest.mark.slow
 def test_a_worker_that_still_waits_for_others_leaves_at_once(processes: Processes) -> None:
-    server = processes.server("--workers", "2")
+    server = processes.server("--min-workers", "2")
     waiting = worker(processes, server.address, "--name", "alone")
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "it has joined")
     waiting.signal(signal.SIGINT)
@@ -302,7 +304,7 @@ def test_a_worker_that_still_waits_for_others_leaves_at_once(processes: Processe
 @pytest.mark.slow
 def test_a_worker_that_has_not_been_welcomed_yet_says_goodbye(processes: Processes) -> None:
     """Its hello is with the server, the answer still on its way over a far link."""
-    server = processes.server("--workers", "2")
+    server = processes.server("--min-workers", "2")
     gate = Gate(server.address, "rtt=2s")
     try:
         waiting = worker(processes, gate.address, "--name", "alone")
@@ -315,7 +317,7 @@ def test_a_worker_that_has_not_been_welcomed_yet_says_goodbye(processes: Process
 
 
 def test_a_worker_is_told_that_the_run_was_ended_before_it_began(processes: Processes) -> None:
-    server = processes.server("--workers", "2", "--linger", "0s")
+    server = processes.server("--min-workers", "2", "--linger", "0s")
     waiting = worker(processes, server.address, "--name", "alone")
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "it has joined")
     server.end_run()
@@ -330,7 +332,7 @@ def test_a_worker_is_told_that_the_run_was_ended_before_it_began(processes: Proc
 @pytest.mark.slow
 def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes, tmp_path: Path) -> None:
     """No disk: a new process with the same run id and address, and the state that the workers hold."""
-    flags = ["--run-id", "phoenix", "--workers", "2", "--rounds", "80"]
+    flags = ["--run-id", "phoenix", "--min-workers", "2", "--rounds", "80"]
     first = processes.server(*flags, "--sync-interval", "40ms", "--density", "0.3")
     workers = [
         worker(
@@ -378,7 +380,7 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
 
 def test_a_run_is_watched_until_it_ends(processes: Processes) -> None:
     """One JSON value a line and nothing else, or plain lines; names stay text."""
-    server = processes.server("--workers", "1", "--local-steps", "1")
+    server = processes.server("--min-workers", "1", "--local-steps", "1")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="7") as session:
         as_json = processes.loscar("status", "--watch", "--json", "--server", server.address)
         plain = processes.loscar("status", "--watch", "--server", server.address)

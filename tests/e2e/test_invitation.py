@@ -32,7 +32,7 @@ from loscar_wire.tickets import Issuer, Ticket
 from loscar_wire.transport import ClientSecurity, parse_server
 from loscar_worker.tasks import load_task
 
-FLAGS = ["--workers", "1", "--density", "1", "--local-steps", "1", "--lease", "10m"]
+FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 
 
 def invited(server: Process) -> tuple[str, str]:
@@ -58,7 +58,7 @@ def ask(ticket: str) -> Any:
 
 def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_path: Path) -> None:
     """One command a machine, with the installed program."""
-    flags = "--workers 3 --rounds 8 --log-level warning"
+    flags = "--min-workers 3 --rounds 8 --log-level warning"
     server = processes.line(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
     command, call = invited(server)
     models = [tmp_path / f"{i}.safetensors" for i in range(2)]
@@ -85,7 +85,7 @@ def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_
 def test_an_invitation_waits_for_a_server_that_is_just_beginning(processes: Processes, tmp_path: Path) -> None:
     invitation = processes.loscar("invite", str(tmp_path))
     invitation.says("waiting for a server to begin")
-    processes.server("--advertise", "127.0.0.1", "--checkpoints", str(tmp_path))
+    processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     assert invitation.wait() == 0, invitation.err
     assert "loscar worker --join loscar://127.0.0.1:" in invitation.out
 
@@ -96,7 +96,7 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
 ) -> None:
     """Withdrawing a ticket disconnects its worker, and no other connection begins with it."""
     listen, kept = free_address(), str(tmp_path / "kept")
-    flags = [*FLAGS, "--advertise", "127.0.0.1", "--checkpoints", kept, "--resume"]
+    flags = [*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", kept, "--resume"]
 
     def invite(*more: str) -> str:
         assert main(["invite", kept, *more]) == 0
@@ -139,7 +139,7 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
 
 
 def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoints", str(tmp_path))
+    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     issuer = Issuer(tmp_path)
     anna, admin = issuer.ticket("anna"), issuer.ticket("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
@@ -162,14 +162,16 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
 def test_worker_whose_ticket_may_not_stop_the_run_still_ends_it_at_max_steps(
     processes: Processes, tmp_path: Path
 ) -> None:
-    processes.server("--workers", "1", "--max-steps", "5", "--advertise", "127.0.0.1", "--tickets", str(tmp_path))
+    processes.server(
+        "--min-workers", "1", "--max-steps", "5", "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path)
+    )
     with loscar.join(Issuer(tmp_path).ticket("anna"), torch.nn.Linear(3, 2)) as session:
         wait_until(lambda: session.step() or session.finished, "the run ends")
 
 
 @pytest.mark.slow
 def test_member_whose_ticket_has_expired_keeps_training_and_averaging(processes: Processes, tmp_path: Path) -> None:
-    processes.server(*FLAGS, "--advertise", "127.0.0.1", "--tickets", str(tmp_path))
+    processes.server(*FLAGS, "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path))
     model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
     with loscar.join(Issuer(tmp_path).ticket("anna", expires), model) as session:
         wait_until(lambda: session.step() or time.time() > expires, "the ticket expires")
@@ -183,7 +185,7 @@ def test_through_a_forwarder_that_comes_and_goes(
 ) -> None:
     """As an SSH tunnel: the address is another one, and the connection is made anew with the same ticket."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # gRPC would go there
-    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoints", str(tmp_path / "kept"))
+    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
     ticket = json.loads(server.out)["join"]
     gate = Gate(server.address)
     try:
@@ -316,7 +318,7 @@ def test_an_average_outlives_a_stranger_in_the_server_s_place(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("DEBUG", "loscar.worker")
-    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoints", str(tmp_path / "kept"))
+    server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
     ticket = json.loads(server.out)["join"]
     gate = Gate(server.address)
 
@@ -347,7 +349,7 @@ def test_doctor_says_what_is_wrong_with_a_ticket(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    server = processes.server("--advertise", "127.0.0.1", "--checkpoints", str(tmp_path / "kept"))
+    server = processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
     good, issuer = json.loads(server.out)["join"], Issuer(tmp_path / "kept")
     anna = issuer.ticket("anna")
     issuer.withdraw("anna")

@@ -31,7 +31,7 @@ def unread() -> Iterator[int]:
 
 
 def test_a_worker_saves_its_work_whatever_tells_it_to_leave(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--workers", str(len(KNOWN)), "--density", "0.5")
+    server = processes.server("--min-workers", str(len(KNOWN)), "--density", "0.5")
     states = {number: tmp_path / f"{number.name}.state" for number in KNOWN}
     workers = {
         number: processes.loscar(
@@ -60,7 +60,7 @@ def test_a_server_pauses_its_run_whatever_stops_it(processes: Processes, number:
 def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_path: Path, unread: int) -> None:
     """As after `2>&1 | tee log` when tee has ended, or in a terminal that was closed."""
     state, folder = tmp_path / "w.state", tmp_path / "run"
-    server = processes.server("--workers", "1", "--density", "0.5")
+    server = processes.server("--min-workers", "1", "--density", "0.5")
     common = {"cwd": SUPPORT, "stdin": subprocess.DEVNULL, "stdout": unread, "stderr": unread}
     loscar = [sys.executable, "-m", "loscar_deploy"]
     worker = subprocess.Popen(

@@ -23,7 +23,7 @@ WAIT_S = 300.0
 @pytest.mark.skipif(find_spec("ultralytics") is None, reason="the libraries are not installed")
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_both_workers_save_one_model(name: str, processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--workers", "2", "--duration", "5s", "--linger", f"{2 * WAIT_S}s")
+    server = processes.server("--min-workers", "2", "--duration", "5s", "--linger", f"{2 * WAIT_S}s")
     script = FOLDER / f"{name}.py"
     joins_itself = "import loscar" in script.read_text(encoding="utf-8")
     started = []

@@ -21,7 +21,7 @@ from loscar_wire.transport import STOP
 
 SUPPORT = Path(__file__).parents[1] / "support"
 METRICS = ["--metrics", "127.0.0.1:0"]
-RUN = ["--workers", "2", "--local-steps", "3", "--density", "0.1", "--seed", "5", "--linger", "5m"]
+RUN = ["--min-workers", "2", "--local-steps", "3", "--density", "0.1", "--seed", "5", "--linger", "5m"]
 STEP_FLOOR_S = 0.005
 
 pytestmark = pytest.mark.timeout(180)
@@ -63,7 +63,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     folder = tmp_path_factory.mktemp("watched")
     processes = Processes(folder / "logs")
     try:
-        server = processes.server(*RUN, *METRICS, "--events", str(folder / "events.jsonl"))
+        server = processes.server(*RUN, *METRICS, "--event-log", str(folder / "events.jsonl"))
         address = metrics_of_server(server)
         results = [folder / f"{i}.json" for i in (0, 1)]
         flags = ["--task", "digits", "--server", server.address, "--step-time", f"{STEP_FLOOR_S * 1000:g}ms"]
@@ -184,7 +184,7 @@ def test_a_worker_s_figures_lead_to_its_result(watched: Watched) -> None:
 
 @pytest.mark.slow
 def test_a_worker_tells_that_its_server_is_away(processes: Processes) -> None:
-    flags = ["--workers", "1", "--run-id", "away", "--local-steps", "2"]
+    flags = ["--min-workers", "1", "--run-id", "away", "--local-steps", "2"]
     server = processes.server(*flags)
     options = ["--task", "tiny_task:Tiny", "--server", server.address, "--step-time", "2ms", "--log-format", "json"]
     worker = processes.loscar("worker", *options, *METRICS, cwd=SUPPORT)

@@ -79,7 +79,18 @@ def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheu
     if shutil.which("prometheus") is None:
         pytest.skip("no prometheus here (Debian: apt-get install prometheus)")
     metrics = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-    flags = ["--workers", "2", "--local-steps", "5", "--overlap-steps", "auto", "--density", "0.1", "--lease", "2s"]
+    flags = [
+        "--min-workers",
+        "2",
+        "--local-steps",
+        "5",
+        "--overlap-steps",
+        "auto",
+        "--density",
+        "0.1",
+        "--worker-timeout",
+        "2s",
+    ]
     server = processes.server(*flags, "--metrics", metrics[0])
     train = ["--task", "digits", "--server", server.address, "--step-time", "5ms"]
     workers = [

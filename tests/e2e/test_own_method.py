@@ -14,7 +14,7 @@ def test_a_worker_loads_the_method_that_the_server_names(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(SUPPORT)
-    server = processes.server("--method", "tiny_method:Still", "--workers", "1", "--rounds", "3", "--linger", "0s")
+    server = processes.server("--method", "tiny_method:Still", "--min-workers", "1", "--rounds", "3", "--linger", "0s")
     join = ["worker", "--server", server.address, "--task", "digits"]
     without = processes.loscar(*join, cwd=tmp_path)
     assert without.wait() == 3

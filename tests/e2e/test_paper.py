@@ -192,7 +192,7 @@ def server_flags(case: Case) -> list[str]:
         "--rounds": str(ROUNDS),
         "--final-round": "none",
         "--seed": str(SEED),
-        "--workers": str(len(case.local)),
+        "--min-workers": str(len(case.local)),
     }
     if case.method == "loscar":
         flags |= {"--merge": case.merge, "--aggregation": "mean", "--local-steps": "7", "--overlap-steps": "7"}

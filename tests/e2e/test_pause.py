@@ -86,8 +86,8 @@ def went_on(crew: Crew, server: Server, contributors: list[str], held: set[int],
 )
 def test_a_paused_run_goes_on_with_nothing_lost(processes: Processes, crew: Crew, *, checkpoints: bool) -> None:
     folder = crew.folder / "checkpoints"
-    disk = ["--checkpoints", str(folder), "--checkpoint-every", "1h", "--resume"] if checkpoints else []
-    first = processes.server(*crew.flags, *disk, "--workers", "3")
+    disk = ["--checkpoint-dir", str(folder), "--checkpoint-every", "1h", "--resume"] if checkpoints else []
+    first = processes.server(*crew.flags, *disk, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     rounds_go_on(crew, first)
     contributors = [s.engine.incarnation.hex() for s in crew.hold_a_round_open()]
@@ -120,9 +120,9 @@ def test_a_paused_run_goes_on_with_nothing_lost(processes: Processes, crew: Crew
 def test_a_second_signal_does_not_wait_for_the_disk(processes: Processes, crew: Crew, tmp_path: Path) -> None:
     """Told again while the checkpoint cannot be written, the server ends; the workers hold the state all the same."""
     gate, folder = tmp_path / "gate", tmp_path / "checkpoints"
-    disk = ["--checkpoints", str(folder), "--checkpoint-every", "1h"]
+    disk = ["--checkpoint-dir", str(folder), "--checkpoint-every", "1h"]
     address = free_address()
-    arguments = ["server", "--listen", address, "--json", *crew.flags, *disk, "--workers", "3"]
+    arguments = ["server", "--listen", address, "--json", *crew.flags, *disk, "--min-workers", "3"]
     first = processes.python("-c", GATED, *arguments, GATE=str(gate))
     first.says("listening")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), address))
@@ -148,7 +148,7 @@ def test_a_server_without_a_run_and_one_whose_run_is_over_just_end(processes: Pr
     assert waiting.wait() == PAUSED
     assert "Ctrl+C again" not in waiting.err
     assert "paused; this server had no run" in waiting.err
-    over = processes.server(*crew.flags, "--workers", "1", "--rounds", "3", "--linger", "1h")
+    over = processes.server(*crew.flags, "--min-workers", "1", "--rounds", "3", "--linger", "1h")
     crew.join({"w0": over.address})
     crew.train_until(lambda: crew.sessions["w0"].finished, "the run ends")
     over.says("run finished")
@@ -158,14 +158,14 @@ def test_a_server_without_a_run_and_one_whose_run_is_over_just_end(processes: Pr
 
 @pytest.mark.slow
 def test_one_ctrl_c_pauses_the_run_and_the_command_ends_it(processes: Processes, crew: Crew) -> None:
-    first = processes.server(*crew.flags, "--workers", "1", "--token", "t")
+    first = processes.server(*crew.flags, "--min-workers", "1", "--token", "t")
     crew.join({"w0": first.address}, token="t")
     crew.train_until(lambda: len(events(crew, "round")) > 2, "rounds go on")
     first.signal(signal.SIGINT)
     assert first.wait() == PAUSED
     assert "Ctrl+C again ends the run" in first.err
     assert "ending the run" not in first.err
-    second = processes.server(*crew.flags, "--workers", "1", "--token", "t", "--linger", "0s", listen=first.address)
+    second = processes.server(*crew.flags, "--min-workers", "1", "--token", "t", "--linger", "0s", listen=first.address)
     crew.train_until(lambda: len(events(crew, "running")) == 2, "the run goes on")
     stop = processes.loscar("stop", "--server", second.address)
     assert stop.wait() == 11, "it needs the token"

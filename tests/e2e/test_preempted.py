@@ -25,7 +25,7 @@ from loscar_worker.tasks import load_task
 from loscar_worker.tasks.partition import Batches, partition
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
-FLAGS = ["--workers", "1", "--wire-dtype", "float32", "--lease", "10m", "--run-id", "preempted"]
+FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-id", "preempted"]
 
 
 class Life:
@@ -94,7 +94,7 @@ def test_a_worker_that_is_pre_empted_goes_on_where_it_was(processes: Processes, 
     server.signal(signal.SIGKILL)
     server.wait()
 
-    again = processes.server(*FLAGS, "--recover-after", "30s", listen=listen)
+    again = processes.server(*FLAGS, "--recovery-timeout", "30s", listen=listen)
     done = len(life.steps)
     worker = life.start()
     life.wait_for_steps(done + 40)
@@ -121,7 +121,7 @@ def test_who_gives_up_on_its_server_has_saved_all_it_did(processes: Processes, t
     server.signal(signal.SIGKILL)
     assert worker.wait() == 19, worker.err
     done = len(life.steps)
-    again = processes.server(*FLAGS, "--recover-after", "30s", listen=listen)
+    again = processes.server(*FLAGS, "--recovery-timeout", "30s", listen=listen)
     worker = life.start()
     life.wait_for_steps(done + 10)
     finish(again, worker)

@@ -57,7 +57,7 @@ def end(crew: Crew, server: Server, *others: str) -> None:
 def test_a_killed_server_is_replaced_and_what_was_in_flight_counts(processes: Processes, crew: Crew) -> None:
     """Killed while two of three have contributed to the open round: its successor, without a disk, starts from where
     they are, and gets both contributions."""
-    first = processes.server(*crew.flags, "--workers", "3")
+    first = processes.server(*crew.flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     rounds_go_on(crew, first)
     waiting = crew.hold_a_round_open()
@@ -86,7 +86,7 @@ def test_a_killed_server_is_replaced_and_what_was_in_flight_counts(processes: Pr
 @pytest.mark.slow
 def test_the_wish_to_end_the_run_outlives_the_server(processes: Processes, crew: Crew) -> None:
     """It is killed as soon as `loscar stop` has answered, while the open round still waits for a worker."""
-    first = processes.server(*crew.flags, "--workers", "3")
+    first = processes.server(*crew.flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     rounds_go_on(crew, first)
     crew.hold_a_round_open()
@@ -105,8 +105,8 @@ def test_the_wish_to_end_the_run_outlives_the_server(processes: Processes, crew:
 def test_a_standby_takes_over_and_the_old_server_cannot_split_the_run(processes: Processes, crew: Crew) -> None:
     """The first stalls and the standby, which was there all the time, takes over. The first comes back to life, and is
     asked to take part again when the standby has died: it steps down, and a third goes on."""
-    flags = [*crew.flags, "--lease", "3s", "--recover-after", "1s", "--start-grace", "300ms"]
-    first = processes.server(*flags, "--workers", "3")
+    flags = [*crew.flags, "--worker-timeout", "3s", "--recovery-timeout", "1s", "--start-delay", "300ms"]
+    first = processes.server(*flags, "--min-workers", "3")
     standby = processes.server(*flags)
     crew.join(dict.fromkeys(("w0", "w1", "w2"), f"{first.address},{standby.address}"))
     crew.train_until(lambda: status_of(first.address).elapsed_s > 2, "the run does not give way to another any more")
@@ -139,7 +139,18 @@ def test_workers_that_are_started_again_find_the_run_at_the_standby(
     processes: Processes, restarted: tuple[str, ...]
 ) -> None:
     """The first server was cut off, and the run has moved. It still has its old state, and they try it first."""
-    flags = ["--run-id", "moved", "--workers", "3", "--density", "0.25", "--lease", "5s", "--recover-after", "5s"]
+    flags = [
+        "--run-id",
+        "moved",
+        "--min-workers",
+        "3",
+        "--density",
+        "0.25",
+        "--worker-timeout",
+        "5s",
+        "--recovery-timeout",
+        "5s",
+    ]
     first, standby = processes.server(*flags), processes.server(*flags)
     gate = Gate(first.address)
     try:
@@ -173,7 +184,7 @@ def test_the_first_server_comes_back_with_its_disk_while_the_run_is_at_the_stand
     processes: Processes, crew: Crew
 ) -> None:
     """One worker's connection breaks and it finds the first server: the run does not go on there as well."""
-    flags = [*crew.flags, "--recover-after", "1s", "--start-grace", "300ms", "--resume", "--checkpoints"]
+    flags = [*crew.flags, "--recovery-timeout", "1s", "--start-delay", "300ms", "--resume", "--checkpoint-dir"]
     first = processes.server(*flags, str(crew.folder / "a"))
     standby = processes.server(*flags, str(crew.folder / "b"))
     gate = Gate(standby.address)
@@ -200,7 +211,7 @@ def test_the_first_server_comes_back_with_its_disk_while_the_run_is_at_the_stand
 @pytest.mark.slow
 def test_a_fresh_worker_that_is_first_does_not_begin_the_run_anew(processes: Processes, crew: Crew) -> None:
     """It does for as long as it is alone; then the run goes on, and what it did alone goes into that."""
-    first = processes.server(*crew.flags, "--workers", "2")
+    first = processes.server(*crew.flags, "--min-workers", "2")
     gate = Gate(first.address)
     try:
         crew.join(dict.fromkeys(("w0", "w1"), gate.address))
@@ -208,7 +219,7 @@ def test_a_fresh_worker_that_is_first_does_not_begin_the_run_anew(processes: Pro
         gate.shut()
         first.signal(signal.SIGKILL)
         first.wait()
-        second = processes.server(*crew.flags, "--start-grace", "300ms", listen=first.address)
+        second = processes.server(*crew.flags, "--start-delay", "300ms", listen=first.address)
         crew.join({"fresh": second.address})
         rounds_go_on(crew, second)
         gate.open()
@@ -223,8 +234,8 @@ def test_a_fresh_worker_that_is_first_does_not_begin_the_run_anew(processes: Pro
 @pytest.mark.slow
 def test_a_lone_worker_does_not_take_the_run_to_the_standby(processes: Processes, crew: Crew) -> None:
     """Cut off from the server, it trains on at a standby that waits for more, and comes back when it can."""
-    first = processes.server(*crew.flags, "--workers", "3")
-    standby = processes.server(*crew.flags, "--recover-after", "1s")
+    first = processes.server(*crew.flags, "--min-workers", "3")
+    standby = processes.server(*crew.flags, "--recovery-timeout", "1s")
     gate = Gate(first.address)
     try:
         crew.join({"w0": first.address, "w1": first.address, "w2": f"{gate.address},{standby.address}"})
@@ -246,7 +257,7 @@ def test_a_lone_worker_does_not_take_the_run_to_the_standby(processes: Processes
 def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
     """Stopped, it is waited for once, then suspended, then gone; continued, it comes back and what it had goes out.
     Stopped again, it has its name until the lease is over; then another process gets that."""
-    server = processes.server(*crew.flags, "--workers", "3", "--lease", "3s", "--round-cap", "1s")
+    server = processes.server(*crew.flags, "--min-workers", "3", "--worker-timeout", "3s", "--round-timeout", "1s")
     command = ["-m", "chaos_run.worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
     command += ["--workers", "3", "--folder", str(crew.folder), "--seed", str(CONFIG.seed), "--step-time", "0.01"]
     process = processes.python(*command, PYTHONPATH=str(SUPPORT))
@@ -283,7 +294,7 @@ def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
 
 @pytest.mark.slow
 def test_a_slow_link_contributes_to_every_round(processes: Processes, crew: Crew) -> None:
-    server = processes.server(*crew.flags, "--workers", "3")
+    server = processes.server(*crew.flags, "--min-workers", "3")
     gate = Gate(server.address, "rtt=400ms,rate=100kbit")
     try:
         crew.join({"w0": server.address, "w1": server.address, "far": gate.address})
@@ -298,7 +309,7 @@ def test_a_slow_link_contributes_to_every_round(processes: Processes, crew: Crew
 @pytest.mark.slow
 def test_a_worker_whose_replica_diverges_leaves_with_its_reason(processes: Processes, crew: Crew) -> None:
     """It is given the whole state once; when that does not help, it ends, and the others go on."""
-    server = processes.server(*crew.flags, "--workers", "3")
+    server = processes.server(*crew.flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "bad"), server.address))
     rounds_go_on(crew, server)
     anchor = crew.sessions["bad"].engine.anchor
@@ -318,7 +329,7 @@ def test_a_worker_whose_replica_diverges_leaves_with_its_reason(processes: Proce
 
 def test_who_leaves_politely_takes_nothing_along(processes: Processes, crew: Crew) -> None:
     """A worker that stops training hands over all it has, coordinate by coordinate, before it goes."""
-    server = processes.server(*crew.flags, "--workers", "3")
+    server = processes.server(*crew.flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "leaver"), server.address))
     rounds_go_on(crew, server)
     leaver = crew.sessions["leaver"]
@@ -343,8 +354,8 @@ def test_a_dense_round_is_saved_at_once(processes: Processes, tmp_path: Path) ->
     """At a low density the consensus is worth saving after a dense round, which comes as soon as it is a twentieth of
     what has been sent; the next regular checkpoint would be ten minutes away."""
     folder = tmp_path / "checkpoints"
-    flags = ["--workers", "1", "--density", "0.1", "--local-steps", "1"]
-    server = processes.server(*flags, "--checkpoints", str(folder), "--checkpoint-every", "10m")
+    flags = ["--min-workers", "1", "--density", "0.1", "--local-steps", "1"]
+    server = processes.server(*flags, "--checkpoint-dir", str(folder), "--checkpoint-every", "10m")
     worker = processes.loscar("worker", "--server", server.address)
     wait_until(lambda: list(folder.glob("*.safetensors")), "a checkpoint")
     for process in (worker, server):
@@ -358,7 +369,7 @@ def test_a_dense_round_is_saved_at_once(processes: Processes, tmp_path: Path) ->
 @pytest.mark.slow
 def test_a_server_stays_until_its_workers_have_the_final_model(processes: Processes) -> None:
     """It takes the link longer than the server's patience at shutdown, and the server is not to linger."""
-    server = processes.server("--workers", "1", "--rounds", "2", "--density", "0.01", "--linger", "0s")
+    server = processes.server("--min-workers", "1", "--rounds", "2", "--density", "0.01", "--linger", "0s")
     gate = Gate(server.address, "down=8mbit")
     try:
         with loscar.join(gate.address, nn.Linear(2_000_000, 1)) as session:

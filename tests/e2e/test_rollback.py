@@ -42,7 +42,7 @@ def step_until(session: loscar.Session, condition: Callable[[], Any]) -> None:
 def test_chosen_worker_supplies_the_initial_model_although_it_joins_last(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = processes.server("--workers", "1", "--init-from-worker", "trained")
+    server = processes.server("--min-workers", "1", "--init-from-worker", "trained")
     fresh, trained = filled(0), filled(3)
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(loscar.join, server.address, fresh, name="fresh")
@@ -60,7 +60,7 @@ def test_chosen_worker_supplies_the_initial_model_although_it_joins_last(
 def test_file_supplies_the_initial_model(shards: int, processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "trained.safetensors"
     save_file(filled(3, torch.bfloat16).state_dict(), file)
-    flags = ["--workers", "1", "--run-id", "new", "--init-from", str(file)]
+    flags = ["--min-workers", "1", "--run-id", "new", "--init-from", str(file)]
     servers = [processes.server(*flags, "--shard", f"{index}/{shards}") for index in range(shards)]
     address = ";".join(server.address for server in servers)
     with pytest.raises(WrongModelError, match=r"0\.weight float32\[2x4\], but in --init-from .* BF16\[2, 3\]"):
@@ -81,8 +81,8 @@ def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: 
         (["--init-from", str(text)], "is not a readable safetensors file"),
         (["--init-from", str(tmp_path / "missing")], "is not a readable safetensors file"),
         (["--init-from", str(broken)], "tensor weight holds NaN"),
-        (["--checkpoints", str(tmp_path), "--resume", "12"], "there is no such checkpoint"),
-        (["--checkpoints", str(tmp_path), "--resume", str(broken)], "not a checkpoint of loscar"),
+        (["--checkpoint-dir", str(tmp_path), "--resume", "12"], "there is no such checkpoint"),
+        (["--checkpoint-dir", str(tmp_path), "--resume", str(broken)], "not a checkpoint of loscar"),
     ):
         assert main(["server", "--listen", "127.0.0.1:0", *flags]) == ConfigError.exit_code
         assert message in capsys.readouterr().err
@@ -101,7 +101,7 @@ class Checkpointed:
         if self.server is not None:
             self.server.signal(ending)
             self.server.wait()
-        common = ["--run-id", "mine", "--workers", "1", "--checkpoints", str(self.folder), "--start-grace", "0s"]
+        common = ["--run-id", "mine", "--min-workers", "1", "--checkpoint-dir", str(self.folder), "--start-delay", "0s"]
         self.server = self._processes.server(*common, *flags, listen=self.address)
         return self.server
 
@@ -121,7 +121,7 @@ def run(processes: Processes, tmp_path: Path) -> Checkpointed:
 def test_rollback_wins_over_live_and_restarted_workers(
     how: str, run: Checkpointed, caplog: pytest.LogCaptureFixture
 ) -> None:
-    dense = ["--density", "1", "--wire-dtype", "float32", "--norm-bound", "off", "--sync-interval", "10ms"]
+    dense = ["--density", "1", "--wire-dtype", "float32", "--divergence-factor", "off", "--sync-interval", "10ms"]
     run.restart(*dense)
     model, other = filled(1), filled(1)
     live = loscar.join(run.address, model, name="live")
@@ -179,7 +179,7 @@ def test_finished_run_is_extended_only_by_a_higher_limit(
 
 
 def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -> None:
-    run.restart("--checkpoint-every", "50ms", "--recover-after", "0s")
+    run.restart("--checkpoint-every", "50ms", "--recovery-timeout", "0s")
     session = loscar.join(run.address, filled(1))
     step_until(session, lambda: session.round > 1)
     session.close()
@@ -198,7 +198,7 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
 def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported(
     processes: Processes, tmp_path: Path
 ) -> None:
-    server, state = processes.server("--workers", "1"), tmp_path / "worker.state"
+    server, state = processes.server("--min-workers", "1"), tmp_path / "worker.state"
     for flags in (["--name", "old", "--lr", "0.1"], ["--name", "new", "--lr", "0.001", "--seed", "1"]):
         worker = processes.loscar("worker", "--server", server.address, "--state", str(state), "--parting", "0", *flags)
         worker.says("joined run")

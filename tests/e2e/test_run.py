@@ -191,7 +191,9 @@ def test_a_folder_that_holds_a_run_is_left_alone(run: Run, capsys: pytest.Captur
 def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_path: Path) -> None:
     """With `--out`, as on one machine. Another server does not write into it."""
     folder = str(tmp_path / "run")
-    server = processes.server("--workers", "2", "--rounds", "4", "--linger", "0s", "--out", folder, "--token", "s3cret")
+    server = processes.server(
+        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--out", folder, "--token", "s3cret"
+    )
     task = ["--task", "tiny_task:Normalised", "--out", folder, "--token", "s3cret"]
     task += ["--server", server.address]
     workers = [processes.loscar("worker", "--name", name, *task, cwd=SUPPORT) for name in ("w0", "w1")]
@@ -234,7 +236,7 @@ def test_a_small_terminal_without_unicode_is_enough(tmp_path: Path) -> None:
 
 
 def test_status_of_a_live_server(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--density", "0.5", "--token", "secret", "--rounds", "5")
+    server = processes.server("--min-workers", "1", "--density", "0.5", "--token", "secret", "--rounds", "5")
     task = load_task("tiny_task:Tiny")
     with loscar.join(server.address, task.make_model(0), name="me", token="secret"):
         as_json = processes.loscar("status", "--server", server.address, "--json", LOSCAR_TOKEN="secret")

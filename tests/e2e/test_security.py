@@ -32,7 +32,7 @@ from loscar_wire.transport import SERVICE, ClientSecurity, ServerSecurity
 from loscar_worker.session import Session
 
 HOST = "localhost,127.0.0.1"
-FLAGS = ["--workers", "1", "--density", "1", "--local-steps", "1", "--lease", "10m"]
+FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 
 
 @pytest.fixture(scope="module")

@@ -105,7 +105,7 @@ def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
 
 def test_the_average_is_tested_after_consolidations_too() -> None:
     plan = replace(
-        _plan(rounds=12, evaluate_every=1, density=0.25), limits=ServerLimits(workers=3, consolidation_share=0.5)
+        _plan(rounds=12, evaluate_every=1, density=0.25), limits=ServerLimits(min_workers=3, consolidation_share=0.5)
     )
     kinds: dict[int, str] = {}
     result = Simulation(plan, on_merge=lambda _, told, *__: kinds.update({told.round: told.kind})).run()

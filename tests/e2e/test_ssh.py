@@ -37,7 +37,9 @@ def test_through_a_relay(processes: Processes, tmp_path: Path) -> None:
     if os.geteuid() == 0:  # for root it wants this folder, which is made when a machine starts
         Path("/run/sshd").mkdir(exist_ok=True)
     processes.line(f"{SSHD} -D -e -f {tmp_path}/sshd_config").says("Server listening")
-    server = processes.server("--workers", "1", "--rounds", "5", "--advertise", outside, "--checkpoints", str(tmp_path))
+    server = processes.server(
+        "--min-workers", "1", "--rounds", "5", "--advertise", outside, "--checkpoint-dir", str(tmp_path)
+    )
     known = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o ExitOnForwardFailure=yes"
     tunnel = f"ssh -v -N {known} -i {tmp_path}/mine -p {port} -R {outside}:{server.address} {host}"
     processes.line(tunnel).says("remote forward success")

@@ -25,7 +25,7 @@ class Deployment:
         self._options = ["--server", self.listen, "--task", "tiny_task:Tiny", "--step-time", "2ms", *options]
 
     def server(self, *options: str) -> Server:
-        common = ["--run-id", "mine", "--rounds", "20", "--linger", "1h", "--start-grace", "0s"]
+        common = ["--run-id", "mine", "--rounds", "20", "--linger", "1h", "--start-delay", "0s"]
         return self._processes.server(*common, *options, listen=self.listen)
 
     def worker(self, *options: str) -> Process:
@@ -59,7 +59,7 @@ def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, ke
 def test_a_server_that_resumes_a_finished_run_gives_its_model_away(processes: Processes, tmp_path: Path) -> None:
     """With a run folder, too, which is complete: that is no reason to fail."""
     ours = Deployment(processes, "--save-model", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out"))
-    options = ["--checkpoints", str(tmp_path / "checkpoints"), "--resume", "--out", str(tmp_path / "out")]
+    options = ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume", "--out", str(tmp_path / "out")]
     for _ in range(2):
         server, worker = ours.server(*options), ours.worker()
         assert worker.wait() == 0, worker.err

@@ -31,9 +31,9 @@ TOPK = (
     "topk",
     "--wire-dtype",
     "float32",
-    "--start-grace",
+    "--start-delay",
     "300ms",
-    "--recover-after",
+    "--recovery-timeout",
     "1s",
     "--run-id",
     "largest",
@@ -70,7 +70,7 @@ def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_p
         command = ["worker", "--server", address, "--task", "digits", "--name", name, "--step-time", "4ms", *files]
         return processes.loscar(*command)
 
-    first = processes.server(*flags, "--workers", "3", listen=address)
+    first = processes.server(*flags, "--min-workers", "3", listen=address)
     workers = {name: start(name) for name in ("w0", "w1", "w2")}
     wait_until(lambda: status_of(address).round >= 4, "the run is on")
 
@@ -143,7 +143,7 @@ def until(lines: list[Line], condition: Callable[[], bool], what: str) -> None:
 
 def test_who_parts_hands_over_everything(processes: Processes) -> None:
     """The largest first, until nothing is left: also where most of it has not been trained."""
-    server = processes.server(*TOPK, "--density", "0.1", "--local-steps", "1", "--workers", "2")
+    server = processes.server(*TOPK, "--density", "0.1", "--local-steps", "1", "--min-workers", "2")
     stays, leaves = joined(server.address, "stays", "leaves")
     until([stays, leaves], lambda: status_of(server.address).round >= 3, "rounds are closed")
     assert np.abs(leaves.held).max() > 0.1
@@ -157,7 +157,7 @@ def test_who_parts_hands_over_everything(processes: Processes) -> None:
 
 
 def test_shards_take_the_largest_of_their_own_range(processes: Processes) -> None:
-    flags = [*TOPK, "--density", "0.1", "--local-steps", "1", "--workers", "2"]
+    flags = [*TOPK, "--density", "0.1", "--local-steps", "1", "--min-workers", "2"]
     servers = [processes.server(*flags, "--shard", f"{i}/2", wait=False) for i in range(2)]
     for server in servers:
         server.wait_listening()

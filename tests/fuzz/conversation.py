@@ -46,19 +46,26 @@ MESSAGE, GONE, TICK, DRAINED, STOP = range(5)
 PLAIN = Layout((Segment("w", (6, 5), "float32"), Segment("b", (6,), "float32")))
 NORMALISED = Layout(PLAIN.parameters, (Segment("running_mean", (4,), "float32"),))
 
-LIMITS = ServerLimits(workers=2, lease_s=20.0, heartbeat_s=2.0, start_grace_s=0.5, recover_after_s=5.0, round_cap_s=5.0)
+LIMITS = ServerLimits(
+    min_workers=2,
+    worker_timeout_s=20.0,
+    heartbeat_s=2.0,
+    start_delay_s=0.5,
+    recovery_timeout_s=5.0,
+    round_timeout_s=5.0,
+)
 SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     (NORMALISED, RunConfig(), LIMITS),
     (PLAIN, RunConfig(density=0.25, local_steps=1), LIMITS),
     (
         NORMALISED,
         RunConfig(density=0.5, local_steps=1, value_type=ValueType.INT8, rounds=8, final_round=FinalRound.NONE),
-        ServerLimits(start_grace_s=0.5, recover_after_s=5.0, norm_bound=3.0),
+        ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0),
     ),
     (
         PLAIN,
         RunConfig(coordinates=9, local_steps=1, selection=SelectionKind.RANDOM, value_type=ValueType.BFLOAT16),
-        ServerLimits(start_grace_s=0.5, max_members=3),
+        ServerLimits(start_delay_s=0.5, max_workers=3),
     ),
     (
         NORMALISED,
@@ -68,7 +75,7 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     (
         NORMALISED,
         RunConfig(coordinates=7, local_steps=1, selection=SelectionKind.TOPK, value_type=ValueType.INT8),
-        ServerLimits(start_grace_s=0.5, recover_after_s=5.0, norm_bound=3.0, round_cap_s=5.0),
+        ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0, round_timeout_s=5.0),
     ),
 )
 

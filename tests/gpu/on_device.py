@@ -153,7 +153,7 @@ def require_no_waits(reports: Iterable[pretend.Report]) -> None:
 
 def run(processes: Processes, *devices: torch.device) -> None:
     """One with default settings and a worker on each device; it ends in one model."""
-    server = processes.server("--workers", str(len(devices)), "--duration", "3s")
+    server = processes.server("--min-workers", str(len(devices)), "--duration", "3s")
     with ThreadPoolExecutor(len(devices)) as pool:
         models = list(pool.map(train, [server.address] * len(devices), devices))
     assert all(np.isfinite(model).all() and np.array_equal(model, models[0]) for model in models)
@@ -166,7 +166,7 @@ def test_a_run_does_not_wait_for_its_devices(processes: Processes) -> None:
 
 def test_workers_take_the_device_and_come_back_to_it(processes: Processes, tmp_path: Path) -> None:
     """With default settings. One leaves, and goes on from its file."""
-    server, told = processes.server("--workers", "2"), tmp_path / "reports"
+    server, told = processes.server("--min-workers", "2"), tmp_path / "reports"
 
     def start(name: str) -> Process:
         files = {option: str(tmp_path / f"{name}.{option}") for option in ("state", "save-model")}

@@ -526,7 +526,7 @@ def test_the_checkpoint_counts_when_workers_are_behind_it(majority: bool) -> Non
     if majority:
         with_state(desk, 2, older)
     else:
-        desk.tick(desk.now + desk.machine.limits.recover_after_s)
+        desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     assert desk.position == newer.replica.position
     assert desk.machine.term == newer.term + 1
 
@@ -567,7 +567,9 @@ def test_the_ledger_balances_after_a_resumption(ahead: bool) -> None:
     config = RunConfig(
         density=0.3, selection=SelectionKind.RANDOM, rounds=12, local_steps=2, value_type=ValueType.FLOAT32
     )
-    limits = ServerLimits(workers=3, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e9, start_grace_s=0.5)
+    limits = ServerLimits(
+        min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
+    )
     cluster = Cluster(3, config, limits=limits, seed=5)
     cluster.connect_all()
 
@@ -608,8 +610,8 @@ def test_names_and_numbers_of_runs() -> None:
 
 def running(folder: Path, every_s: float) -> ServerProcess:
     """A server process in this one, in the middle of a run of hand-made peers."""
-    limits = ServerLimits(lease_s=1e6)
-    options = ServerOptions(listen="127.0.0.1:0", checkpoints=folder, checkpoint_every_s=every_s, limits=limits)
+    limits = ServerLimits(worker_timeout_s=1e6)
+    options = ServerOptions(listen="127.0.0.1:0", checkpoint_dir=folder, checkpoint_every_s=every_s, limits=limits)
     process = ServerProcess(options)
     desk = at_desk(process)
     desk.start(1, 2)
@@ -731,10 +733,10 @@ def test_the_end_of_a_large_model_is_saved_range_by_range(tmp_path: Path, monkey
         real(self, vector, where)
 
     monkeypatch.setattr(Checkpoints, "settle", noted)
-    limits = ServerLimits(lease_s=1e6, sizes=SMALL)
+    limits = ServerLimits(worker_timeout_s=1e6, sizes=SMALL)
 
     async def scenario() -> SavedState:
-        process = ServerProcess(ServerOptions(listen="127.0.0.1:0", checkpoints=tmp_path, limits=limits))
+        process = ServerProcess(ServerOptions(listen="127.0.0.1:0", checkpoint_dir=tmp_path, limits=limits))
         await process.start()
         desk = at_desk(process)
         desk.start(1, 2)
@@ -778,7 +780,18 @@ class Trainee:
         wait_until(once, what)
 
 
-FLAGS = ["--density", "1", "--local-steps", "1", "--workers", "1", "--wire-dtype", "bfloat16", "--lease", "10m"]
+FLAGS = [
+    "--density",
+    "1",
+    "--local-steps",
+    "1",
+    "--min-workers",
+    "1",
+    "--wire-dtype",
+    "bfloat16",
+    "--worker-timeout",
+    "10m",
+]
 
 
 def checkpoints_in(folder: Path) -> list[Path]:
@@ -788,7 +801,7 @@ def checkpoints_in(folder: Path) -> list[Path]:
 def test_a_killed_server_resumes_from_the_newest_intact_checkpoint(processes: Processes, tmp_path: Path) -> None:
     """And says which; a fresh worker gets its model, rounds and terms go on."""
     folder = tmp_path / "checkpoints"
-    saving = ["--checkpoints", str(folder), "--checkpoint-every", "100ms", "--keep", "2"]
+    saving = ["--checkpoint-dir", str(folder), "--checkpoint-every", "100ms", "--keep-checkpoints", "2"]
     first = processes.server(*FLAGS, *saving)
     worker = Trainee(first, "w")
     worker.train_until(lambda: len(checkpoints_in(folder)) == 2, "two checkpoints are written")
@@ -800,7 +813,9 @@ def test_a_killed_server_resumes_from_the_newest_intact_checkpoint(processes: Pr
     before, newest = checkpoints_in(folder)[-2:]
     newest.write_bytes(newest.read_bytes()[:-3])
     expected = read(before)
-    again = processes.server(*FLAGS, *saving, "--resume", "--recover-after", "1s")  # the end waits for the first worker
+    again = processes.server(
+        *FLAGS, *saving, "--resume", "--recovery-timeout", "1s"
+    )  # the end waits for the first worker
     assert f"checkpoint {newest} is damaged" in again.err
     assert f"resuming run {first.run_id} from its checkpoint at {expected.replica.position}" in again.err
     assert again.run_id == first.run_id
@@ -826,8 +841,8 @@ def test_workers_that_wait_for_the_start_join_the_next_server(
     processes: Processes, tmp_path: Path, number: signal.Signals, *, on_disk: bool
 ) -> None:
     """Without a run's name: what waits has nothing to lose in another run."""
-    flags = [*FLAGS, "--workers", "2", "--rounds", "5"]
-    flags += ["--checkpoints", str(tmp_path / "checkpoints"), "--resume"] if on_disk else []
+    flags = [*FLAGS, "--min-workers", "2", "--rounds", "5"]
+    flags += ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume"] if on_disk else []
     first = processes.server(*flags)
     with ThreadPoolExecutor(2) as pool:
         waiting = pool.submit(Trainee, first, "early")
@@ -846,7 +861,7 @@ def test_workers_that_wait_for_the_start_join_the_next_server(
 
 def test_a_run_goes_on_that_had_no_checkpoint_yet(processes: Processes, tmp_path: Path) -> None:
     """The folder says whose it is, so that the workers can return the state."""
-    flags = [*FLAGS, "--checkpoints", str(tmp_path / "checkpoints"), "--checkpoint-every", "1h", "--resume"]
+    flags = [*FLAGS, "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "1h", "--resume"]
     first = processes.server(*flags)
     worker = Trainee(first, "w")
     worker.train_until(lambda: worker.session.engine.anchor.position.round > 2, "rounds go on")
@@ -873,11 +888,11 @@ def test_the_run_is_over_when_its_last_state_is_on_the_disk(tmp_path: Path, monk
         return real(self, state)
 
     monkeypatch.setattr(Checkpoints, "write", slow)
-    limits = ServerLimits(workers=1, heartbeat_s=0.05)
+    limits = ServerLimits(min_workers=1, heartbeat_s=0.05)
     config = RunConfig(density=1.0, local_steps=1, rounds=3)
 
     async def scenario() -> None:
-        process = ServerProcess(ServerOptions("127.0.0.1:0", config=config, limits=limits, checkpoints=tmp_path))
+        process = ServerProcess(ServerOptions("127.0.0.1:0", config=config, limits=limits, checkpoint_dir=tmp_path))
         address = await process.start()
         worker = await asyncio.to_thread(Trainee, process, "w")
         over = asyncio.create_task(asyncio.to_thread(worker.train_until, lambda: worker.session.finished, "the end"))
@@ -912,7 +927,7 @@ def free_port() -> int:
 def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: Processes, tmp_path: Path) -> None:
     folder = tmp_path / "checkpoints"
     listen = f"127.0.0.1:{free_port()}"
-    saving = ["--checkpoints", str(folder), "--checkpoint-every", "100ms"]
+    saving = ["--checkpoint-dir", str(folder), "--checkpoint-every", "100ms"]
     first = processes.server(*FLAGS, *saving, "--run-id", "mine", listen=listen)
     second = processes.server(*FLAGS, *saving, wait=False)
     worker = Trainee(first, "w")
@@ -947,7 +962,7 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
 def test_a_run_without_room_for_checkpoints_goes_on_and_says_so(processes: Processes, tmp_path: Path) -> None:
     """The disk is full (files may not grow any more), then the folder is gone, then everything is well again."""
     folder = tmp_path / "checkpoints"
-    server = processes.server(*FLAGS, "--checkpoints", str(folder), "--checkpoint-every", "100ms")
+    server = processes.server(*FLAGS, "--checkpoint-dir", str(folder), "--checkpoint-every", "100ms")
     worker = Trainee(server, "w", features=20_000)  # far more than the server's log has to hold
     worker.train_until(lambda: checkpoints_in(folder), "one is written")
     unlimited = resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
@@ -972,7 +987,7 @@ def test_a_run_without_room_for_checkpoints_goes_on_and_says_so(processes: Proce
 @pytest.mark.parametrize("room", [False, True], ids=["never any room", "room while it lingers"])
 def test_a_final_model_is_saved_or_missed(processes: Processes, tmp_path: Path, *, room: bool) -> None:
     folder = tmp_path / "checkpoints"
-    server = processes.server(*FLAGS, "--rounds", "5", "--checkpoints", str(folder), "--checkpoint-every", "100ms")
+    server = processes.server(*FLAGS, "--rounds", "5", "--checkpoint-dir", str(folder), "--checkpoint-every", "100ms")
     unlimited = resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
     worker = Trainee(server, "w", features=20_000)
     worker.train_until(lambda: worker.session.finished, "the run ends")
@@ -988,7 +1003,7 @@ def test_a_final_model_is_saved_or_missed(processes: Processes, tmp_path: Path, 
 
 def process_of_another_run(folder: Path) -> None:
     """Embedded, the refusal leaves the folder to others."""
-    options = ServerOptions(checkpoints=folder.with_name("copy"), resume=True, run_id="other")
+    options = ServerOptions(checkpoint_dir=folder.with_name("copy"), resume=True, run_id="other")
     shutil.copytree(folder, folder.with_name("copy"), ignore=shutil.ignore_patterns("lock"))
     try:
         ServerProcess(options)

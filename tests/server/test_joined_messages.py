@@ -18,7 +18,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
     processes = Processes(tmp_path)
     try:
         flags = ("--density", "0.5", "--selection", "random", "--wire-dtype", "float32")
-        yield processes.server("--workers", "2", "--rounds", "50", *flags)
+        yield processes.server("--min-workers", "2", "--rounds", "50", *flags)
     finally:
         processes.kill_all()
 

@@ -76,7 +76,7 @@ def counted(**options: object) -> Iterator[CountedDesk]:
 
 
 def test_every_contribution_of_a_round_has_one_outcome() -> None:
-    with counted(limits={"round_cap_s": 100.0}) as desk:
+    with counted(limits={"round_timeout_s": 100.0}) as desk:
         desk.start(1, 2, 3, 4, 5, 6, 7, 8, 9)
         opened = desk.now
         for whole in (1, 2, 3, 4):
@@ -116,7 +116,7 @@ def test_every_contribution_of_a_round_has_one_outcome() -> None:
 
 
 def test_who_is_late_twice_is_counted_twice() -> None:
-    with counted(limits={"round_cap_s": 100.0}) as desk:
+    with counted(limits={"round_timeout_s": 100.0}) as desk:
         desk.start(1, 2, 3)
         for misses in (1, 2):
             desk.contribute(1)
@@ -167,7 +167,7 @@ def test_what_was_closed_of_a_round_before_all_had_gone_is_partial() -> None:
 def test_outcomes_add_up_whatever_happens(seed: int) -> None:
     """Members that come, contribute in pieces, break rules, go and come back in any order."""
     rng = random.Random(seed)
-    with counted(limits={"round_cap_s": 50.0}) as desk:
+    with counted(limits={"round_timeout_s": 50.0}) as desk:
         desk.start(1, 2, 3)
         peers, names = {1, 2, 3}, itertools.count(4)
         for _ in range(400):
@@ -226,7 +226,7 @@ def test_staleness_is_what_contributors_say() -> None:
 
 def test_members_and_the_run_are_as_the_machine_has_them() -> None:
     with counted(
-        limits={"round_cap_s": 100.0}, dimension=100, config={"density": 0.25, "selection": SelectionKind.RANDOM}
+        limits={"round_timeout_s": 100.0}, dimension=100, config={"density": 0.25, "selection": SelectionKind.RANDOM}
     ) as desk:
         before = desk.scrape()
         assert before.nonzero("loscar_server_phase") == {(("phase", "waiting"),): 1}

@@ -31,7 +31,18 @@ IMPATIENT = Path(__file__).parent.parent / "support" / "impatient.py"
 DIMENSION = 6_000_000
 """24 MB: more than a connection takes from a peer that does not read."""
 
-FLAGS = ["--workers", "1", "--coordinates", "100", "--lease", "2s", "--max-members", "4", "--max-params", "6e6"]
+FLAGS = [
+    "--min-workers",
+    "1",
+    "--coordinates",
+    "100",
+    "--worker-timeout",
+    "2s",
+    "--max-workers",
+    "4",
+    "--max-params",
+    "6e6",
+]
 FLAGS += ["--joins-per-second", "100000", "--streams-per-host", "6", "--wire-dtype", "float32"]
 
 
@@ -177,7 +188,18 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 
 def test_connections_without_the_token_keep_neither_files_nor_others_out(processes: Processes, tmp_path: Path) -> None:
     """The server may open 100 files, and 120 connections are held open. Every round ends with a checkpoint."""
-    flags = ["--token", "t", "--workers", "1", "--coordinates", "4", "--checkpoints", str(tmp_path), "--keep", "1000"]
+    flags = [
+        "--token",
+        "t",
+        "--min-workers",
+        "1",
+        "--coordinates",
+        "4",
+        "--checkpoint-dir",
+        str(tmp_path),
+        "--keep-checkpoints",
+        "1000",
+    ]
     server = processes.server(*flags, "--checkpoint-every", "10ms", program=["-c", LIMITED, str(IMPATIENT)])
     token = [("authorization", "Bearer t")]
     with contextlib.ExitStack() as opened:
@@ -291,7 +313,7 @@ def test_more_members_than_allowed_are_refused(site: Site) -> None:
 
 
 def test_a_model_that_is_larger_than_allowed_is_refused(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--max-params", "1000")
+    server = processes.server("--min-workers", "1", "--max-params", "1000")
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(engine_of("large", 1001).hello())
         code, details = stream.status()

@@ -19,7 +19,7 @@ from loscar_wire.status import from_json, to_json
 
 
 def test_the_status_is_what_the_server_knows_and_survives_its_way_as_json() -> None:
-    desk = Desk(limits={"round_cap_s": 100.0}, config={"max_steps": 40})
+    desk = Desk(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
     desk.start(1, 2, 3)
     report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, run_s=4.0, sent=3, included=2)
     for _ in range(5):

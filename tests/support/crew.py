@@ -60,7 +60,7 @@ class Crew:
         """For `loscar server`."""
         flags = ["--run-id", "crew", "--seed", str(CONFIG.seed), "--density", str(CONFIG.density)]
         flags += ["--local-steps", str(CONFIG.local_steps), "--final-round", CONFIG.final_round.value]
-        return [*flags, "--events", str(self.folder / "events.jsonl")]
+        return [*flags, "--event-log", str(self.folder / "events.jsonl")]
 
     def join(self, servers: dict[str, str], **options: Any) -> None:
         """Workers by name, each with its servers; returns when all have joined."""

@@ -60,7 +60,7 @@ class Conversation(Cluster):
         self._heard: dict[SimWorker, float] = {}
         self._beats: dict[SimWorker, float] = {}
         self._digests: dict[int, int] = {}
-        super().__init__(0, RunConfig(**settings), dimension=COORDINATES, limits=ServerLimits(workers=workers))
+        super().__init__(0, RunConfig(**settings), dimension=COORDINATES, limits=ServerLimits(min_workers=workers))
 
     def worker(self, name: str) -> SimWorker:
         """The newest process of this name, or the first one."""

@@ -51,7 +51,18 @@ pytestmark = pytest.mark.timeout(200)
 DIMENSION = 32
 TOKEN = [("authorization", "Bearer secret")]
 CLASSES = {cls.__name__ for cls in all_errors()}
-FLAGS = ["--token", "secret", "--workers", "1", "--density", "0.25", "--recover-after", "0s", "--max-params", "1000"]
+FLAGS = [
+    "--token",
+    "secret",
+    "--min-workers",
+    "1",
+    "--density",
+    "0.25",
+    "--recovery-timeout",
+    "0s",
+    "--max-params",
+    "1000",
+]
 FLAGS += ["--joins-per-second", "100000", "--log-level", "warning", "--wire-dtype", "float32"]
 STRANGERS = 120
 MEMORY_BYTES = 4 << 20

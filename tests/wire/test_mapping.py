@@ -312,7 +312,9 @@ class MeteredRun:
     """A server machine and its workers, whose messages all pass through the encoding and are weighed."""
 
     def __init__(self, config: RunConfig, workers: int, dimension: int, statistics: int, late: bool) -> None:
-        limits = ServerLimits(workers=workers, lease_s=1e6, round_cap_s=1e6, max_members=max(workers, 1))
+        limits = ServerLimits(
+            min_workers=workers, worker_timeout_s=1e6, round_timeout_s=1e6, max_workers=max(workers, 1)
+        )
         self.machine = ServerMachine(config, limits, b"r" * 16, 0.0)
         layout = Layout(
             (Segment("w", (dimension,), "float32"),), (Segment("s", (statistics,), "float32"),) if statistics else ()

@@ -63,7 +63,7 @@ def attached(processes: Processes, server: Server, *command: str | Path) -> Proc
 
 def test_scripts_join_by_words_before_their_command(processes: Processes, script: Path, tmp_path: Path) -> None:
     """They read no data in vain once the run is over, test with all of it, and save the run's model."""
-    server = processes.server("--workers", "2", "--duration", "2s", "--linger", "100s")
+    server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
     files = [tmp_path / f"{seed}.pt" for seed in range(2)]
     words = ("worker", "--join", server.address, "--share-data", "--", sys.executable, str(script))
     workers = [processes.loscar(*words, str(file), str(seed), "300") for seed, file in enumerate(files)]
@@ -80,7 +80,7 @@ def test_scripts_join_by_words_before_their_command(processes: Processes, script
 
 @pytest.mark.slow
 def test_a_script_that_ends_or_dies_early_holds_up_nobody(processes: Processes, script: Path, tmp_path: Path) -> None:
-    server = processes.server("--workers", "4", "--duration", "1h")
+    server = processes.server("--min-workers", "4", "--duration", "1h")
 
     def there() -> int:
         return len(status_of(server.address).members)
@@ -122,7 +122,7 @@ child.start()
 child.join()
 with torch.no_grad"""
     script.write_text(SCRIPT.replace("with torch.no_grad", forking.strip()))
-    server = processes.server("--workers", "1", "--duration", "1h", "--linger", "100s")
+    server = processes.server("--min-workers", "1", "--duration", "1h", "--linger", "100s")
     worker = attached(processes, server, sys.executable, script, tmp_path / "m", 0, 1)
     assert worker.wait() == 0, worker.err
     assert worker.out.count("released") == 1
@@ -138,7 +138,7 @@ def test_processes_of_torchrun_join_as_one_worker(processes: Processes, script: 
         "model = nn.parallel.DistributedDataParallel(model)",
     )
     script.write_text(grouped + end)
-    server = processes.server("--workers", "1", "--duration", "1h", "--linger", "100s")
+    server = processes.server("--min-workers", "1", "--duration", "1h", "--linger", "100s")
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     worker = attached(processes, server, sys.executable, *torchrun, script, tmp_path / "m", 0, 20)
     assert worker.wait(100) == 0, worker.err
@@ -165,7 +165,7 @@ def test_a_command_without_training_and_options_that_do_not_go_with_one(processe
 
 def test_a_script_without_a_data_loader_ends_with_the_run(processes: Processes, script: Path, tmp_path: Path) -> None:
     script.write_text(SCRIPT.replace("in loader:", "in iter(lambda: (x, x[:, :2]), None):"))
-    server = processes.server("--workers", "1", "--rounds", "5", "--linger", "100s")
+    server = processes.server("--min-workers", "1", "--rounds", "5", "--linger", "100s")
     command = sys.executable, str(script), str(tmp_path / "m"), "0", "1"
     worker = processes.loscar("worker", "--join", server.address, "--stop", "--", *command)
     assert worker.wait() == 0, worker.err
@@ -175,7 +175,7 @@ def test_a_script_without_a_data_loader_ends_with_the_run(processes: Processes, 
 
 def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
     """As of a generator and its critic; a lone parameter is left out, and named."""
-    server = processes.server("--workers", "1", "--rounds", "5")
+    server = processes.server("--min-workers", "1", "--rounds", "5")
     generator, critic, lone = nn.Linear(3, 4), nn.Linear(4, 1), torch.zeros(1, requires_grad=True)
     optimizers = [SGD(critic.parameters(), lr=0.01), SGD(generator.parameters(), lr=0.01), SGD([lone], lr=0.01)]
     data = DataLoader(TensorDataset(torch.randn(64, 3)), batch_size=4)
@@ -206,7 +206,7 @@ def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.
 
 def test_models_that_were_given_up_do_not_join(processes: Processes) -> None:
     """As long as nobody has looked for such garbage, it is there."""
-    server = processes.server("--workers", "1", "--rounds", "3")
+    server = processes.server("--min-workers", "1", "--rounds", "3")
     for _ in range(2):
         tried = nn.Linear(2, 1)
         tried.optimizer = SGD(tried.parameters(), lr=0.1)
@@ -224,7 +224,7 @@ def test_models_that_were_given_up_do_not_join(processes: Processes) -> None:
 
 def test_a_critic_that_is_frozen_at_the_first_step_is_averaged(processes: Processes) -> None:
     """Once the run is over, no step of either stays, and no forward pass, so that a script may save both."""
-    server = processes.server("--workers", "1", "--rounds", "5")
+    server = processes.server("--min-workers", "1", "--rounds", "5")
     generator, critic = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4)), nn.Linear(4, 1)
     optimizers = [SGD(generator.parameters(), lr=0.01), SGD(critic.parameters(), lr=0.01)]
     data = DataLoader(TensorDataset(torch.randn(8, 3)), batch_size=4)
@@ -255,7 +255,7 @@ def test_a_critic_that_is_frozen_at_the_first_step_is_averaged(processes: Proces
 @pytest.mark.slow
 def test_a_notebooks_cells_join_with_all_their_models_each_time(processes: Processes) -> None:
     """Resumed ones, interrupted ones, and new ones while a traceback keeps the old alive."""
-    server = processes.server("--workers", "1", "--duration", "1h")
+    server = processes.server("--min-workers", "1", "--duration", "1h")
     Models = tuple[nn.Module, list[Optimizer]]
 
     def made() -> Models:
@@ -287,7 +287,7 @@ def test_a_notebooks_cells_join_with_all_their_models_each_time(processes: Proce
 
 def test_steps_count_when_another_optimizer_goes_on_with_a_model(processes: Processes) -> None:
     """As where each phase of a training makes its own."""
-    server = processes.server("--workers", "1", "--duration", "1h")
+    server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(3, 1)
     with loscar.attach(server.address) as run:
         for _ in range(3):
@@ -301,7 +301,7 @@ def test_steps_count_when_another_optimizer_goes_on_with_a_model(processes: Proc
 
 def test_steps_count_when_parts_of_a_model_are_trained_one_after_the_other(processes: Processes) -> None:
     """With optimizers that are all there from the beginning; while they take turns, they take one step together."""
-    server = processes.server("--workers", "1", "--duration", "1h")
+    server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
     first, second = (SGD(part.parameters(), lr=0.01) for part in model)
     with loscar.attach(server.address) as run:
@@ -319,7 +319,7 @@ def test_steps_count_when_parts_of_a_model_are_trained_one_after_the_other(proce
 @pytest.mark.slow  # imports the whole compiler
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
 def test_compiled_steps_count(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--rounds", "3")
+    server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
     step = torch.compile(lambda: optimizer.step(), backend="eager")
@@ -334,7 +334,7 @@ def test_compiled_steps_count(processes: Processes) -> None:
 
 
 def test_a_block_is_left_when_the_run_is_over(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--rounds", "3")
+    server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = Adam(model.parameters())
     with loscar.attach(server.address, stop=True) as run:
@@ -364,7 +364,7 @@ def counting(model: nn.Module) -> list[SGD]:
 def test_a_model_joins_whatever_its_optimizers_look_like(
     processes: Processes, made: Callable[[nn.Module], list[SGD]]
 ) -> None:
-    server = processes.server("--workers", "1", "--rounds", "3")
+    server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
     try:
         with loscar.attach(server.address) as run:
@@ -429,7 +429,7 @@ def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:
 @pytest.fixture
 def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
     """A function that takes one step within `attach(share_data=True)`."""
-    server = processes.server("--workers", "1", "--duration", "1h")
+    server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(4, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
 
@@ -474,7 +474,7 @@ def test_passes_without_steps_yield_each_sample_once(train_step: Callable[[Tenso
 def test_unshuffled_training_beside_shuffled_validation_is_reported(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = processes.server("--workers", "1", "--duration", "1h")
+    server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(4, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
     with loscar.attach(server.address, share_data=True):
@@ -512,7 +512,7 @@ def test_exit_handler_knows_whether_the_script_failed(ending: str, reports: list
 
 
 def test_a_model_does_not_join_twice(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--rounds", "3")
+    server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
     refused = pytest.raises(ConfigError, match="joined a run already")
@@ -527,7 +527,7 @@ class Derived(SGD):
 
 @pytest.mark.parametrize("kind", [SGD, Derived])
 def test_an_optimizer_given_to_join_counts_its_steps(processes: Processes, kind: type[SGD]) -> None:
-    server = processes.server("--workers", "1", "--rounds", "3")
+    server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     SGD(model.parameters())  # from now on PyTorch tells of both steps of a derived class
     optimizer = kind(model.parameters(), lr=0.01)

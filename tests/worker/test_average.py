@@ -48,7 +48,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 def joined(processes: Processes, crew: Crew, *flags: str, names: Sequence[str] = NAMES) -> Server:
-    server = processes.server(*crew.flags, "--workers", str(len(names)), *flags)
+    server = processes.server(*crew.flags, "--min-workers", str(len(names)), *flags)
     crew.join(dict.fromkeys(names, server.address))
     return server
 
@@ -192,7 +192,7 @@ def test_who_missed_the_answer_of_a_server_that_died_gets_it_from_the_others(
     processes: Processes, crew: Crew, pool: ThreadPoolExecutor
 ) -> None:
     """The third is cut off after it has offered, the others get the answer, and the server dies."""
-    first = processes.server(*crew.flags, "--workers", "3")
+    first = processes.server(*crew.flags, "--min-workers", "3")
     gate = Gate(first.address)
     try:
         crew.join({"w0": first.address, "w1": first.address, "w2": gate.address})

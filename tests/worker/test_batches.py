@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(100)
 
 @pytest.fixture
 def server(processes: Processes) -> Server:
-    return processes.server("--workers", "1", "--density", "0.5")
+    return processes.server("--min-workers", "1", "--density", "0.5")
 
 
 @pytest.fixture

@@ -55,7 +55,7 @@ class Variances:
 
 def train_two(processes: Processes, train: Callable[[str, int], Tensor], *flags: str) -> None:
     """Run two workers with a low-precision wire type, and check their final variances."""
-    server = processes.server("--workers", "2", "--wire-dtype", "int4", "--linger", "0s", *flags)
+    server = processes.server("--min-workers", "2", "--wire-dtype", "int4", "--linger", "0s", *flags)
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(train, [server.address] * 2, range(2))
     assert first.min() >= MINIMUM
@@ -104,7 +104,7 @@ def test_loop_that_ends_before_the_run_gets_models_within_its_bounds(mode: str, 
 
 
 def test_attached_script_saves_normalized_weights_after_the_run(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--max-steps", "30", "--wire-dtype", "int4")
+    server = processes.server("--min-workers", "1", "--max-steps", "30", "--wire-dtype", "int4")
     model = nn.Linear(8, 4, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.randn(64, 8)), batch_size=8)

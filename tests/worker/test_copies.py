@@ -223,7 +223,7 @@ def test_optimizers_that_lose_averages_are_refused(views: Callable[[nn.Module], 
 
 def test_workers_end_with_one_model_and_equal_copies(processes: Processes) -> None:
     """As after `optimizer.eval()` of Schedule-Free, which computes the weights from both."""
-    server = processes.server("--workers", "2", "--max-steps", "200", "--linger", "0s")
+    server = processes.server("--min-workers", "2", "--max-steps", "200", "--linger", "0s")
 
     def work(number: int) -> tuple[Tensor, Tensor]:
         model = model_of()

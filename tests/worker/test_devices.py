@@ -185,7 +185,7 @@ def train(address: str, model: nn.Module, slot: int) -> tuple[dict[str, int], np
 def run_of_two(processes: Processes, model: nn.Module, other: nn.Module, options: list[str]) -> np.ndarray:
     """Both take part in every round, and end in one model, which is returned."""
     pace = ["--local-steps", "2", "--overlap-steps", "1", "--rounds", "12"]
-    server = processes.server("--workers", "2", *pace, *options)
+    server = processes.server("--min-workers", "2", *pace, *options)
     with ThreadPoolExecutor(2) as pool:
         running = [pool.submit(train, server.address, one, slot) for slot, one in enumerate((model, other))]
         ended = [worker.result() for worker in running]

@@ -31,7 +31,7 @@ def ranks(processes: Processes, tmp_path: Path, part: str, server: str) -> list[
 
 @pytest.mark.slow
 def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--workers", "3", "--rounds", "8")
+    server = processes.server("--min-workers", "3", "--rounds", "8")
     started = [p for part in ("wrap_first", "join_first") for p in ranks(processes, tmp_path, part, server.address)]
     with loscar.join(server.address, model_of(9)) as session:
         assert torch.equal(session.average(torch.tensor([1.0, 3.0])), torch.tensor([1.0, 3.0]))
@@ -44,14 +44,14 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
 
 @pytest.mark.slow
 def test_errors_are_raised_on_all_ranks(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server(*RUN, "--workers", "1", "--rounds", "100000")
+    server = processes.server(*RUN, "--min-workers", "1", "--rounds", "100000")
     for process in ranks(processes, tmp_path, "errors", server.address):
         assert process.wait(WAIT_S) == 0, process.err
 
 
 @pytest.mark.slow
 def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--method", "mixvr:budget=4,share=0.5", "--workers", "1", "--rounds", "5")
+    server = processes.server("--method", "mixvr:budget=4,share=0.5", "--min-workers", "1", "--rounds", "5")
     started = ranks(processes, tmp_path, "mixvr", server.address)
     assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
     assert started[0].out == started[1].out
@@ -98,7 +98,7 @@ def test_torchrun_brings_a_killed_rank_back(processes: Processes, tmp_path: Path
     """With the script of docs/own-model.md: both ranks are started again, and join as one worker."""
     script = tmp_path / "train.py"
     script.write_text(next(body for _, body in fences(ROOT / "docs" / "own-model.md") if "init_process_group" in body))
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     run = torchrun(processes, script, server.address)
 
     def ranks_after(round_: int) -> dict[str, psutil.Process]:
@@ -126,7 +126,7 @@ def test_a_trainer_of_two_processes_is_one_worker(
     processes: Processes, tmp_path: Path, framework: str, end: list[str]
 ) -> None:
     pytest.importorskip({"huggingface": "accelerate"}.get(framework, framework))
-    server = processes.server(*RUN, "--workers", "1", *end)
+    server = processes.server(*RUN, "--min-workers", "1", *end)
     script = ROOT / "tests" / "support" / "trainer.py"
     run = torchrun(processes, script, framework, server.address, str(tmp_path / "saved"))
     assert run.wait(WAIT_S) == 0, run.err

@@ -110,9 +110,11 @@ class Bench:
                 | config
             )
         )
-        self.limits = ServerLimits(workers=workers, lease_s=1e6, round_cap_s=1e6, recover_after_s=1e6, sizes=sizes)
+        self.limits = ServerLimits(
+            min_workers=workers, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e6, sizes=sizes
+        )
         # In some tests only one worker moves, while the others send rounding errors and nobody reports a loss.
-        self.limits = replace(self.limits, norm_bound=np.inf)
+        self.limits = replace(self.limits, divergence_factor=np.inf)
         self.up: deque[tuple[int, WorkerMessage]] = deque()
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.halves = [

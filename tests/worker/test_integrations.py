@@ -180,7 +180,7 @@ def test_lightning_trains_until_the_run_is_over(
 ) -> None:
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--rounds", "6")
+    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "6")
     other = lightning_net(lightning, seed=1)
     module = lightning_net(lightning, manual=manual)
     accumulate = 1 if manual else ACCUMULATE
@@ -202,7 +202,7 @@ def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, light
     """The trainer stops by itself, before the final round; its last checkpoint holds the run's model all the same."""
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--max-steps", "40")
+    server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_last=True, every_n_epochs=1000)
     callback = LoscarCallback(server.address, name="lightning", share_data=True)
@@ -224,7 +224,7 @@ def test_lightning_validates_and_saves_what_the_run_has_learned(
 ) -> None:
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--rounds", "12")
+    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "12")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
     own: list[np.ndarray] = []
 
@@ -263,7 +263,7 @@ def test_lightning_saves_within_a_validation(processes: Processes, lightning: An
     """The run's model, and the worker's own in the session's state."""
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
     shown: list[np.ndarray] = []
 
@@ -285,7 +285,7 @@ def test_lightning_saves_within_a_validation(processes: Processes, lightning: An
 def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
     callback = LoscarCallback(server.address, name="lightning")
     noted: list[float] = []
@@ -309,7 +309,7 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
 def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
     module.inner.fails_at = 20
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", filename="failed", save_on_exception=True)
@@ -331,7 +331,7 @@ def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightn
 def test_lightning_checkpoints_bring_the_worker_back(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar_worker.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", every_n_train_steps=5, filename="fifth")
     callback = LoscarCallback(server.address, name="returning", slot=3)
@@ -393,7 +393,7 @@ def huggingface_trainer(transformers: Any, folder: Path, model: nn.Module, callb
 def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--rounds", "6")
+    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "6")
     model, other = Net(), Net(1)
     with beside(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
         trainer = huggingface_trainer(huggingface, tmp_path, model, callback)
@@ -422,7 +422,7 @@ def test_huggingface_shows_how_far_the_run_is(
     """Its bar would need 800,000 steps to fill."""
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1", "--rounds", "6")
+    server = processes.server(*RUN, "--min-workers", "1", "--rounds", "6")
     with LoscarCallback(server.address) as callback:
         huggingface_trainer(huggingface, tmp_path, Net(), callback, disable_tqdm=False).train()
     steps = callback.session.steps
@@ -433,7 +433,7 @@ def test_huggingface_with_the_runs_own_number_of_steps(processes: Processes, hug
     """The trainer stops by itself, before the final round."""
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--max-steps", "40")
+    server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
     model, other = Net(), Net(1)
     callback = LoscarCallback(server.address, name="huggingface", share_data=True)
     with beside(server, other, other, step_s=0.03):
@@ -448,7 +448,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
     """With the trainer's own schedule, whose steps would not end; its worst model counts as the best."""
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--rounds", "12")
+    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "12")
     model, other = Net(), Net(1)
     evaluated: dict[int, np.ndarray] = {}
     own: dict[int, np.ndarray] = {}
@@ -494,7 +494,7 @@ def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggi
     """The first model counts as the best, so that the second evaluation stops the trainer, before the run's end."""
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "2", "--rounds", "20")
+    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "20")
     model, other = Net(), Net(1)
     epochs = {"eval_strategy": "epoch", "save_strategy": "epoch"}
     best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
@@ -511,7 +511,7 @@ def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggi
 def test_huggingface_tells_the_server_of_an_exception(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     model = Net()
     model.fails_at = 20
     callback = LoscarCallback(server.address, name="inside")
@@ -557,7 +557,7 @@ def test_huggingface_checkpoints_bring_the_worker_back(
         made.train_dataset = Tokens()
         return made
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     with LoscarCallback(server.address, name="returning", slot=3) as callback:
         trainer(callback, 5).train()
     saved = torch.load(tmp_path / "checkpoint-5" / "loscar.pt", weights_only=True)
@@ -582,7 +582,7 @@ def test_huggingface_workers_shuffle_in_orders_of_their_own(
 ) -> None:
     from loscar_worker.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     seen: list[list[float]] = []
     for slot in (1, 2, 1):
         model = Net()

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(100)
 
 
 def test_run_id_is_a_name_or_the_id_of_a_session(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--run-id", "first")
+    server = processes.server("--min-workers", "1", "--run-id", "first")
     by_name = loscar.join(server.address, nn.Linear(2, 1), name="a", run_id="first")
     by_name.close()
     loscar.join(server.address, nn.Linear(2, 1), name="b", run_id=by_name.run_id).close()
@@ -58,7 +58,7 @@ def test_sync_interval_of_zero_overrides_the_servers() -> None:
 
 
 def test_second_join_keeps_sessions_that_are_in_use(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--lease", "1000s")
+    server = processes.server("--min-workers", "1", "--worker-timeout", "1000s")
     with ThreadPoolExecutor(1) as pool:
         of_other_thread = pool.submit(loscar.join, server.address, nn.Linear(2, 1)).result()
         with loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20) as in_block:
@@ -76,7 +76,7 @@ def test_join_changes_the_allocator_only_on_request_and_never_other_loggers(
 ) -> None:
     calls: list[str] = []
     monkeypatch.setattr(memory, "_call", lambda name, *_: calls.append(name))
-    server = processes.server("--workers", "1")
+    server = processes.server("--min-workers", "1")
     loscar.join(server.address, nn.Linear(2, 1), tune_allocator=tune_allocator).close()
     assert ("mallopt" in calls) is tune_allocator
     assert type(logging.lastResort).__module__ == "logging"
@@ -95,7 +95,7 @@ def configured(n_head: int, learning_rate: float = 0.1) -> nn.Module:
 
 
 def test_different_setting_is_rejected_with_its_name_and_both_values(processes: Processes) -> None:
-    server = processes.server("--workers", "1")
+    server = processes.server("--min-workers", "1")
 
     def join(name: str, model: nn.Module, **metadata: Any) -> loscar.Session:
         return loscar.join(server.address, model, name=name, metadata=metadata)
@@ -112,7 +112,7 @@ def test_different_setting_is_rejected_with_its_name_and_both_values(processes: 
 
 
 def test_attach_compares_the_label_order_of_the_data_set(processes: Processes) -> None:
-    server = processes.server("--workers", "1")
+    server = processes.server("--min-workers", "1")
     first = loscar.join(server.address, nn.Linear(2, 1), name="first", metadata={"labels[0]": "cat"})
     images: Any = TensorDataset(torch.randn(4, 2))
     images.class_to_idx = {"dog": 0, "cat": 1}

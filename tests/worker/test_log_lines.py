@@ -23,7 +23,7 @@ with loscar.join(sys.argv[1], torch.nn.Linear(3, 2)) as session, tqdm(mininterva
 @pytest.mark.timeout(200)
 def test_a_lost_connection_and_its_return_are_seen_beside_a_progress_bar(processes: Processes) -> None:
     pytest.importorskip("tqdm")
-    first = processes.server("--workers", "1", "--run-id", "seen")
+    first = processes.server("--min-workers", "1", "--run-id", "seen")
     script = processes.python("-c", SCRIPT, first.address)
     script.says("it/s")
     first.signal(signal.SIGKILL)

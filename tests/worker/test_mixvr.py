@@ -237,8 +237,17 @@ def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
 @pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_path: Path, shards: int) -> None:
     """The server tells them the method. A run over two servers averages w and d at the first one."""
-    common = ("--method", "mixvr:budget=4,schedule=fixed", "--workers", "3", "--run-id", "r", "--lease", "4s")
-    common += ("--recover-after", "1s")  # the end does not wait longer for the one that is lost
+    common = (
+        "--method",
+        "mixvr:budget=4,schedule=fixed",
+        "--min-workers",
+        "3",
+        "--run-id",
+        "r",
+        "--worker-timeout",
+        "4s",
+    )
+    common += ("--recovery-timeout", "1s")  # the end does not wait longer for the one that is lost
     servers = []
     for i in range(shards):
         own = ("--shard", f"{i}/{shards}") if shards > 1 else ()

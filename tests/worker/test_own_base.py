@@ -35,7 +35,7 @@ class Adapted(nn.Module):
 
 
 def test_bases_of_other_types_train_one_adapter(processes: Processes) -> None:
-    server = processes.server("--workers", "3", "--max-steps", "200", "--linger", "0s")
+    server = processes.server("--min-workers", "3", "--max-steps", "200", "--linger", "0s")
 
     def work(number: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
         model, draw = Adapted(dtype), torch.Generator().manual_seed(number)
@@ -59,7 +59,7 @@ def test_bases_of_other_types_train_one_adapter(processes: Processes) -> None:
 
 @pytest.mark.parametrize("late", [True, False], ids=["only the later one", "only the first one"])
 def test_all_have_to_say_so(processes: Processes, late: bool) -> None:
-    server = processes.server("--workers", "1")
+    server = processes.server("--min-workers", "1")
     refused = pytest.raises(WrongModelError, match="base float16")
     with loscar.join(server.address, Adapted(torch.float16), own_base=not late), refused as raised:
         loscar.join(server.address, Adapted(torch.float16), own_base=late)

@@ -252,7 +252,7 @@ def alone(model: nn.Module, seed: int, loop: Loop, steps: int) -> list[float]:
 def test_a_run_of_one_trains_as_the_loop_alone(processes: Processes, case: Case) -> None:
     expected, model = case.model(0), case.model(0)
     before = vector(model)
-    server = processes.server(*RUN, "--workers", "1")
+    server = processes.server(*RUN, "--min-workers", "1")
     session = in_a_run(server, model, 1, case.loop, "w", model)
     assert session.steps >= STEPS
     assert session.contributions["included"] == ROUNDS + 1
@@ -268,7 +268,7 @@ def test_a_run_of_one_trains_as_the_loop_alone(processes: Processes, case: Case)
 @pytest.mark.parametrize("name", ["adam", "accumulation", "scaler", "frozen", "bfloat16"])
 def test_two_workers_with_such_loops_end_in_one_model(processes: Processes, name: str) -> None:
     case = CASES[name]
-    server = processes.server(*RUN, "--workers", "2")
+    server = processes.server(*RUN, "--min-workers", "2")
     models = [case.model(0), case.model(1)]
     before = vector(models[0])
     sessions = together(server, *(partial(in_a_run, server, m, i, case.loop, f"w{i}", m) for i, m in enumerate(models)))
@@ -302,7 +302,7 @@ def readmes_loop(server: Server, model: nn.Module, name: str, count: int) -> Non
 @pytest.mark.parametrize("end", ["--rounds 20", "--duration 1h", "--max-steps 1000"])
 def test_the_readmes_loop_with_data_that_end_ends_in_the_runs_model(processes: Processes, end: str) -> None:
     """Neither worker has data for the whole run, and one has less than the other."""
-    server = processes.server("--workers", "2", *end.split())
+    server = processes.server("--min-workers", "2", *end.split())
     models = [Net(), Net()]
     with ThreadPoolExecutor(2) as pool:
         loops = [pool.submit(readmes_loop, server, m, f"w{i}", 10 + 30 * i) for i, m in enumerate(models)]
@@ -354,7 +354,7 @@ def test_compiled_models(
     if traced == "before joining":
         loss_of(fast, next(batches(0, 4))).backward()  # type: ignore[no-untyped-call]
         models[0].zero_grad()
-    server = processes.server(*RUN, "--workers", "2")
+    server = processes.server(*RUN, "--min-workers", "2")
     sessions = together(
         server,
         partial(in_a_run, server, fast, 0, case.loop, "compiled", models[0] if joins == "the module" else fast),

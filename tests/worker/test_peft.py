@@ -66,7 +66,7 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
 
     from loscar_worker.integrations.peft import freeze_a
 
-    server = processes.server("--workers", "2", "--rounds", "6", "--local-steps", "2", "--linger", "1h")
+    server = processes.server("--min-workers", "2", "--rounds", "6", "--local-steps", "2", "--linger", "1h")
     models = [adapted(1), adapted(2)]
     before = base().state_dict()
     if frozen:
@@ -130,7 +130,7 @@ def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> N
 def test_a_partly_frozen_model_is_fetched_whole(processes: Processes, tmp_path: Path) -> None:
     import transformers
 
-    server = processes.server("--workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "1h")
+    server = processes.server("--min-workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "1h")
     model = base().bfloat16()
     model.save_pretrained(tmp_path / "base", max_shard_size="1KB")
     model.transformer.requires_grad_(False)
@@ -222,7 +222,7 @@ def test_settings_that_change_the_meaning_of_adapters_are_compared(processes: Pr
         options: dict[str, Any] = {"r": 2, "target_modules": ["c_attn"], "fan_in_fan_out": True}
         return peft.get_peft_model(pretrained, peft.LoraConfig(lora_alpha=alpha, lora_dropout=dropout, **options))
 
-    server = processes.server("--workers", "1")
+    server = processes.server("--min-workers", "1")
     first = loscar.join(server.address, model(), name="first")
     for other, message in (
         (model(alpha=64), "lora_alpha is 64 in this worker, but 8 in the run"),

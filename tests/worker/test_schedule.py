@@ -121,7 +121,7 @@ def test_shapes() -> None:
 
 
 def test_a_late_worker_begins_at_the_others_learning_rate(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--rounds", "120", "--local-steps", "2", "--density", "0.5")
+    server = processes.server("--min-workers", "1", "--rounds", "120", "--local-steps", "2", "--density", "0.5")
     half, joined = threading.Event(), threading.Event()
     rates: dict[str, list[float]] = {"first": [], "late": []}
 

@@ -80,7 +80,7 @@ class Trainer:
         return torch.cat([p.detach().float().reshape(-1) for p in self.model.parameters()]).numpy()
 
 
-QUICK = ["--density", "0.5", "--local-steps", "2", "--workers", "1"]
+QUICK = ["--density", "0.5", "--local-steps", "2", "--min-workers", "1"]
 
 
 def test_a_busy_loop_does_not_end_a_training_that_saves_its_state(
@@ -150,7 +150,7 @@ def departed(server: Server, name: str) -> str:
 
 def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
     """Different initial models, one of them is taken over; in the end both hold the consensus."""
-    server = processes.server("--density", "0.3", "--local-steps", "2", "--workers", "2", "--rounds", "6")
+    server = processes.server("--density", "0.3", "--local-steps", "2", "--min-workers", "2", "--rounds", "6")
     trainers = [Trainer(0), Trainer(1)]
     rounds: list[list[RoundRecord]] = [[], []]
 
@@ -212,7 +212,7 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
 
 def test_a_notebooks_cell_is_run_again(processes: Processes) -> None:
     """Without a `with` block the interrupted one has left its session open."""
-    server = processes.server("--workers", "1", "--duration", "1h", "--lease", "1000s")
+    server = processes.server("--min-workers", "1", "--duration", "1h", "--worker-timeout", "1000s")
     left = loscar.join(server.address, nn.Linear(2, 1))
     again = loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20)
     with pytest.raises(loscar.SessionFailedError, match="closed"):
@@ -265,7 +265,7 @@ class Odd(nn.Module):
 
 @pytest.mark.parametrize("wire", ["float32", "bfloat16"])
 def test_an_odd_model(processes: Processes, wire: str) -> None:
-    server = processes.server(*QUICK[:4], "--workers", "2", "--rounds", "5", "--wire-dtype", wire)
+    server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "5", "--wire-dtype", wire)
 
     def trainer(seed: int) -> Trainer:
         torch.manual_seed(7)
@@ -296,7 +296,7 @@ def test_an_odd_model(processes: Processes, wire: str) -> None:
 
 def test_the_runs_model_for_a_while(processes: Processes) -> None:
     """Every second step ends with a merge of all weights; what a third one learns is this worker's alone."""
-    server = processes.server("--density", "1", "--local-steps", "2", "--overlap-steps", "0", "--workers", "1")
+    server = processes.server("--density", "1", "--local-steps", "2", "--overlap-steps", "0", "--min-workers", "1")
     trainer = Trainer(0, Odd())
 
     def state() -> dict[str, Tensor]:
@@ -366,7 +366,7 @@ def test_not_a_number_is_never_sent(processes: Processes) -> None:
 
 
 def test_a_pace_that_never_trains_is_refused_and_leaves(processes: Processes) -> None:
-    server = processes.server("--workers", "1", "--local-steps", "0")
+    server = processes.server("--min-workers", "1", "--local-steps", "0")
     with pytest.raises(ConfigError, match="without ever training"):
         join(server, Trainer(), overlap_steps=0)
     assert departed(server, "w") == "failed"
@@ -437,7 +437,7 @@ def frozen() -> Iterator[Callable[[Server], None]]:
 
 
 def test_an_overlapped_step_never_blocks(processes: Processes, frozen: Callable[[Server], None]) -> None:
-    server = processes.server("--workers", "1")
+    server = processes.server("--min-workers", "1")
     trainer = Trainer()
     with join(server, trainer) as session:
         wait_until(lambda: trainer.step(session) or session.contributions["included"] >= 3, "rounds are closed")
@@ -511,7 +511,7 @@ def test_who_waits_says_what_for_and_how_far_it_is(
 ) -> None:
     monkeypatch.setattr("loscar_worker.waiting.FIRST_S", 0.2)
     monkeypatch.setattr("loscar_worker.session.WAIT_SLICE_S", 0.1)
-    server = processes.server(*QUICK[:4], "--workers", "2", "--rounds", "1000")
+    server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         coming = pool.submit(join, server, Trainer(), "early")
         wait_until(lambda: " s for the run's start (workers missing: 1)" in caplog.text, "a line")
@@ -561,7 +561,7 @@ def test_the_end_comes_with_the_last_update(processes: Processes, monkeypatch: p
 
     monkeypatch.setattr(LoopHalf, "deliver", slow)
     pace = ["--local-steps", "2", "--overlap-steps", "1"]
-    server = processes.server("--density", "0.5", *pace, "--workers", "1", "--rounds", "4", "--final-round", "none")
+    server = processes.server("--density", "0.5", *pace, "--min-workers", "1", "--rounds", "4", "--final-round", "none")
     trainer = Trainer()
     with join(server, trainer) as session:
         trainer.run(session, 15)
@@ -588,7 +588,7 @@ def test_a_newcomer_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
 
     monkeypatch.setattr(ModelView, "load_vector", slow)
     monkeypatch.setattr(WorkerEngine, "snapshot", weighed)
-    server = processes.server("--density", "1", "--local-steps", "2", "--workers", "1", "--final-round", "none")
+    server = processes.server("--density", "1", "--local-steps", "2", "--min-workers", "1", "--final-round", "none")
     first, late = Trainer(0), Trainer(1)
     done = threading.Event()
 
@@ -614,7 +614,7 @@ def test_a_newcomer_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
 def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None:
     """40 epochs with forked workers; in a process of its own, since a crash would take the tests with it. None of them
     keeps the connection: the server would not notice the death of their parent before the lease is over."""
-    server = processes.server("--density", "0.5", "--local-steps", "2", "--workers", "1")
+    server = processes.server("--density", "0.5", "--local-steps", "2", "--min-workers", "1")
     script = textwrap.dedent(
         f"""
         import gc, os, socket

@@ -24,7 +24,7 @@ from loscar_worker.session import Session
 
 pytestmark = pytest.mark.timeout(100)
 
-COMMON = ("--run-id", "spread", "--start-grace", "300ms", "--recover-after", "1s")
+COMMON = ("--run-id", "spread", "--start-delay", "300ms", "--recovery-timeout", "1s")
 
 
 class Trainer:
@@ -52,7 +52,7 @@ class Trainer:
 
 
 def shard_flags(index: int, count: int, *flags: str, workers: int) -> list[str]:
-    return [*COMMON, "--shard", f"{index}/{count}", "--workers", str(workers), *flags]
+    return [*COMMON, "--shard", f"{index}/{count}", "--min-workers", str(workers), *flags]
 
 
 def start(processes: Processes, count: int, *flags: str, workers: int, ending: tuple[str, ...] = ()) -> list[Server]:
@@ -112,7 +112,7 @@ def final_of(processes: Processes, count: int) -> tuple[np.ndarray, list[Session
         "0",
     )
     if count == 1:
-        servers = [processes.server("--run-id", "whole", "--workers", "2", *flags, "--rounds", "5")]
+        servers = [processes.server("--run-id", "whole", "--min-workers", "2", *flags, "--rounds", "5")]
     else:
         servers = start(processes, count, *flags, workers=2, ending=("--rounds", "5"))
     trainers = {f"w{i}": Trainer(i) for i in range(2)}
@@ -264,7 +264,7 @@ def test_servers_in_the_wrong_order_or_number(processes: Processes) -> None:
     ):
         with pytest.raises(WrongRunError, match=what):
             loscar.join(addresses(wrong), model, name="w")
-    stranger = processes.server("--run-id", "another", "--shard", "1/2", "--workers", "1")
+    stranger = processes.server("--run-id", "another", "--shard", "1/2", "--min-workers", "1")
     with pytest.raises(WrongRunError, match="this server holds run"):
         loscar.join(addresses([servers[0], stranger]), model, name="w")
 
@@ -284,11 +284,14 @@ def test_a_model_with_fewer_values_than_shards_is_refused() -> None:
 @pytest.mark.parametrize(
     ("flags", "what"),
     [
-        (("--shard", "2/2", "--run-id", "r", "--workers", "1"), "there is no shard 2 of 2"),
-        (("--shard", "half", "--run-id", "r", "--workers", "1"), "not of the form K/N"),
-        (("--shard", "0/2", "--workers", "1"), "--shard needs --run-id and --workers"),
-        (("--shard", "0/2", "--run-id", "r"), "--shard needs --run-id and --workers"),
-        (("--shard", "1/2", "--run-id", "r", "--workers", "1", "--rounds", "3"), "only shard 0 says when a run ends"),
+        (("--shard", "2/2", "--run-id", "r", "--min-workers", "1"), "there is no shard 2 of 2"),
+        (("--shard", "half", "--run-id", "r", "--min-workers", "1"), "not of the form K/N"),
+        (("--shard", "0/2", "--min-workers", "1"), "--shard needs --run-id and --min-workers"),
+        (("--shard", "0/2", "--run-id", "r"), "--shard needs --run-id and --min-workers"),
+        (
+            ("--shard", "1/2", "--run-id", "r", "--min-workers", "1", "--rounds", "3"),
+            "only shard 0 says when a run ends",
+        ),
     ],
 )
 def test_servers_that_cannot_be_a_shard(processes: Processes, flags: tuple[str, ...], what: str) -> None:
@@ -299,7 +302,7 @@ def test_servers_that_cannot_be_a_shard(processes: Processes, flags: tuple[str, 
 
 
 def test_a_checkpoint_of_another_shard_is_not_resumed_from(processes: Processes, tmp_path: Path) -> None:
-    kept = ("--checkpoints", str(tmp_path / "kept"))
+    kept = ("--checkpoint-dir", str(tmp_path / "kept"))
     first = processes.server(*shard_flags(0, 2, *kept, "--rounds", "2", "--linger", "0s", workers=1))
     second = processes.server(*shard_flags(1, 2, workers=1))
     trainers = {"w0": Trainer(0)}

@@ -101,7 +101,7 @@ def require_equal(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
 
 def test_unlike_machines_end_with_one_model(processes: Processes) -> None:
     """So does a machine that comes in the middle of the run, after another server took over."""
-    flags = ("--run-id", "unlike", "--workers", "2", "--recover-after", "2s")
+    flags = ("--run-id", "unlike", "--min-workers", "2", "--recovery-timeout", "2s")
     server = processes.server(*flags)
     workers = [Worker(machine) for machine in range(3)]
     begun = [threading.Event() for _ in workers]
@@ -131,7 +131,7 @@ def test_unlike_machines_end_with_one_model(processes: Processes) -> None:
 
 
 def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--workers", "1", "--rounds", "5", "--linger", "60s")
+    server = processes.server("--min-workers", "1", "--rounds", "5", "--linger", "60s")
     worker = Worker(0)
     final = worker.train(server.address)
     out = tmp_path / "model.safetensors"
@@ -145,7 +145,7 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
 
 def test_a_saved_worker_comes_back_with_what_training_changed(processes: Processes) -> None:
     """Also where that is a frozen parameter, as in a teacher that follows its student."""
-    server = processes.server("--run-id", "again", "--workers", "1")
+    server = processes.server("--run-id", "again", "--min-workers", "1")
     worker = Worker(0)
     with loscar.join(server.address, worker.model, name="w") as session:
         for _ in range(20):
@@ -167,7 +167,7 @@ def test_a_saved_worker_comes_back_with_what_training_changed(processes: Process
 
 
 def test_another_base_model_is_refused_by_name(processes: Processes) -> None:
-    server = processes.server("--workers", "2")
+    server = processes.server("--min-workers", "2")
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(loscar.join, server.address, Unlike(0), name="first")
         wait_until(lambda: status_of(server.address).members, "the first worker is there")

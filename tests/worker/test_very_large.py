@@ -144,7 +144,7 @@ def test_contributions_wait_for_a_late_one_as_they_were_sent() -> None:
 
 
 def test_a_checkpoint_takes_no_memory_until_the_run_goes_on_from_it(tmp_path: Path) -> None:
-    desk = Desk(dimension=16 * SIZE, config=RANGES, limits={"workers": 1}).start(1)
+    desk = Desk(dimension=16 * SIZE, config=RANGES, limits={"min_workers": 1}).start(1)
     desk.contribute(1, 8.0)
     *_, state = desk.machine.saved_state()
     assert state is not None

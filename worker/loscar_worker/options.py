@@ -9,7 +9,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.option import option
 
 MOST_SLOTS = 1 << 32
-"""The limit of the protocol; a server's own limit is --max-members."""
+"""The limit of the protocol; a server's own limit is --max-workers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ spec:
             - $(LOSCAR_ROUNDS)
             - --seed
             - $(LOSCAR_SEED)
-            - --checkpoints
+            - --checkpoint-dir
             - /var/lib/loscar/checkpoints/$(LOSCAR_RUN_ID)
             - --checkpoint-every
             - $(LOSCAR_CHECKPOINT_EVERY)

@@ -37,8 +37,8 @@ def machines_of(args: Namespace) -> Machines:
 
     if args.rounds is None and args.duration is None and args.max_steps is None:
         args.duration = "30s"
-    if args.target_loss is not None and args.evaluate_every == "0":
-        args.evaluate_every = "5"
+    if args.target_loss is not None and args.eval_every == "0":
+        args.eval_every = "5"
     count = whole("--workers", args.workers, 1)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
     sizes = None if args.batch_size is None else each("--batch-size", args.batch_size, count)

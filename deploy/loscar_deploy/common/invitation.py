@@ -30,14 +30,14 @@ def with_tickets(options: ServerOptions, advertised: str | None, kept: Path | No
     """
     host, port = parse_address(options.listen, "--listen")
     if options.security != ServerSecurity():
-        for option, given in (("--advertise", advertised), ("--tickets", kept)):
+        for option, given in (("--advertise", advertised), ("--credentials-dir", kept)):
             if given is not None:
                 raise ConfigError(f"{option} is for tickets: a server with other security options makes none")
         return options
     if advertised is None and is_loopback(host):
         return options
     reachable(options.listen, advertised)  # raises before anything is made
-    issuer = open_issuer(kept or options.checkpoints or state_folder(port), make=True)
+    issuer = open_issuer(kept or options.checkpoint_dir or state_folder(port), make=True)
     return replace(options, security=ServerSecurity(issuer, issuer.identity, issuer.identity))
 
 
@@ -65,7 +65,7 @@ def open_issuer(folder: Path, *, make: bool = False) -> Issuer:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "not a server's certificate and key"
         refused = ConfigError(f"{identity}: {reason}")
-        raise (refused.with_hint("choose another folder with --checkpoints") if make else refused) from None
+        raise (refused.with_hint("choose another folder with --checkpoint-dir") if make else refused) from None
 
 
 def reachable(listening: str, advertised: str | None) -> str:

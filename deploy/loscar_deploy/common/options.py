@@ -245,7 +245,7 @@ def flags(settings: Mapping[str, Any]) -> list[str]:
 # --- groups that several commands have ----------------------------------------------------------------------
 
 
-PATIENCE = ("start_grace", "lease", "round_cap", "recover_after")
+TIMEOUTS = ("start_delay", "worker_timeout", "round_timeout", "recovery_timeout")
 TASK = ("task", "data_dir", "lr", "partition")
 
 
@@ -274,10 +274,10 @@ def add_run(parser: ArgumentParser, *without: str) -> None:
     add(parser.add_argument_group("the run"), RunConfig, without=without)
 
 
-def add_patience(parser: ArgumentParser) -> None:
+def add_timeouts(parser: ArgumentParser) -> None:
     from loscar_core.server.limits import ServerLimits
 
-    add(parser.add_argument_group("patience"), ServerLimits, *PATIENCE)
+    add(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUTS)
 
 
 def add_task(parser: ArgumentParser, *, many: bool = False) -> None:
@@ -314,8 +314,8 @@ def add_server_security(parser: ArgumentParser) -> None:
     group.add_argument("--insecure", action="store_true", help="serve beyond this machine without TLS and token")
     text = "how others reach this server, for its tickets (default: this machine's outward address)"
     group.add_argument("--advertise", metavar="HOST[:PORT][,…]", help=text)
-    text = "the folder for the certificate of its tickets (default: --checkpoints, else ~/.local/state/loscar/PORT)"
-    group.add_argument("--tickets", metavar="DIR", type=Path, help=text)
+    text = "the folder for the certificate of its tickets (default: --checkpoint-dir, else ~/.local/state/loscar/PORT)"
+    group.add_argument("--credentials-dir", metavar="DIR", type=Path, help=text)
 
 
 def add_servers(parser: ArgumentParser) -> None:
@@ -406,10 +406,12 @@ def server_limits(args: Namespace) -> ServerLimits:
     from loscar_core.server.limits import ServerLimits
 
     values = read(ServerLimits, args)
+    if hasattr(args, "workers"):  # A command that starts its own workers waits for all of them.
+        values["min_workers"] = whole("--workers", args.workers, 1)
     return ServerLimits(
         **values,
-        heartbeat_s=min(2.0, values["lease_s"] / 4),
-        consolidation_share=CONSOLIDATION_SHARE if getattr(args, "checkpoints", None) is not None else 0.0,
+        heartbeat_s=min(2.0, values["worker_timeout_s"] / 4),
+        consolidation_share=CONSOLIDATION_SHARE if getattr(args, "checkpoint_dir", None) is not None else 0.0,
     )
 
 

@@ -241,7 +241,7 @@ class LoadTest:
             "json": True,
             "log_level": "warning",
             "final_round": "none",
-            "workers": plan.workers,
+            "min_workers": plan.workers,
             "density": plan.density,
             "selection": plan.selection.value,
             "wire_dtype": "float32",

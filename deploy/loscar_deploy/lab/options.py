@@ -24,7 +24,7 @@ class LoadPlan:
     server: str | None = option(
         None,
         "a fresh server of this machine or a private network, in place of one that is started here; started with "
-        "--workers N, it waits for all of them",
+        "--min-workers N, it waits for all of them",
         "HOST:PORT",
     )
     no_reference: bool = option(False, "leave out the bare echo of the same messages")

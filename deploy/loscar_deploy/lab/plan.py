@@ -257,7 +257,7 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
         len(seats),
         tuple(LinkSpec(steady(seat.link.up), steady(seat.link.down)) for seat in seats),
         tuple(seat.step_s for seat in seats),
-        limits=ServerLimits(workers=len(seats), lease_s=1e12, round_cap_s=1e12, sizes=sizes),
+        limits=ServerLimits(min_workers=len(seats), worker_timeout_s=1e12, round_timeout_s=1e12, sizes=sizes),
         max_virtual_s=1e12,
         value_weight=size / small,
     )

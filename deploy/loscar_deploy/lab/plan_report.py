@@ -45,25 +45,25 @@ class Place:
     slowdown: str | None
 
 
-def round_cap_s(plan: Plan) -> float | None:
-    """The server's --round-cap, if its default would close rounds too early."""
+def round_timeout_s(plan: Plan) -> float | None:
+    """The server's --round-timeout, if its default would close rounds too early."""
     finals = max(1, final_rounds(plan.question.config, plan.question.dimension, Sizes()))
     longest = max(plan.final_s / finals, plan.round_s)
-    return None if 1.5 * longest <= ServerLimits().round_cap_s else math.ceil(2 * longest)
+    return None if 1.5 * longest <= ServerLimits().round_timeout_s else math.ceil(2 * longest)
 
 
 def commands(plan: Plan, place: Place) -> dict[str, Any]:
     """The shell commands `server`, `workers` (one per worker) and `try`, the run on one machine; and `loop`, the line
     of Python that stands for a worker's command around a loop of one's own."""
-    cap_s = round_cap_s(plan)
-    options = flags(written(plan.question.config)) + ([] if cap_s is None else [f"--round-cap={cap_s:g}s"])
+    timeout_s = round_timeout_s(plan)
+    options = flags(written(plan.question.config)) + ([] if timeout_s is None else [f"--round-timeout={timeout_s:g}s"])
     host, _, port = place.server.rpartition(":")
     listen, joined = ["--listen", place.server], ["--server", place.server]
     if host not in ("127.0.0.1", "localhost", "[::1]"):
         listen, joined = ["--listen", f"0.0.0.0:{port}"], ["--join", TICKET]
         listen += [] if host == "0.0.0.0" else ["--advertise", host]
     count = str(plan.question.workers)
-    server = ["loscar", "server", *listen, "--workers", count, *options]
+    server = ["loscar", "server", *listen, "--min-workers", count, *options]
     worker = ["loscar", "worker", *joined, "--task", place.task, "--workers", count]
     slots = [[*worker, "--name", f"w{i}", "--slot", str(i)] for i in range(plan.question.workers)]
     attempt = ["loscar", "run", "--task", place.task, "--workers", count, "--link", place.link]
@@ -115,7 +115,7 @@ def as_json(plan: Plan, place: Place) -> dict[str, Any]:
         "start_bytes": 4 * question.dimension,
         "start_seconds": plan.start_s,
         "final_round_seconds": plan.final_s,
-        "round_cap_seconds": round_cap_s(plan),
+        "round_cap_seconds": round_timeout_s(plan),
         "commands": commands(plan, place),
     }
 
@@ -129,8 +129,10 @@ def show(plan: Plan, place: Place, console: Console) -> None:
     def say(text: str) -> None:
         console.print(text, highlight=False, markup=False, soft_wrap=True)
 
-    if round_cap_s(plan) is not None:
-        remark = "--round-cap: with the server's default, rounds would be closed without those who are still sending."
+    if round_timeout_s(plan) is not None:
+        remark = (
+            "--round-timeout: with the server's default, rounds would be closed without those who are still sending."
+        )
         say("\n" + textwrap.fill(remark, width))
     lines = commands(plan, place)
     workers = lines["workers"]

@@ -44,8 +44,8 @@ def ray_options(args: Namespace) -> RayOptions | None:
         raise ConfigError(f"--working-dir {options.working_dir} is not a folder")
     if not isinstance(args.link, o.Default) and set(args.link.split(";")) != {"none"}:
         raise ConfigError("--link: the nodes of a Ray cluster have links of their own, none are emulated between them")
-    if args.target_loss is not None or args.evaluate_every != "0":
-        raise ConfigError("--target-loss and --evaluate-every need the workers' live models on this machine")
+    if args.target_loss is not None or args.eval_every != "0":
+        raise ConfigError("--target-loss and --eval-every need the workers' live models on this machine")
     if args.dashboard is not None and not os.environ.get("LOSCAR_TOKEN"):
         raise ConfigError("--dashboard on a Ray cluster asks for the run's token: choose one in LOSCAR_TOKEN")
     args.link = "none"

@@ -123,7 +123,7 @@ class Simulation:
         self._queued_s = 0.0  # when the present event was queued
         self._order = 0
         n = plan.workers
-        limits = plan.limits or ServerLimits(workers=n, max_members=n, lease_s=60.0, heartbeat_s=2.0)
+        limits = plan.limits or ServerLimits(min_workers=n, max_workers=n, worker_timeout_s=60.0, heartbeat_s=2.0)
         self._server = ServerMachine(plan.config, limits, RUN_ID, 0.0)
         self._limits = limits
         self._rng = random.Random(plan.config.seed)

@@ -167,16 +167,16 @@ class ChaosRun:
                 **written(self.config),
                 "listen": f"127.0.0.1:{self._port}",
                 "run_id": f"chaos-{options.seed}",
-                "workers": options.workers,
-                "lease": LEASE_S,
-                "round_cap": "2s",
-                "recover_after": "6s",
-                "start_grace": "500ms",
+                "min_workers": options.workers,
+                "worker_timeout": LEASE_S,
+                "round_timeout": "2s",
+                "recovery_timeout": "6s",
+                "start_delay": "500ms",
                 "linger": "10m",
-                "events": str(folder / "events.jsonl"),
+                "event_log": str(folder / "events.jsonl"),
             }
             if process.starts % 2 == 0:
-                settings |= {"checkpoints": str(folder / "checkpoints"), "checkpoint_every": "1s", "resume": True}
+                settings |= {"checkpoint_dir": str(folder / "checkpoints"), "checkpoint_every": "1s", "resume": True}
             return "loscar_deploy server", settings
         slot = self.workers.index(process)
         host, port = self._links[slot].address

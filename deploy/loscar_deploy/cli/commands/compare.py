@@ -65,7 +65,7 @@ def declare(compare: ArgumentParser) -> None:
     o.add_machines(compare, link=False)
     o.add_task(compare, many=True)
     o.add_run(compare, *_VARIED, "shard")
-    o.add_patience(compare)
+    o.add_timeouts(compare)
 
 
 def run(args: Namespace) -> int:
@@ -131,8 +131,8 @@ def _common(args: Namespace) -> Namespace:
     common.method = o.Default("loscar")
     if args.simulate:
         common.churn, common.churn_every, common.away = "0", "10s", "5s"
-    if args.evaluate_every == "0":
-        common.evaluate_every = "1"
+    if args.eval_every == "0":
+        common.eval_every = "1"
     if args.past_target:
         common.target_loss = None
     return common

@@ -19,7 +19,7 @@ BEGIN_S = 30.0
 
 
 def declare(parser: ArgumentParser) -> None:
-    text = "the server's --checkpoints, or the folder that it names (default: that of port 50051)"
+    text = "the server's --checkpoint-dir, or the folder that it names (default: that of port 50051)"
     parser.add_argument("folder", metavar="DIR", nargs="?", type=Path, help=text)
     parser.add_argument("--name", help="tickets are withdrawn by name (default: print the server's own one again)")
     text = "no connection is taken with the ticket after this time; one that is open goes on (default: never)"
@@ -69,5 +69,5 @@ def _await_server(folder: Path) -> None:
             log.warning("waiting for a server to begin in %s", folder)
             end = time.monotonic() + BEGIN_S
         if time.monotonic() > end:
-            raise ConfigError(f"no server has made tickets in {folder}").with_hint("name the server's --checkpoints")
+            raise ConfigError(f"no server has made tickets in {folder}").with_hint("name the server's --checkpoint-dir")
         time.sleep(0.1)

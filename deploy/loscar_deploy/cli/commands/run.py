@@ -27,7 +27,7 @@ def declare(parser: ArgumentParser) -> None:
     o.add_machines(parser)
     o.add_task(parser, many=True)
     o.add_run(parser, "shard")
-    o.add_patience(parser)
+    o.add_timeouts(parser)
     o.add(parser.add_argument_group("on a Ray cluster"), RayOptions)
 
 

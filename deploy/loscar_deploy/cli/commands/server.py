@@ -23,21 +23,21 @@ from loscar_server.options import ServerOptions
 
 log = logging.getLogger("loscar")
 
-_PROTECTION = ("checkpoints", "checkpoint_every", "keep", "resume")
+_PROTECTION = ("checkpoint_dir", "checkpoint_every", "keep_checkpoints", "resume")
 
 
 def declare(parser: ArgumentParser) -> None:
     o.add(parser, ServerOptions, without=_PROTECTION)
-    o.add(parser, ServerLimits, "init_from_worker", "workers")
+    o.add(parser, ServerLimits, "init_from_worker", "min_workers")
     o.add_json(parser, "say where it listens as JSON")
     parser.add_argument("--out", metavar="DIR", type=Path, help="write a run folder, for `loscar report`")
     o.add_dashboard(parser)
     o.add_metrics(parser)
     o.add_run(parser)
-    o.add_patience(parser)
+    o.add_timeouts(parser)
     protection = parser.add_argument_group("protection")
     o.add(protection, ServerOptions, *_PROTECTION)
-    o.add(protection, ServerLimits, without=("workers", "init_from_worker", *o.PATIENCE))
+    o.add(protection, ServerLimits, without=("min_workers", "init_from_worker", *o.TIMEOUTS))
     o.add(protection, options.StreamLimits)
     o.add_server_security(parser)
 
@@ -69,13 +69,13 @@ def run(args: Namespace) -> int:
         security=o.server_security(args),
         guard=options.StreamLimits(**o.read(options.StreamLimits, args)),
     )
-    if server.resume and server.checkpoints is None:
-        raise ConfigError("--resume needs --checkpoints: the folder to go on from")
-    if config.shard.count > 1 and (server.run_id is None or server.limits.workers is None):
-        raise ConfigError("--shard needs --run-id and --workers, the same for all shards: they are one run's")
+    if server.resume and server.checkpoint_dir is None:
+        raise ConfigError("--resume needs --checkpoint-dir: the folder to go on from")
+    if config.shard.count > 1 and (server.run_id is None or server.limits.min_workers is None):
+        raise ConfigError("--shard needs --run-id and --min-workers, the same for all shards: they are one run's")
     if (wrong := wrong_clock()) is not None:
         log.warning("%s: until it is right, tickets do not expire, and certificates may be refused", wrong)
-    server = with_tickets(server, args.advertise, args.tickets)
+    server = with_tickets(server, args.advertise, args.credentials_dir)
     if server.run_id is not None:
         logs.know(run=server.run_id, run_id=run_id_bytes(server.run_id).hex())
 

@@ -561,7 +561,7 @@
     });
     const older = known.events.length - shown.length;
     $("older").hidden = older <= 0;
-    put($("older"), `${older} older ones are not shown; loscar server --events keeps all of them in a file.`);
+    put($("older"), `${older} older ones are not shown; loscar server --event-log keeps all of them in a file.`);
   }
 
   let sized = 0;
