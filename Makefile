@@ -106,7 +106,7 @@ chaos: $(VENV)/worker.stamp
 
 # A million random conversations with the server; guided by coverage if atheris has a wheel for this Python.
 fuzz: $(VENV)/fuzz.stamp
-	$(BIN)/python tests/fuzz --out benchmarks/results/fuzz.json $(ARGS)
+	$(BIN)/python tests/fuzz --output benchmarks/results/fuzz.json $(ARGS)
 
 # Far more random schedules of the state machines than in `make test`.
 schedules: $(VENV)/dev.stamp

@@ -37,7 +37,7 @@ def parser(doc: str | None, seeds: str = "") -> argparse.ArgumentParser:
         description=(doc or "").strip(), formatter_class=argparse.RawDescriptionHelpFormatter
     )
     made.add_argument("--json", action="store_true", help="print the result as JSON instead of a table")
-    made.add_argument("--out", metavar="FILE", type=Path, help="write it here instead of to benchmarks/results/")
+    made.add_argument("--output", metavar="FILE", type=Path, help="write it here instead of to benchmarks/results/")
     if seeds:
         made.add_argument("--seeds", default=seeds, help="which seeds (default %(default)s)")
     return made
@@ -54,7 +54,7 @@ def loscar(arguments: Sequence[str]) -> list[str]:
 
 def run_summary(arguments: Sequence[str], folder: Path) -> dict[str, Any]:
     """One `loscar run`; its summary. Exits with the run's own message when it fails."""
-    command = loscar(["run", "--json", "--out", str(folder), "--log-level", "warning", *arguments])
+    command = loscar(["run", "--json", "--output", str(folder), "--log-level", "warning", *arguments])
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"loscar run {' '.join(arguments)} ended with status {done.returncode}:\n{done.stderr.strip()}")
@@ -191,7 +191,7 @@ def finish(
         "table": {"headings": list(headings), "rows": [[str(cell) for cell in row] for row in rows]},
         "machine": machine(),
     }
-    path: Path = arguments.out or RESULTS / f"{name}.json"
+    path: Path = arguments.output or RESULTS / f"{name}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(kept, indent=2) + "\n", encoding="utf-8")
     if arguments.json:

@@ -160,13 +160,13 @@ DRAWN = {"timeline": timeline, "losses": losses, "selection": selection, "paper"
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=DRAWN, help="one of them")
-    parser.add_argument("--out", metavar="DIR", type=Path, default=_bench.PICTURES, help="default: docs/pictures")
+    parser.add_argument("--output", metavar="DIR", type=Path, default=_bench.PICTURES, help="default: docs/pictures")
     arguments = parser.parse_args()
-    arguments.out.mkdir(parents=True, exist_ok=True)
+    arguments.output.mkdir(parents=True, exist_ok=True)
     for name, draw in DRAWN.items():
         if arguments.only in (None, name):
             with tempfile.TemporaryDirectory(prefix="loscar-pictures-") as scratch:
-                print(plots.save(draw(Path(scratch)), arguments.out / f"{name}.png"))
+                print(plots.save(draw(Path(scratch)), arguments.output / f"{name}.png"))
     return 0
 
 

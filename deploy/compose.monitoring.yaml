@@ -34,7 +34,7 @@ services:
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
-      - --storage.tsdb.retention.time=${LOSCAR_METRICS_KEPT:-15d}
+      - --storage.tsdb.retention.time=${LOSCAR_METRICS_RETENTION:-15d}
     ports:
       - "${LOSCAR_PROMETHEUS_PORT:-127.0.0.1:9090}:9090"
     volumes:

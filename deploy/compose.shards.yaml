@@ -41,7 +41,7 @@ services:
     command: >-
       server
       --listen 0.0.0.0:50051
-      --run-id ${LOSCAR_RUN_ID:-loscar}
+      --run-name ${LOSCAR_RUN_NAME:-loscar}
       --shard 0/2
       --min-workers ${LOSCAR_WORKERS:-3}
       --density ${LOSCAR_DENSITY:-auto}
@@ -49,7 +49,7 @@ services:
       --rounds ${LOSCAR_ROUNDS:-200}
       --seed ${LOSCAR_SEED:-0}
       --linger ${LOSCAR_LINGER:-30s}
-      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
+      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_NAME:-loscar}
       --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
       --resume
       ${LOSCAR_SERVER_ARGS:-}
@@ -60,14 +60,14 @@ services:
     command: >-
       server
       --listen 0.0.0.0:50051
-      --run-id ${LOSCAR_RUN_ID:-loscar}
+      --run-name ${LOSCAR_RUN_NAME:-loscar}
       --shard 1/2
       --min-workers ${LOSCAR_WORKERS:-3}
       --density ${LOSCAR_DENSITY:-auto}
       --sync-interval ${LOSCAR_SYNC_INTERVAL:-auto}
       --seed ${LOSCAR_SEED:-0}
       --linger ${LOSCAR_LINGER:-30s}
-      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
+      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_NAME:-loscar}
       --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
       --resume
       ${LOSCAR_SERVER_ARGS:-}

@@ -20,19 +20,19 @@ services:
     stop_grace_period: 30s
     command: >-
       worker
-      --run-id ${LOSCAR_RUN_ID:-loscar}
+      --run-name ${LOSCAR_RUN_NAME:-loscar}
       --task ${LOSCAR_TASK:-digits}
       --partition ${LOSCAR_PARTITION:-iid}
       --seed ${LOSCAR_SEED:-0}
       --connect-timeout ${LOSCAR_CONNECT_TIMEOUT:-1m}
-      --state-every ${LOSCAR_STATE_EVERY:-30s}
+      --checkpoint-every ${LOSCAR_WORKER_CHECKPOINT_EVERY:-30s}
       ${LOSCAR_WORKER_ARGS:-}
     environment:
       LOSCAR_JOIN: "@/etc/loscar/ticket"
       LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
       LOSCAR_DEVICE: ${LOSCAR_DEVICE:-auto}
-      LOSCAR_STATE_DIR: /var/lib/loscar/states/${LOSCAR_RUN_ID:-loscar}
-      LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_ID:-loscar}
+      LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
+      LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
     volumes:
       - {type: bind, source: "${LOSCAR_TICKET:-./ticket}", target: /etc/loscar/ticket, read_only: true}
       - ${LOSCAR_DATA:-data}:/var/lib/loscar/data

@@ -31,21 +31,21 @@ x-worker: &worker
   image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
   command: >-
     worker
-    --run-id ${LOSCAR_RUN_ID:-loscar}
+    --run-name ${LOSCAR_RUN_NAME:-loscar}
     --task ${LOSCAR_TASK:-digits}
     --partition ${LOSCAR_PARTITION:-iid}
     --seed ${LOSCAR_SEED:-0}
     --threads ${LOSCAR_THREADS:-1}
     --device ${LOSCAR_DEVICE:-auto}
     --connect-timeout ${LOSCAR_CONNECT_TIMEOUT:-1m}
-    --state-every ${LOSCAR_STATE_EVERY:-30s}
+    --checkpoint-every ${LOSCAR_WORKER_CHECKPOINT_EVERY:-30s}
     ${LOSCAR_WORKER_ARGS:-}
   environment:
     LOSCAR_SERVERS: server:50051
     LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
     LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
-    LOSCAR_STATE_DIR: /var/lib/loscar/states/${LOSCAR_RUN_ID:-loscar}
-    LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_ID:-loscar}
+    LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
+    LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
   # Volumes of the node: a worker that is moved to another node comes back without its state, as a newcomer.
   volumes:
     - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
@@ -60,13 +60,13 @@ services:
     command: >-
       server
       --listen 0.0.0.0:50051
-      --run-id ${LOSCAR_RUN_ID:-loscar}
+      --run-name ${LOSCAR_RUN_NAME:-loscar}
       --density ${LOSCAR_DENSITY:-auto}
       --sync-interval ${LOSCAR_SYNC_INTERVAL:-auto}
       --rounds ${LOSCAR_ROUNDS:-200}
       --seed ${LOSCAR_SEED:-0}
       --linger ${LOSCAR_LINGER:-30s}
-      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_ID:-loscar}
+      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_NAME:-loscar}
       --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
       --resume
       ${LOSCAR_SERVER_ARGS:-}

@@ -28,7 +28,7 @@ def main() -> None:
     parser.add_argument("--server", required=True, metavar="HOST:PORT")
     parser.add_argument("--text", required=True, type=Path, metavar="FILE", help="the text to learn")
     parser.add_argument("--model", default="distilbert/distilgpt2", metavar="NAME", help="from the Hugging Face Hub")
-    parser.add_argument("--out", default="lora", metavar="DIR", help="the trainer's checkpoints")
+    parser.add_argument("--output", default="lora", metavar="DIR", help="the trainer's checkpoints")
     parser.add_argument("--save", metavar="FILE", help="write the final adapters here")
     parser.add_argument("--short", action="store_true", help="a tiny model instead, with random weights")
     args = parser.parse_args()
@@ -48,7 +48,7 @@ def main() -> None:
     blocks = tokens[: len(tokens) // CONTEXT * CONTEXT].view(-1, CONTEXT)
     data = [{"input_ids": block, "labels": block} for block in blocks]
     options = TrainingArguments(
-        args.out,
+        args.output,
         num_train_epochs=1000,
         learning_rate=1e-3,
         lr_scheduler_type="cosine",

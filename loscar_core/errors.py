@@ -134,8 +134,8 @@ class WrongRunError(ProtocolError):
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "join the run that this server holds, with its shards in order: leave out --run-id, and the --state of another "
-        "run. Or start the server with the worker's --run-id"
+        "join the run that this server holds, with its shards in order: leave out --run-name, and the --checkpoint "
+        "of another run. Or start the server with the worker's --run-name"
     )
 
 
@@ -235,7 +235,7 @@ class ServerLostError(LoscarError):
     exit_code = 19
     grpc_status = "UNAVAILABLE"
     retriable = True
-    hint = "restart the server with the same --run-id; workers hold the state and hand it back"
+    hint = "restart the server with the same --run-name; workers hold the state and hand it back"
 
 
 class NoModelError(LoscarError):

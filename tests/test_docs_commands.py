@@ -61,11 +61,11 @@ HERE = {"127.0.0.1:50051": "127.0.0.1:{port}"}
 SERVER = {"0.0.0.0:50051": "127.0.0.1:{port}", "0.0.0.0:8080": "127.0.0.1:0", "--duration 10m": "--rounds 4"}
 SERVER["--min-workers 3"] = "--min-workers 1"
 SAVED = (
-    "loscar server --listen 127.0.0.1:50051 --run-id mine --min-workers 2 --duration 10m "
+    "loscar server --listen 127.0.0.1:50051 --run-name mine --min-workers 2 --duration 10m "
     "--checkpoint-dir checkpoints --checkpoint-every 30s"
 )
 SOON = {"--checkpoint-every 30s": "--checkpoint-every 1s"}
-TRAIN = "loscar worker --server 127.0.0.1:50051 --name {} --state {}.state --state-every 30s"
+TRAIN = "loscar worker --server 127.0.0.1:50051 --name {} --checkpoint {}.state --checkpoint-every 30s"
 SHORT = "--duration 3s --min-workers 2"
 
 SAVED_FILES = {"spirals.py": "tasks.md", "elastic.py": "methods.md"}
@@ -74,7 +74,7 @@ SAVED_FILES = {"spirals.py": "tasks.md", "elastic.py": "methods.md"}
 SCENARIOS = {
     "quickstart": (
         Step(
-            "loscar server --listen 0.0.0.0:50051 --run-id first-run --min-workers 3 --duration 10m --linger 30m "
+            "loscar server --listen 0.0.0.0:50051 --run-name first-run --min-workers 3 --duration 10m --linger 30m "
             "--checkpoint-dir checkpoints --dashboard 0.0.0.0:8080",
             SERVER,
             more="--advertise 127.0.0.1",
@@ -82,11 +82,11 @@ SCENARIOS = {
             stop=signal.SIGTERM,
         ),
         Step(
-            "loscar worker --join TICKET --task digits --save-model model.safetensors --state first.state",
+            "loscar worker --join TICKET --task digits --save-model model.safetensors --checkpoint first.state",
             {"TICKET": "$LOSCAR_JOIN"},
         ),
         Step("loscar doctor --task digits"),
-        Step("loscar fetch --out fetched.safetensors"),
+        Step("loscar fetch --output fetched.safetensors"),
         Step("loscar evaluate --task digits model.safetensors"),
     ),
     "resuming": (
@@ -100,16 +100,16 @@ SCENARIOS = {
         Wait(),
     ),
     "comparing": (
-        Step("loscar run", more=f"{SHORT} --out runs/20261121-121520"),
+        Step("loscar run", more=f"{SHORT} --output runs/20261121-121520"),
         Step("loscar report runs/20261121-121520"),
         Step(
             "loscar compare --simulate --task spirals:Spirals --link rtt=200ms,rate=1mbit --target-loss 0.2 "
-            "--duration 40s --repeat 2 --method elastic:Elastic --out runs/comparison",
+            "--duration 40s --repeat 2 --method elastic:Elastic --output runs/comparison",
             {"--repeat 2": "--repeat 1", "--duration 40s": "--duration 2s"},
         ),
-        Step("loscar report runs/comparison/runs/link1-density0.05-seed0-* --out comparison-report"),
+        Step("loscar report runs/comparison/runs/link1-density0.05-seed0-* --output comparison-report"),
         Step(
-            "loscar loadtest --workers 8,16,32,64 --params 1e6 --density 0.01 --link 200ms --limit 1s --out load",
+            "loscar loadtest --workers 8,16,32,64 --params 1e6 --density 0.01 --link 200ms --limit 1s --output load",
             {"8,16,32,64": "1,2"},
             more="--rounds 5",
         ),

@@ -176,7 +176,7 @@ def main() -> int:
     rounds = arguments.rounds or rounds
     task = task_of(arguments.task, arguments.data_dir)
     name = f"convergence_{arguments.task}"
-    runs = kept(arguments.out or _bench.RESULTS / f"{name}.json", rounds) if arguments.resume else []
+    runs = kept(arguments.output or _bench.RESULTS / f"{name}.json", rounds) if arguments.resume else []
     there = {(r["selection"], r["value_type"], r["seed"]) for r in runs}
     cases = [case for case in CASES if offered(case[0])]
     for seed in seeds:

@@ -85,7 +85,7 @@ class Hosts(ExitStack):
     def join_s(self, size: int, shards: int) -> float:
         """Of a worker behind the line. Another one has begun the run, and takes no steps."""
         flags = ["server", "--listen", f"{self.server}:0", "--insecure", "--json", "--log-level", "error"]
-        flags += ["--run-id", "line", "--min-workers", "1", "--local-steps", "1"]
+        flags += ["--run-name", "line", "--min-workers", "1", "--local-steps", "1"]
         started = [self.start(0, _bench.loscar([*flags, "--shard", f"{i}/{shards}"])) for i in range(shards)]
         addresses = ";".join(json.loads(server.stdout.readline())["listening"] for server in started)
         for host in (0, 1):

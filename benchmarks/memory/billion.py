@@ -146,7 +146,7 @@ class Trial(Processes):
             "--min-workers",
             "2",
         ]
-        flags += ["--checkpoint-dir", str(self._folder / "checkpoints"), "--resume", "--run-id", "billion"]
+        flags += ["--checkpoint-dir", str(self._folder / "checkpoints"), "--resume", "--run-name", "billion"]
         self.server = self.start(_bench.loscar(flags))
         self._own, self._bytes = OwnMemory(self.server.pid), 0  # from before it reads its checkpoint
         self.address = json.loads(self.server.stdout.readline())["listening"]
@@ -237,7 +237,7 @@ def measure(options: argparse.Namespace, folder: Path) -> Trial:
         checksums = set(map(trial.hear, trial.workers))
 
         model, began = folder / "model.safetensors", time.monotonic()
-        fetch = trial.start(_bench.loscar(["fetch", "--server", trial.address, "--out", str(model)]))
+        fetch = trial.start(_bench.loscar(["fetch", "--server", trial.address, "--output", str(model)]))
         own = OwnMemory(fetch.pid, 0)
         assert fetch.wait() == 0
         trial.note("fetch", time.monotonic() - began, own.taken(), model.stat().st_size)

@@ -34,7 +34,7 @@ def simulate(task: Task, workers: int, seed: int) -> SimulationResult:
     links = (LinkSpec.parse("rtt=100ms,rate=20mbit"),) * workers
     step_s = tuple(0.1 * (1 + 3 * i / max(1, workers - 1)) for i in range(workers))
     limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=5.0, max_workers=4096)
-    churn = {"churn": 0.01, "churn_every_s": 10.0, "away_s": 5.0}
+    churn = {"churn": 0.01, "churn_every_s": 10.0, "downtime_s": 5.0}
     return Simulation(SimulationPlan(task, config, workers, links, step_s, limits=limits, **churn)).run()
 
 

@@ -9,7 +9,7 @@ average of the live models on the training data. The paper has no tables: its va
 Overwriting loses most in the rounds that carry the bias.
 
     python benchmarks/papers/paper.py --data-dir DIR      twenty seeds, a quarter of an hour
-    … --seeds 0 --out FILE                         one, half a minute
+    … --seeds 0 --output FILE                         one, half a minute
 """
 
 from __future__ import annotations

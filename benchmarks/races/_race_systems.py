@@ -189,7 +189,7 @@ class Hivemind(Alone):
         narrow = hivemind.compression.Float16Compression()
         self.optimizer = hivemind.Optimizer(
             dht=table,
-            run_id="race",
+            run_name="race",
             batch_size_per_step=batch,
             target_batch_size=samples,
             optimizer=self.optimizer,

@@ -207,7 +207,7 @@ def main() -> int:
         print(json.dumps(train(Lane(**json.loads(options.lane)))), flush=True)
         return 0
     settings = {"pretrained": options.pretrained, "link": options.link, "kinds": KINDS}
-    path = options.out or _bench.RESULTS / "fine_tuning.json"
+    path = options.output or _bench.RESULTS / "fine_tuning.json"
     status = 0
     with tempfile.TemporaryDirectory(prefix="loscar-fine-tuning-") as scratch:
         folder = Path(scratch)
@@ -240,7 +240,7 @@ def draw(runs: Sequence[dict[str, Any]], path: Path) -> None:
 def record(runs: list[dict[str, Any]], settings: dict[str, Any], options: argparse.Namespace) -> int:
     """Write and show what there is so far; returns the exit status."""
     runs.sort(key=lambda run: (list(KINDS).index(run["kind"]), run["team"]))
-    draw(runs, options.out.with_suffix(".png") if options.out else PICTURE)
+    draw(runs, options.output.with_suffix(".png") if options.output else PICTURE)
     ends = {(run["kind"], run["team"]): run["curve"][-1][1] for run in runs}
     met = all(loss < ends[kind, 1] for (kind, team), loss in ends.items() if team > 1)
     target = _bench.Target("several machines are better than one", met, "exactly", True)

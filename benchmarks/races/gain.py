@@ -11,7 +11,7 @@ Steps that took longer than they should say how busy this machine was: with more
     python benchmarks/races/gain.py                                        three minutes; records the result
     python benchmarks/races/gain.py --check                                compares with the recorded one instead
     python benchmarks/races/gain.py --seconds 300 --step 400ms --link rtt=100ms,rate=10mbit   at half speed, as recorded
-    python benchmarks/races/gain.py --seconds 15 --out /tmp/gain.json --server "--density 0.2 --wire-dtype int8"
+    python benchmarks/races/gain.py --seconds 15 --output /tmp/gain.json --server "--density 0.2 --wire-dtype int8"
 """
 
 from __future__ import annotations
@@ -159,9 +159,9 @@ class Race:
                 await self._machine(format_address(*link.address), number, seed)
                 for number, link in enumerate(farm.links)
             ]
-            machines = [*workers, *([await self._machine(None, options.workers, seed)] if options.alone else [])]
+            machines = [*workers, *([await self._machine(None, options.workers, seed)] if options.baseline else [])]
             await asyncio.gather(*map(self._line, workers))
-            if options.alone:
+            if options.baseline:
                 assert machines[-1].stdin is not None
                 machines[-1].stdin.write(b"\n")
                 await self._line(machines[-1])
@@ -199,12 +199,12 @@ def losses(folder: Path, options: argparse.Namespace, text: np.ndarray) -> dict[
         nn.utils.vector_to_parameters(torch.from_numpy(values), model.parameters())
         return loss_of(model, windows).item()
 
-    kept = [np.load(folder / f"{number}.npy") for number in range(options.workers + options.alone)]
+    kept = [np.load(folder / f"{number}.npy") for number in range(options.workers + options.baseline)]
     workers = kept[: options.workers]
     return {
         "together": [loss(np.mean([models[mark] for models in workers], axis=0)) for mark in range(MARKS)],
         "final": loss(workers[0][MARKS]),
-        "alone": [loss(kept[-1][mark]) for mark in range(MARKS)] if options.alone else None,
+        "alone": [loss(kept[-1][mark]) for mark in range(MARKS)] if options.baseline else None,
     }
 
 
@@ -246,7 +246,7 @@ def figures_of(
         if None not in rates:
             shares = [size / rate / options.seconds for size, rate in zip(sizes, rates, strict=True)]
             together[f"link in use, {way}, %"] = 100 * mean(shares)
-    if not options.alone:
+    if not options.baseline:
         return {"together": together}
     alone = common("alone", race["machines"][-1:])
     reached = "seconds to the loss that one machine ends with"
@@ -297,10 +297,12 @@ def options_of() -> argparse.Namespace:
     parser = race_parser(__doc__, seeds="0")
     parser.add_argument("--text", type=Path, metavar="FILE", help="learn this instead of Python's standard library")
     parser.add_argument("--server", default="", metavar="OPTIONS", help="more options of `loscar server`, in one word")
-    parser.add_argument("--alone", action=argparse.BooleanOptionalAction, default=True, help="train one alone beside")
+    parser.add_argument(
+        "--baseline", action=argparse.BooleanOptionalAction, default=True, help="train one alone beside"
+    )
     options = parser.parse_args()
     options.step_s = read_duration("--step", options.step)
-    if options.check and not options.alone:
+    if options.check and not options.baseline:
         parser.error("--check needs the machine alone")
     return options
 
@@ -326,7 +328,7 @@ def main() -> int:
             except RuntimeError as error:
                 sys.exit(f"seed {seed}: {error}")
             found = losses(scratch, options, text)
-        gain = found["alone"][-1] - found["together"][-1] if options.alone else None
+        gain = found["alone"][-1] - found["together"][-1] if options.baseline else None
         runs.append({"seed": seed, "gain": gain, "losses": found, **figures_of(race, found, options, links)})
         print(f"seed {seed}: {found['together'][-1]:.3f}, gain {gain}", file=sys.stderr, flush=True)
 
@@ -334,7 +336,7 @@ def main() -> int:
     headings = ["", f"{options.workers} machines", "one alone"][: 1 + len(columns)]
     rows = [[what, *(cell(what, figures) for figures in columns)] for what in runs[0]["together"]]
     targets = []
-    if options.alone:
+    if options.baseline:
         gain = statistics.fmean(run["gain"] for run in runs)
         targets.append(_bench.Target("gain", gain, "at least", KEPT * recorded["gain"] if recorded else 0.0))
     result = {
@@ -344,8 +346,8 @@ def main() -> int:
         "runs": runs,
     }
     if options.check:
-        options.out = options.out or Path(tempfile.gettempdir()) / "gain.json"
-    draw(runs, options, options.out.with_suffix(".png") if options.out else PICTURE)
+        options.output = options.output or Path(tempfile.gettempdir()) / "gain.json"
+    draw(runs, options, options.output.with_suffix(".png") if options.output else PICTURE)
     transfer = f"a bare transfer: {1000 * round_trip_s:.1f} ms, {8e-6 * rate:.1f} Mbit/s"
     return _bench.finish("gain", options, result, headings, rows, targets, transfer)
 

@@ -337,8 +337,8 @@ def main() -> int:
     rows = [row[: len(headings)] for row in rows]
     text += written(model, tokenizer, network["context"])
     if not options.pretrained:
-        draw(ways, options.out.with_suffix(".png") if options.out else PICTURE)
-    chosen = {name: value for name, value in vars(options).items() if name not in ("json", "out")}
+        draw(ways, options.output.with_suffix(".png") if options.output else PICTURE)
+    chosen = {name: value for name, value in vars(options).items() if name not in ("json", "output")}
     result = {"settings": chosen, "parameters": size, "ways": ways, "text": text}
     name = "language_model_pretrained" if options.pretrained else "language_model"
     return _bench.finish(name, options, result, headings, rows, text=f"\n{text}\n")

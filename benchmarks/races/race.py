@@ -271,7 +271,7 @@ def main() -> int:
     raced: dict[str, list[dict[str, Any]]] = {name: [] for name in options.systems}
     for name, run in races(options):
         raced[name].append(run)
-    path = options.out or _bench.RESULTS / "race.json"
+    path = options.output or _bench.RESULTS / "race.json"
     fcntl.flock(os.open(_bench.RESULTS, os.O_RDONLY), fcntl.LOCK_EX)  # another race may end at the same time
     recorded = json.loads(path.read_text(encoding="utf-8"))["races"] if path.exists() else []
     race = next((race for race in recorded if race["settings"] == settings), None)
@@ -288,7 +288,7 @@ def main() -> int:
             for name in shown
             if best[SYSTEMS[name].make] == name
         }
-        _bench.draw_losses(curves, "time / s", options.out.with_suffix(".png") if options.out else PICTURE)
+        _bench.draw_losses(curves, "time / s", options.output.with_suffix(".png") if options.output else PICTURE)
     tables = {"links": table_of_all(recorded)}
     for other in recorded:
         if other["settings"]["slowdown"] != recorded[0]["settings"]["slowdown"]:

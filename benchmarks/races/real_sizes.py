@@ -14,7 +14,7 @@ settings itself. The ways of averaging, each with the learning rate that is best
 
     python benchmarks/races/real_sizes.py --seeds 0,1                                        124 million over 20 Mbit/s
     python benchmarks/races/real_sizes.py --ways agreement                   keeps what was recorded of the other ways
-    python benchmarks/races/real_sizes.py --params 1e9 --link rtt=50ms,rate=200mbit --machines 8 --out /tmp/eight.json
+    python benchmarks/races/real_sizes.py --params 1e9 --link rtt=50ms,rate=200mbit --machines 8 --output eight.json
     python benchmarks/races/real_sizes.py --grid                   other numbers of machines, models and links, one seed
 """
 
@@ -227,7 +227,7 @@ def grid(options: argparse.Namespace) -> int:
     cells = {str(cell): dict(zip(("machines", "params", "link"), cell, strict=True)) for cell in GRID}
     jobs = {name: (argparse.Namespace(**{**vars(options), **cell}), "agreement", 0) for name, cell in cells.items()}
     jobs["alone"] = (options, "alone", 0)
-    path = options.out or _bench.RESULTS / "real_sizes_grid.json"
+    path = options.output or _bench.RESULTS / "real_sizes_grid.json"
     known = json.loads(path.read_text(encoding="utf-8"))["known"] if path.exists() else {}
     with ProcessPoolExecutor(2) as pool:
         names = {pool.submit(race, *job): name for name, job in jobs.items() if name not in known}
@@ -271,13 +271,13 @@ def main() -> int:
     with ProcessPoolExecutor(2) as pool:
         runs = list(pool.map(race, *zip(*((options, way, seed) for seed in seeds for way in ways), strict=True)))
     settings = {name: getattr(options, name) for name in ("machines", "params", "link", "steps", "lr", "seeds")}
-    path = options.out or _bench.RESULTS / "real_sizes.json"
+    path = options.output or _bench.RESULTS / "real_sizes.json"
     recorded = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if recorded.get("settings") == settings:
         runs += [run for run in recorded["runs"] if run["way"] not in ways]
     by_way = {way: found for way in WAYS if (found := [run for run in runs if run["way"] == way])}
     headings, rows, gain = compared(by_way)
-    draw(runs, options, options.out.with_suffix(".png") if options.out else PICTURE)
+    draw(runs, options, options.output.with_suffix(".png") if options.output else PICTURE)
     target, result = _bench.Target("gain", gain, "at least", GAIN), {"settings": settings, "runs": runs}
     return _bench.finish("real_sizes", options, result, headings, rows, [target])
 

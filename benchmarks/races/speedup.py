@@ -17,7 +17,7 @@ benchmarks/results/speedup.json to measure everything again, which takes about t
     python benchmarks/races/speedup.py --systems ""                 only rebuild the tables and the chart
 
 To measure `previous`, copy this script and benchmarks/_fleet.py into a checkout of that commit, and run it there with
-`--systems previous --out FILE`, where FILE is this checkout's result file.
+`--systems previous --output FILE`, where FILE is this checkout's result file.
 """
 
 from __future__ import annotations
@@ -352,7 +352,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time (default: %(default)s)")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory that contains CIFAR-10")
     options = parser.parse_args()
-    path = options.out or _bench.RESULTS / "speedup.json"
+    path = options.output or _bench.RESULTS / "speedup.json"
     known = update_losses(path, {})
     with ProcessPoolExecutor(options.jobs) as pool:
         missing = [job for job in jobs_of(options) if job.key not in known]
@@ -374,7 +374,7 @@ def main() -> int:
         task: {fleet: [round(value, 3) for value in speedups(losses, task, "loscar", fleet)] for fleet in FLEETS}
         for task in WORKLOADS
     }
-    draw(losses, options.out.with_suffix(".png") if options.out else CHART)
+    draw(losses, options.output.with_suffix(".png") if options.output else CHART)
     result = {"losses": losses, "speedups": measured, "tables": tables}
     return _bench.finish("speedup", options, result, tables["gpt"]["headings"], tables["gpt"]["rows"], targets)
 

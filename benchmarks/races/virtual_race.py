@@ -5,7 +5,7 @@ this machine is. The server chooses density, value type and pace itself.
 
     python benchmarks/races/virtual_race.py                          some ten minutes of two cores; records the result
     python benchmarks/races/virtual_race.py --check                  compares with the recorded one instead
-    python benchmarks/races/virtual_race.py --link rtt=50ms,rate=2mbit --out /tmp/thin.json
+    python benchmarks/races/virtual_race.py --link rtt=50ms,rate=2mbit --output /tmp/thin.json
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ def main() -> int:
     ]
     rows = [row(f"{options.workers} machines", together, level, options), row("one alone", alone, level, options)]
     if options.check:
-        options.out = options.out or Path(tempfile.gettempdir()) / "virtual_race.json"
+        options.output = options.output or Path(tempfile.gettempdir()) / "virtual_race.json"
     target, result = _bench.Target("gain", gain, "at least", least), {"settings": settings, "runs": runs}
     return _bench.finish("virtual_race", options, result, headings, rows, [target])
 

@@ -42,7 +42,7 @@ HEADINGS = (
 )
 
 
-DEADLY = ["--alone", "--patience=1m", "--kinds"]
+DEADLY = ["--no-baseline", "--patience=1m", "--kinds"]
 DEADLY += ["server killed,server killed with one worker ahead,server and worker killed"]
 """For many deaths in little time: a worker's start takes seconds of computing time, a server's takes little."""
 

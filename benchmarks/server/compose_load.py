@@ -37,7 +37,7 @@ EVENTS = "/var/lib/loscar/checkpoints/events.jsonl"
 PERCENTILES = (50, 95, 99)
 AWAY = ("stream-closed", "lease-expired")
 EVALUATE = (
-    "loscar fetch --server server:50051 --out /tmp/model.safetensors >&2 && "
+    "loscar fetch --server server:50051 --output /tmp/model.safetensors >&2 && "
     "loscar evaluate /tmp/model.safetensors --task digits --json"
 )
 

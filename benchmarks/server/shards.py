@@ -101,7 +101,7 @@ def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, An
     try:
         addresses = []
         for index in range(shards):
-            own = ["--shard", f"{index}/{shards}", "--run-id", "bench"] if shards > 1 else []
+            own = ["--shard", f"{index}/{shards}", "--run-name", "bench"] if shards > 1 else []
             servers.append(subprocess.Popen(_bench.loscar([*flags, *own]), stdout=subprocess.PIPE, text=True))
             out = servers[-1].stdout
             assert out is not None

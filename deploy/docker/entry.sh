@@ -8,7 +8,8 @@
 #   LOSCAR_SERVERS     or else its servers, HOST:PORT[,HOST:PORT], with ; between those of several shards
 #   LOSCAR_NAME        a worker's name; default: see name.py
 #   LOSCAR_DEVICE      where a worker computes
-#   LOSCAR_STATE_DIR   a worker saves its state here, and resumes from it
+#   LOSCAR_WORKER_CHECKPOINT_DIR
+#                      a worker saves its state here, and resumes from it
 #   LOSCAR_MODEL_DIR   a worker saves the model here when it leaves
 #   LOSCAR_LINK        a worker reaches its servers through an emulated link like this, one for each server
 #   LOSCAR_OVERLAY_…   which of the files deploy/compose.*.yaml a worker was started with
@@ -51,7 +52,7 @@ if [ -n "${LOSCAR_LINK:-}" ] && [ -n "$servers" ]; then
     servers=$linked
 fi
 # In a volume that is there, a new run has no folders yet. If they cannot be made, loscar says so.
-mkdir "${LOSCAR_STATE_DIR:-/tmp}" "${LOSCAR_MODEL_DIR:-/tmp}" 2>/dev/null || true
+mkdir "${LOSCAR_WORKER_CHECKPOINT_DIR:-/tmp}" "${LOSCAR_MODEL_DIR:-/tmp}" 2>/dev/null || true
 
 # A worker that is told to leave does so in order and ends with 0. To an engine or a cluster that means done, which it
 # is not: with 143 it is started again, when the host is back or in another place.
@@ -60,7 +61,7 @@ worker=
 trap 'told=1; [ -z "$worker" ] || kill -TERM "$worker" || true' TERM INT
 # shellcheck disable=SC2086
 loscar worker --name "$name" ${servers:+--server "$servers"} \
-    ${LOSCAR_STATE_DIR:+--state "$LOSCAR_STATE_DIR/$name.state"} \
+    ${LOSCAR_WORKER_CHECKPOINT_DIR:+--checkpoint "$LOSCAR_WORKER_CHECKPOINT_DIR/$name.state"} \
     ${LOSCAR_MODEL_DIR:+--save-model "$LOSCAR_MODEL_DIR/$name.safetensors"} \
     "$@" ${LOSCAR_DEVICE:+--device "$LOSCAR_DEVICE"} ${LOSCAR_METRICS:+--metrics "$LOSCAR_METRICS"} \
     ${LOSCAR_SECURITY:-} ${LOSCAR_ARGS:-} &

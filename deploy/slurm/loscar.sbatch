@@ -7,7 +7,7 @@
 #                       token, a file `token` with mode 600; checkpoints, states, models and logs of the server go there
 #   LOSCAR_PROGRAM      the program (default: loscar)
 #   LOSCAR_SERVER       HOST:PORT of a server that is there already: no element starts one
-#   LOSCAR_RUN_ID       name of the run (default: that of the job)
+#   LOSCAR_RUN_NAME     name of the run (default: that of the job)
 #   LOSCAR_TASK         a built-in task, or package.module:factory (default: digits)
 #   LOSCAR_LISTEN       where element 0's server listens (default: 0.0.0.0:0, a free port of every interface)
 #   LOSCAR_SERVER_ARGS, LOSCAR_WORKER_ARGS   further options, split at spaces; the last one of its kind counts
@@ -37,7 +37,7 @@ export LOSCAR_LOG_FORMAT=${LOSCAR_LOG_FORMAT:-text} # for people, beside what th
 folder=${LOSCAR_DIR:-${SLURM_SUBMIT_DIR:-$PWD}/loscar-run}
 element=${SLURM_ARRAY_TASK_ID:?this is a script for a job array: sbatch --array=0-3}
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
-run=${LOSCAR_RUN_ID:-${SLURM_JOB_NAME:-loscar}}
+run=${LOSCAR_RUN_NAME:-${SLURM_JOB_NAME:-loscar}}
 name=worker-$element
 server=  # its process, in element 0
 worker=  # its process, while there is one
@@ -108,7 +108,7 @@ start_server() {
     scratch=$(mktemp -d)
     mkfifo "$scratch/listening"
     # shellcheck disable=SC2086  # options are split on purpose
-    python3 -c "$shielded" "$program" server --listen "${LOSCAR_LISTEN:-0.0.0.0:0}" --run-id "$run" \
+    python3 -c "$shielded" "$program" server --listen "${LOSCAR_LISTEN:-0.0.0.0:0}" --run-name "$run" \
         --rounds 2000 --linger 2m --json --checkpoint-dir "$folder/checkpoints" --resume \
         --token-file "$folder/token" ${LOSCAR_SERVER_SECURITY---insecure} ${LOSCAR_SERVER_ARGS:-} \
         >"$scratch/listening" 2>>"$folder/server.log" &
@@ -147,9 +147,9 @@ while [ -z "$told" ]; do
         continue
     fi
     # shellcheck disable=SC2086
-    python3 -c "$shielded" "$program" worker --server "$address" --run-id "$run" --name "$name" \
+    python3 -c "$shielded" "$program" worker --server "$address" --run-name "$run" --name "$name" \
         --task "${LOSCAR_TASK:-digits}" --threads "${SLURM_CPUS_PER_TASK:-1}" --connect-timeout 1m --server-timeout 2m \
-        --state "$folder/states/$name.state" --save-model "$folder/models/$name.safetensors" \
+        --checkpoint "$folder/states/$name.state" --save-model "$folder/models/$name.safetensors" \
         --token-file "$folder/token" ${LOSCAR_WORKER_SECURITY---insecure} ${LOSCAR_WORKER_ARGS:-} &
     worker=$!
     [ -z "$told" ] || part # a signal that came before this line has found no worker

@@ -37,7 +37,7 @@ def in_file(size: int, folder: Path | str) -> NDArray[np.float32] | None:
 
 def _temporary_directory() -> str:
     """Return a directory that is probably on a disk: /tmp often is in memory, above all in containers."""
-    return os.environ.get("TMPDIR") or os.environ.get("LOSCAR_STATE_DIR") or "/var/tmp"
+    return os.environ.get("TMPDIR") or os.environ.get("LOSCAR_WORKER_CHECKPOINT_DIR") or "/var/tmp"
 
 
 def in_temporary_file(size: int) -> NDArray[np.float32] | None:

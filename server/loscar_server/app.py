@@ -136,7 +136,7 @@ class ServerProcess:
 
     def _saved_state(self) -> tuple[SavedState | None, str]:
         """The checkpoint to go on from, and the run's name; empty for a new run, or one without a name."""
-        checkpoints, resume, named = self._checkpoints, self._options.resume, self._options.run_id
+        checkpoints, resume, named = self._checkpoints, self._options.resume, self._options.run_name
         if checkpoints is None:
             return None, named or ""
         try:
@@ -153,13 +153,13 @@ class ServerProcess:
                 raise WrongRunError(f"the checkpoint is of shard {theirs}, not {ours}")
             if saved is not None and named is not None and saved.run_id != run_id_bytes(named):
                 raise WrongRunError(f"the checkpoint is of run {saved.run_name}, not {named}").with_hint(
-                    "a new run needs a folder of its own; to go on with that one, give its --run-id"
+                    "a new run needs a folder of its own; to go on with that one, give its --run-name"
                 )
             if saved is None and there and named is None:
                 # A new run would have another id, and the old run's workers could not return their state to it.
                 raise ConfigError(
-                    f"none of the {there} checkpoints in {checkpoints.folder} is intact: give --run-id to recover the "
-                    "run from its workers, or name another folder to begin a new one"
+                    f"none of the {there} checkpoints in {checkpoints.folder} is intact: give --run-name to recover "
+                    "the run from its workers, or name another folder to begin a new one"
                 )
             if saved is not None:
                 saved = self._restart_if_asked(checkpoints, saved)
@@ -412,7 +412,7 @@ class ServerProcess:
     def say_paused(self) -> None:
         """Log, after `close`, where the run's state is."""
         replica, name = self.service.machine.replica, self.service.machine.run_name
-        next_one = "" if self._options.run_id else f"; to go on, start the next server with --run-id {name}"
+        next_one = "" if self._options.run_name else f"; to go on, start the next server with --run-name {name}"
         if replica is None:
             log.info("paused; this server had no run")
         elif replica.position == self._saved:

@@ -136,7 +136,7 @@ class Checkpoints:
 
     @property
     def run(self) -> str | None:
-        """The run whose server had this folder last, as for `--run-id`; None if it had none."""
+        """The run whose server had this folder last, as for `--run-name`; None if it had none."""
         return os.pread(self._lock, _LONGEST_RUN, 0).decode(errors="replace") or None
 
     def belong_to(self, run: str) -> None:

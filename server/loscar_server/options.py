@@ -43,7 +43,7 @@ class ServerOptions:
     """
 
     listen: str = option("127.0.0.1:50051", "port 0 takes a free one", "HOST:PORT")
-    run_id: str | None = option(None, "name of the run (default: a new one)", "ID")
+    run_name: str | None = option(None, "name of the run (default: a new one)", "NAME")
     linger_s: float = option(300.0, "serve the final model this long after the end", "TIME", least=0)
     event_log: Path | None = option(None, "append a JSON line for every event and round", "FILE")
     checkpoint_dir: Path | None = option(None, "write the run's state here regularly", "DIR")

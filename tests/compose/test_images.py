@@ -90,7 +90,7 @@ def test_no_user_with_rights() -> None:
             3, "checkpoints in /mnt/checkpoints: Read-only file system", id="volume of checkpoints",
         ),
         pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_STATE_DIR=/srv"), "worker", 3, "/srv", id="volume of states"
+            WORKER_IMAGE, ("-e", "LOSCAR_WORKER_CHECKPOINT_DIR=/srv"), "worker", 3, "/srv", id="volume of states"
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_SERVERS=127.0.0.1:9"), "worker --connect-timeout 2s",
@@ -116,7 +116,7 @@ def test_bad_input_is_named_and_ends_the_container(
 
 def test_the_load_test_of_containers_needs_an_engine_and_says_so(tmp_path: Path) -> None:
     done = call(
-        sys.executable, "benchmarks/server/compose_load.py", "--out", str(tmp_path / "result.json"), check=False,
+        sys.executable, "benchmarks/server/compose_load.py", "--output", str(tmp_path / "result.json"), check=False,
         environment={"PYTHONPATH": "tests/compose", "DOCKER_HOST": f"unix://{tmp_path}/none", SCRIPTS: ""},
     )  # fmt: skip
     assert done.returncode == 1

@@ -81,7 +81,7 @@ def test_a_model_over_two_servers(stacks: Callable[..., Stack]) -> None:
         assert stack.execute(stack.container(service), "loscar-health", "server").returncode == 0
         assert figures(stack, service, "loscar_server_round")[0] > 0
     servers = "server:50051;shard:50051"
-    fetch = f"loscar fetch --server '{servers}' $LOSCAR_SECURITY --out /tmp/model.safetensors --json"
+    fetch = f"loscar fetch --server '{servers}' $LOSCAR_SECURITY --output /tmp/model.safetensors --json"
     done = stack.execute(stack.container("worker"), "sh", "-c", fetch)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["bytes"] > 0

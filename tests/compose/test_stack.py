@@ -30,7 +30,7 @@ QUEUE = 1000 + os.getpid() % 60_000
 def stack(stacks: Callable[..., Stack]) -> Stack:
     made = stacks(
         LOSCAR_ROUNDS="100000",
-        LOSCAR_STATE_EVERY="2s",
+        LOSCAR_WORKER_CHECKPOINT_EVERY="2s",
         LOSCAR_CHECKPOINT_EVERY="5s",
         LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
         # Together they leave room on two cores, or it would not be the limits that tell the workers apart.
@@ -286,7 +286,7 @@ def test_workers_are_themselves_after_down_and_up(stack: Stack) -> None:
 def test_a_running_server_gives_its_model(stack: Stack) -> None:
     """To whoever is on its network and has the token; here to a process in its own container, which needs no torch."""
     server, fetched = stack.container("server"), "/tmp/model.safetensors"
-    done = stack.execute(server, "loscar", "fetch", "--out", fetched, "--json")
+    done = stack.execute(server, "loscar", "fetch", "--output", fetched, "--json")
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout)
     assert (told["phase"], told["round"] > 0) == ("running", True)

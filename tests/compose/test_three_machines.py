@@ -144,7 +144,7 @@ def test_the_commands_of_the_page(machines: dict[str, Machine]) -> None:
 
     # The next run, with the same ticket, beside the first one's files.
     for machine in (hub, workers[0]):
-        machine.do("LOSCAR_RUN_ID=second docker-compose up --detach")
+        machine.do("LOSCAR_RUN_NAME=second docker-compose up --detach")
     hub.stack.status_when(lambda s: s["round"] > 0 and s["phase"] == "running", "the second run is on")
     hub.do("docker-compose exec -T server loscar stop")
     assert workers[0].stack.ended(workers[0].stack.container("worker")) == 0

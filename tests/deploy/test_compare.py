@@ -71,7 +71,7 @@ class Compared:
 def run(folder: Path, *flags: str) -> Compared:
     printed = io.StringIO()
     with redirect_stdout(printed):
-        assert main([*SETTING, *flags, "--out", str(folder)]) == 0
+        assert main([*SETTING, *flags, "--output", str(folder)]) == 0
     return Compared(folder, printed.getvalue())
 
 
@@ -133,7 +133,7 @@ def test_the_speedup_is_over_the_fastest_machine_alone(compared: Compared, tmp_p
     assert max(speedups["blocking"]) < 0.5 < min(speedups["overlapped"])
     assert f"LOSCAR is {fmean(speedups['overlapped']):.2f}× as fast as the fastest machine alone" in compared.printed
 
-    assert main(["report", *map(str, folders), "--out", str(tmp_path)]) == 0
+    assert main(["report", *map(str, folders), "--output", str(tmp_path)]) == 0
     assert f">{speedups['overlapped'][0]:.2f}×<" in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
@@ -222,7 +222,7 @@ def test_the_same_seed_gives_the_same_figures(
 ) -> None:
     """In another order, beside other runs, told as JSON."""
     flags = ["--repeat", "1", "--seed", "1", "--links", f"none|{SLOW}", "--densities", "1"]
-    assert main([*SETTING, *flags, "--variants", "blocking,overlapped", "--json", "--out", str(tmp_path / "o")]) == 0
+    assert main([*SETTING, *flags, "--variants", "blocking,overlapped", "--json", "--output", str(tmp_path / "o")]) == 0
     out, err = capsys.readouterr()
     told = json.loads(out)
     assert "4/4" in err
@@ -257,7 +257,7 @@ def test_past_the_target(compared: Compared, tmp_path: Path) -> None:
 
 
 def test_without_a_target(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*TINY, "--rounds", "3", "--repeat", "1", "--out", str(tmp_path / "out")]) == 0
+    assert main([*TINY, "--rounds", "3", "--repeat", "1", "--output", str(tmp_path / "out")]) == 0
     (rows,) = tables(capsys.readouterr().out).values()
     losses = {r["variant"]: r["loss"] for r in Compared(tmp_path / "out", "").rows}
     for variant, cells in rows.items():
@@ -268,7 +268,7 @@ def test_without_a_target(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 def test_a_training_that_diverges_is_an_outcome(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--task", "tiny_task:Diverging", "--rounds", "3", "--repeat", "1", "--variants", "overlapped"]
-    assert main([*TINY, *flags, "--out", str(tmp_path / "out")]) == 0
+    assert main([*TINY, *flags, "--output", str(tmp_path / "out")]) == 0
     (rows,) = tables(capsys.readouterr().out).values()
     assert rows["overlapped"]["loss"] == "diverged"
     (row,) = Compared(tmp_path / "out", "").rows
@@ -279,7 +279,7 @@ def test_a_training_that_diverges_is_an_outcome(tmp_path: Path, capsys: pytest.C
 def test_real_processes(tmp_path: Path, processes: Processes) -> None:
     flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "5", "--repeat", "1", "--links", "none"]
     flags += ["--variants", "blocking", "--local-steps", "5", "--target-loss", "1e-9", "--slowdown", "1,3"]
-    process = processes.loscar("compare", *flags, "--out", str(tmp_path / "out"), PYTHONPATH=str(SUPPORT))
+    process = processes.loscar("compare", *flags, "--output", str(tmp_path / "out"), PYTHONPATH=str(SUPPORT))
     assert process.wait() == 0, process.err
     done = Compared(tmp_path / "out", process.out)
     (row,) = done.rows
@@ -322,7 +322,7 @@ def test_real_processes(tmp_path: Path, processes: Processes) -> None:
     ],
 )
 def test_wrong_options(flags: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*TINY, "--rounds", "1", *flags, "--out", str(tmp_path / "out")]) == 3
+    assert main([*TINY, "--rounds", "1", *flags, "--output", str(tmp_path / "out")]) == 3
     out, err = capsys.readouterr()
     assert out == ""
     first, hint, *rest = err.splitlines()
@@ -338,18 +338,18 @@ def test_wrong_options(flags: list[str], said: str, tmp_path: Path, capsys: pyte
 )
 def test_a_folder_that_is_taken(held: str, what: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / held).mkdir()
-    assert main([*TINY, "--rounds", "1", "--out", str(tmp_path)]) == 3
+    assert main([*TINY, "--rounds", "1", "--output", str(tmp_path)]) == 3
     assert capsys.readouterr().err.splitlines()[0] == (
-        f"loscar: --out {tmp_path} holds a {what} already: give another folder"
+        f"loscar: --output {tmp_path} holds a {what} already: give another folder"
     )
     assert [p.name for p in tmp_path.iterdir()] == [held]
 
 
 def test_a_folder_that_cannot_be_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "file").write_text("in the way")
-    assert main([*TINY, "--rounds", "1", "--out", str(tmp_path / "file" / "out")]) == 3
+    assert main([*TINY, "--rounds", "1", "--output", str(tmp_path / "file" / "out")]) == 3
     first, _ = capsys.readouterr().err.splitlines()
-    assert first == f"loscar: --out {tmp_path / 'file' / 'out'} cannot be written: Not a directory"
+    assert first == f"loscar: --output {tmp_path / 'file' / 'out'} cannot be written: Not a directory"
 
 
 def test_interrupted(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -365,13 +365,13 @@ def test_interrupted(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeyp
         return whole(plan, args)
 
     monkeypatch.setattr(simulate, "execute", execute)
-    assert main([*TINY, "--rounds", "2", "--repeat", "1", "--out", str(tmp_path / "out")]) == 130
+    assert main([*TINY, "--rounds", "2", "--repeat", "1", "--output", str(tmp_path / "out")]) == 130
     assert [r["variant"] for r in Compared(tmp_path / "out", "").rows] == ["overlapped"]
     assert "Traceback" not in capsys.readouterr().err
 
 
 def a_case(folder: Path) -> c.Case:
-    return c.Case("overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(out=folder))
+    return c.Case("overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(output=folder))
 
 
 def test_a_run_that_fails_is_named(tmp_path: Path) -> None:
@@ -406,7 +406,7 @@ def test_every_variant_comes_first_in_turn() -> None:
     assert [case.seed for case in cases] == [4] * 12 + [5] * 12 + [6] * 12
     assert [case.variant for case in cases[::12]] == ["overlapped", "overwrite", "blocking"]
     for case in cases:
-        assert case.args.out == Path("o/runs") / case.name
+        assert case.args.output == Path("o/runs") / case.name
         assert (case.args.density, case.args.link, case.args.seed) == (case.density, case.link, str(case.seed))
         blocks = getattr(case.args, "overlap_steps", None) == "0" and case.args.local_steps == "7"
         assert blocks == (case.variant == "blocking")
@@ -460,7 +460,7 @@ def test_a_spike_at_the_end_does_not_decide() -> None:
 def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """With the same seeds, their own density, and without what they do not allow."""
     flags = ["--variants", "overlapped,dppf:alpha=0.2,lambda=0.1,cocod", "--method", "tiny_method:Still"]
-    flags += ["--rounds", "4", "--repeat", "2", "--local-steps", "10", "--out", str(tmp_path / "out")]
+    flags += ["--rounds", "4", "--repeat", "2", "--local-steps", "10", "--output", str(tmp_path / "out")]
     assert main([*TINY, *flags]) == 0
     printed = capsys.readouterr().out
     assert "with a density of their own: dppf:alpha=0.2,lambda=0.1, cocod\n" in printed

@@ -34,7 +34,7 @@ from loscar_wire.tickets import Issuer, Ticket
 from loscar_wire.transport import ServerSecurity, parse_address
 
 SUPPORT = Path(__file__).parents[1] / "support"
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--parting", "0s"]
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
 FILES = ["/", "/page.js", "/page.css"]
 
 
@@ -86,7 +86,7 @@ def served(security: ServerSecurity | None = None) -> Iterator[tuple[str, asynci
         assert dashboard is not None
 
         async def live() -> None:
-            dashboard.watch(ServerProcess(ServerOptions(run_id="shown-run", security=security)).service, loop)
+            dashboard.watch(ServerProcess(ServerOptions(run_name="shown-run", security=security)).service, loop)
             await asyncio.Event().wait()
 
         def run() -> None:

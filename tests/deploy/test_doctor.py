@@ -193,12 +193,12 @@ def test_data_and_folders(examine: Examine, tmp_path: Path, monkeypatch: pytest.
     assert "300 training samples, 100 for testing" in examine("task", "--task", "tiny_task:Tiny")["text"]
     assert examine("task", "--task", "nothing")["exit_code"] == 8
     assert examine("task", "--task", "a9a", "--data-dir", tmp_path)["exit_code"] == 9
-    found = examine("out", "--out", tmp_path / "new" / "folder")
+    found = examine("out", "--output", tmp_path / "new" / "folder")
     assert found["state"] in ("ok", "warning")
     assert found["text"].startswith(f"{tmp_path} can be written, ")
     assert list(tmp_path.iterdir()) == []
     (tmp_path / "file").write_text("")
-    assert examine("out", "--out", tmp_path / "file" / "x")["exit_code"] == 3
+    assert examine("out", "--output", tmp_path / "file" / "x")["exit_code"] == 3
 
     def full(path: Path, data: bytes) -> int:
         path.touch()
@@ -206,12 +206,12 @@ def test_data_and_folders(examine: Examine, tmp_path: Path, monkeypatch: pytest.
 
     with monkeypatch.context() as patch:
         patch.setattr(Path, "write_bytes", full)
-        found = examine("out", "--out", tmp_path)
+        found = examine("out", "--output", tmp_path)
     assert found["exit_code"] == 21
     assert f"{tmp_path} cannot be written: No space left on device" in found["text"]
     assert [p.name for p in tmp_path.iterdir()] == ["file"], "the probe is gone"
     monkeypatch.setattr(doctor, "LEAST_DISK_BYTES", 1 << 62)
-    assert examine("out", "--out", tmp_path)["state"] == "warning"
+    assert examine("out", "--output", tmp_path)["state"] == "warning"
 
 
 def test_the_first_failure_is_the_exit_status(capsys: pytest.CaptureFixture[str], taken: int, tmp_path: Path) -> None:

@@ -41,11 +41,11 @@ def test_a_running_server_gives_its_model(processes: Processes, tmp_path: Path) 
     flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", "--token", "t", "--linger", "1h"]
     server = processes.server(*flags)
     train(processes, server, "--token", "t").says("joined run")
-    refused = fetch(processes, "--server", server.address, "--out", str(tmp_path / "no"))
+    refused = fetch(processes, "--server", server.address, "--output", str(tmp_path / "no"))
     assert refused.wait() == 11, refused.err
     assert not (tmp_path / "no").exists()
 
-    options = ("--server", server.address, "--token", "t", "--json", "--out")
+    options = ("--server", server.address, "--token", "t", "--json", "--output")
     rounds = []
     for name in ("first.safetensors", "second.safetensors"):
         goal = rounds[-1] if rounds else 0
@@ -70,7 +70,7 @@ def test_a_running_server_gives_its_model(processes: Processes, tmp_path: Path) 
     assert "1.running_mean" in first, "its statistics are a part of a model"
     assert any((first[name] != second[name]).any() for name in first)
 
-    done = fetch(processes, "--server", server.address, "--token", "t", "--out", str(tmp_path / "text"))
+    done = fetch(processes, "--server", server.address, "--token", "t", "--output", str(tmp_path / "text"))
     assert done.out.startswith(f"{tmp_path / 'text'}: ")
     assert f"of run {server.run_id[:8]} at 1:" in done.out
 
@@ -97,13 +97,13 @@ def test_what_a_run_has_left_is_evaluated(processes: Processes, tmp_path: Path) 
 
 def test_a_server_without_a_model_is_named(processes: Processes, tmp_path: Path) -> None:
     server = processes.server()
-    done = fetch(processes, "--server", server.address, "--out", str(tmp_path / "m"))
+    done = fetch(processes, "--server", server.address, "--output", str(tmp_path / "m"))
     assert done.wait() == 22
     assert "this server has no model yet" in done.err
     assert "Traceback" not in done.err
     server.signal(signal.SIGKILL)
     server.wait()
-    done = fetch(processes, "--server", server.address, "--out", str(tmp_path / "m"))
+    done = fetch(processes, "--server", server.address, "--output", str(tmp_path / "m"))
     assert done.wait() == 4, done.err
     assert not list(tmp_path.glob("m*"))
 
@@ -114,7 +114,7 @@ def test_a_server_without_a_model_is_named(processes: Processes, tmp_path: Path)
     [
         pytest.param("none/m.safetensors", "there is no folder", id="no folder"),
         pytest.param(".", "it is a folder", id="a folder"),
-        pytest.param("/proc/m.safetensors", "--out /proc/m.safetensors cannot be written", id="no place for files"),
+        pytest.param("/proc/m.safetensors", "--output /proc/m.safetensors cannot be written", id="no place for files"),
     ],
 )
 def test_a_file_that_cannot_be_written_is_named(processes: Processes, tmp_path: Path, out: str, cause: str) -> None:
@@ -123,7 +123,7 @@ def test_a_file_that_cannot_be_written_is_named(processes: Processes, tmp_path: 
     worker = train(processes, server)
     worker.says("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round")
-    done = processes.loscar("fetch", "--server", server.address, "--out", out, cwd=tmp_path)
+    done = processes.loscar("fetch", "--server", server.address, "--output", out, cwd=tmp_path)
     assert done.wait() in (3, 21), done.err
     assert cause in done.err
     assert "Traceback" not in done.err
@@ -137,7 +137,7 @@ def test_a_full_disk_leaves_nothing(processes: Processes, tmp_path: Path) -> Non
     train(processes, server).says("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round")
     os.symlink(full, tmp_path / "model.safetensors.part")
-    done = fetch(processes, "--server", server.address, "--out", str(tmp_path / "model.safetensors"))
+    done = fetch(processes, "--server", server.address, "--output", str(tmp_path / "model.safetensors"))
     assert done.wait() == 21
     assert "cannot be written: No space left on device" in done.err
     assert not os.path.lexists(tmp_path / "model.safetensors.part")

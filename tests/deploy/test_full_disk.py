@@ -128,7 +128,7 @@ def test_what_only_records_a_run_never_ends_it(processes: Processes, tmp_path: P
     rounds.parent.mkdir(parents=True)
     for path in (metrics, events):
         path.symlink_to("/dev/full")
-    options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --eval-every 20 --out {out}"
+    options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --eval-every 20 --output {out}"
     run = processes.line(f"ulimit -f 8; exec loscar run {options}", cwd=SUPPORT)  # no file may have more than 8 KiB
     assert run.wait() == 0, run.err
     assert load_file(out / "model.safetensors")
@@ -151,7 +151,7 @@ def test_a_run_waits_for_room_for_its_model(processes: Processes, tmp_path: Path
     model.parent.mkdir()
     model.symlink_to("/dev/full")
     options = ["--task", "tiny_task:Tiny", "--workers", "1", "--link", "none", "--rounds", "5"]
-    run = processes.loscar("run", *options, "--out", str(model.parent), cwd=SUPPORT)
+    run = processes.loscar("run", *options, "--output", str(model.parent), cwd=SUPPORT)
     run.says(f"{model} cannot be written: No space left on device; trying again for 10 minutes")
     model.unlink()
     assert run.wait() == 0, run.err

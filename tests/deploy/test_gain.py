@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def test_two_machines_race_against_one(tmp_path: Path) -> None:
     out = tmp_path / "race.json"
     flags = ["--workers", "2", "--seconds", "4", "--step", "200ms", "--text", str(ROOT / "docs" / "cli.md")]
-    command = [sys.executable, str(ROOT / "benchmarks" / "races" / "gain.py"), *flags, "--out", str(out)]
+    command = [sys.executable, str(ROOT / "benchmarks" / "races" / "gain.py"), *flags, "--output", str(out)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert out.exists(), done.stderr
     result = json.loads(out.read_text(encoding="utf-8"))

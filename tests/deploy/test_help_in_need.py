@@ -151,7 +151,7 @@ def test_a_taken_port_has_its_code_whatever_it_was_for(option: str, held: str, p
 
 
 def test_a_run_whose_server_cannot_start_ends_with_its_code(held: str, processes: Processes, tmp_path: Path) -> None:
-    run = processes.loscar("run", *TINY, "--dashboard", held, "--out", str(tmp_path / "out"), cwd=SUPPORT)
+    run = processes.loscar("run", *TINY, "--dashboard", held, "--output", str(tmp_path / "out"), cwd=SUPPORT)
     assert told(run, 10).startswith(f"the server did not start: --dashboard: cannot listen on {held}: ")
 
 

@@ -295,9 +295,11 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             assert args.server == environment["LOSCAR_SERVERS"]
         mounts = [Path(mount["mountPath"]) for mount in container["volumeMounts"]]
         assert any(args.token_file.is_relative_to(mount) for mount in mounts)
-        for file in filter(None, (getattr(args, name, None) for name in ("checkpoint_dir", "state", "save_model"))):
+        for file in filter(
+            None, (getattr(args, name, None) for name in ("checkpoint_dir", "checkpoint", "save_model"))
+        ):
             [inside] = (file.relative_to(mount) for mount in mounts if file.is_relative_to(mount))
-            assert inside.parts[0] == environment["LOSCAR_RUN_ID"], "another run would replace it"
+            assert inside.parts[0] == environment["LOSCAR_RUN_NAME"], "another run would replace it"
 
 
 class Node:

@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def result_of(out: Path, *flags: str) -> dict[str, Any]:
     """What the benchmark writes, with 20 steps of two workers on a short text."""
-    command = [sys.executable, str(ROOT / "benchmarks" / "races" / "language_model.py"), "--out", str(out)]
+    command = [sys.executable, str(ROOT / "benchmarks" / "races" / "language_model.py"), "--output", str(out)]
     command += ["--steps", "20", "--workers", "2", "--diloco-steps", "10", "--megabytes", "0.2", *flags]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

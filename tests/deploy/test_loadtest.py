@@ -63,7 +63,7 @@ def test_how_many_workers_a_server_can_have(
     """Asked in the server's image, which has neither PyTorch nor psutil nor matplotlib."""
     for name in ("torch", "psutil", "matplotlib"):
         monkeypatch.setitem(sys.modules, name, None)
-    flags = ["--params", "20000", "--rounds", "5", "--link", "50ms", "--out", str(tmp_path)]
+    flags = ["--params", "20000", "--rounds", "5", "--link", "50ms", "--output", str(tmp_path)]
     assert main(["loadtest", "--workers", "4,2", "--limit", "1h", *flags]) == 0
     out, err = capsys.readouterr()
     assert out == "up to 4 workers at 50 ms: 95 % of the rounds below 60 min; more were not tried\n"
@@ -78,7 +78,7 @@ def test_how_many_workers_a_server_can_have(
 
 @pytest.mark.slow
 def test_a_limit_that_is_clearly_exceeded_ends_the_test(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--out", str(tmp_path)]
+    flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--output", str(tmp_path)]
     assert main(["loadtest", "--workers", "1,2", "--limit", "20ms", *flags]) == 0
     assert capsys.readouterr().out.startswith("not even 1 workers at 50 ms: 95 % of the rounds below 20 ms\n")
     (test,) = json.loads((tmp_path / "loadtest.json").read_text())["tests"]

@@ -43,7 +43,7 @@ def read(terminal: int) -> str:
 
 def test_every_line_of_a_run_names_run_and_worker(processes: Processes) -> None:
     server = processes.server(
-        "--min-workers", "1", "--run-id", "logged", "--log-format", "json", "--log-level", "debug"
+        "--min-workers", "1", "--run-name", "logged", "--log-format", "json", "--log-level", "debug"
     )
     flags = ["--server", server.address, "--task", "tiny_task:Tiny", "--name", "w0", "--step-time", "2ms"]
     worker = processes.loscar("worker", *flags, "--log-format", "json", cwd=SUPPORT)
@@ -71,7 +71,7 @@ def test_every_line_of_a_run_names_run_and_worker(processes: Processes) -> None:
 
 def test_a_collected_log_is_json_throughout_and_has_no_ticket(processes: Processes, tmp_path: Path) -> None:
     """As in a container, whose standard output goes there too. The ticket is asked for."""
-    flags = ["--listen", "0.0.0.0:0", "--checkpoint-dir", str(tmp_path), "--run-id", "quiet"]
+    flags = ["--listen", "0.0.0.0:0", "--checkpoint-dir", str(tmp_path), "--run-name", "quiet"]
     server = processes.loscar("server", *flags, LOSCAR_LOG_FORMAT="")
     server.says("The ticket for other machines")
     server.signal(signal.SIGTERM)
@@ -85,7 +85,7 @@ def test_a_collected_log_is_json_throughout_and_has_no_ticket(processes: Process
 
 def test_the_last_line_is_the_error(processes: Processes) -> None:
     run_id = "ab" * 16
-    worker = processes.loscar("worker", *NOWHERE, "--run-id", run_id, "--log-format", "json", cwd=SUPPORT)
+    worker = processes.loscar("worker", *NOWHERE, "--run-name", run_id, "--log-format", "json", cwd=SUPPORT)
     assert worker.wait() == ConnectError.exit_code
     last = lines(worker)[-1]
     assert last["level"] == "error"

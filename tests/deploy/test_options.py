@@ -48,7 +48,7 @@ CHANGED: dict[type, dict[str, Any]] = {
     },
     ServerOptions: {
         "listen": "[::1]:5",
-        "run_id": "-x",
+        "run_name": "-x",
         "event_log": Path("a b"),
         "keep_checkpoints": 1,
         "resume": True,
@@ -74,9 +74,11 @@ def test_what_is_written_is_read(kind: type, tmp_path: Path) -> None:
 
 def test_the_command_line_wins_over_the_file(tmp_path: Path) -> None:
     file = tmp_path / "options.toml"
-    file.write_text('density = 0.5\nwriter = ["wandb", "tensorboard"]\nkeep-models = true\nseed = 3', encoding="utf-8")
+    file.write_text(
+        'density = 0.5\nreport-to = ["wandb", "tensorboard"]\nkeep-models = true\nseed = 3', encoding="utf-8"
+    )
     args = build_parser("run").parse_args(with_file(["run", "--density", "0.25", f"--config={file}", "--json"]))
-    assert (args.density, args.seed, args.writer) == ("0.25", "3", ["wandb", "tensorboard"])
+    assert (args.density, args.seed, args.report_to) == ("0.25", "3", ["wandb", "tensorboard"])
     assert args.keep_models
     assert args.json
 

@@ -129,11 +129,11 @@ def test_bash_completes_commands_options_values_and_files(script: Path, tmp_path
     assert commands is not None
     assert completed(script, "loscar ", tmp_path) >= set(commands)
     assert completed(script, "loscar st", tmp_path) == {"status", "stop"}
-    assert completed(script, "loscar run --out", tmp_path) == {"--out"}
-    assert completed(script, "loscar run --writer ", tmp_path) == {"tensorboard", "wandb"}
+    assert completed(script, "loscar run --output", tmp_path) == {"--output"}
+    assert completed(script, "loscar run --report-to ", tmp_path) == {"tensorboard", "wandb"}
     (tmp_path / "folder").mkdir()
     (tmp_path / "file.pem").touch()
-    assert completed(script, "loscar run --out f", tmp_path) == {"folder"}
+    assert completed(script, "loscar run --output f", tmp_path) == {"folder"}
     assert "file.pem" in completed(script, "loscar server --tls-cert f", tmp_path)
     assert "--exit-with-parent" not in completed(script, "loscar run --e", tmp_path)
 
@@ -279,7 +279,19 @@ def whole(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) ->
 @pytest.mark.timeout(400)
 def test_a_run_from_the_wheel(whole: Path, tmp_path: Path) -> None:
     shutil.copy(SUPPORT / "tiny_task.py", tmp_path)
-    flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "3", "--link", "none", "--json", "--out", "out"]
+    flags = [
+        "--task",
+        "tiny_task:Tiny",
+        "--workers",
+        "2",
+        "--rounds",
+        "3",
+        "--link",
+        "none",
+        "--json",
+        "--output",
+        "out",
+    ]
     summary = json.loads(run(whole / "python", "-m", "loscar_deploy", "run", *flags, cwd=tmp_path, deadline_s=120))
     assert summary["rounds"] == 3
     where = "import loscar_deploy, loscar_worker; print(loscar_deploy.__file__, loscar_worker.__file__)"

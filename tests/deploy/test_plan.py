@@ -222,7 +222,7 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
     workers = [build_parser().parse_args(shlex.split(line)[1:]) for line in lines["workers"]]
     assert [w.slot for w in workers] == [str(i) for i in range(8)]
     for worker in workers:
-        assert (worker.server, worker.task, worker.workers) == ("TICKET", "my_task:make", "8")
+        assert (worker.server, worker.task, worker.num_partitions) == ("TICKET", "my_task:make", "8")
     assert lines["loop"] == 'with loscar.join("TICKET", model) as session:'
 
     assert plan["server_bytes_in_per_day"] == pytest.approx(sum(plan["worker_bytes_up_per_day"]))

@@ -38,7 +38,7 @@ def _threads_as_before() -> Iterator[None]:
 
 def simulate(folder: Path, *flags: str) -> Path:
     with redirect_stdout(io.StringIO()):
-        assert main([*SIMULATE, *flags, "--out", str(folder)]) == 0
+        assert main([*SIMULATE, *flags, "--output", str(folder)]) == 0
     return folder
 
 
@@ -68,7 +68,7 @@ class Reported:
 def reported(runs: Path) -> Reported:
     out = runs / "reported"
     with redirect_stdout(io.StringIO()) as printed:
-        assert main(["report", str(runs / NAME), str(runs / "blocking"), "--out", str(out), "--json"]) == 0
+        assert main(["report", str(runs / NAME), str(runs / "blocking"), "--output", str(out), "--json"]) == 0
     return Reported(out, json.loads(printed.getvalue()))
 
 
@@ -158,7 +158,7 @@ def test_names_are_text_and_nothing_else(runs: Path, tmp_path: Path) -> None:
     copy_of(runs / NAME, tmp_path / NAME)
     rounds = tmp_path / NAME / "workers" / "w1.rounds.jsonl"
     rounds.rename(rounds.with_name("<img src=x>.rounds.jsonl"))
-    assert main(["report", str(tmp_path / NAME), "--out", str(tmp_path / "out")]) == 0
+    assert main(["report", str(tmp_path / NAME), "--output", str(tmp_path / "out")]) == 0
     page = Page(tmp_path / "out" / "report.html")
     assert "script" not in page.tags
     assert page.references == []
@@ -225,7 +225,7 @@ def test_options_are_shown_as_they_took_effect(tmp_path: Path) -> None:
     simulate(tmp_path / "few", "--rounds", "1", "--coordinates", "3")
     simulate(tmp_path / "apart", "--rounds", "1", "--method", "dppf")
     with redirect_stdout(io.StringIO()):
-        assert main(["report", str(tmp_path / "few"), str(tmp_path / "apart"), "--out", str(tmp_path / "out")]) == 0
+        assert main(["report", str(tmp_path / "few"), str(tmp_path / "apart"), "--output", str(tmp_path / "out")]) == 0
     options = Page(tmp_path / "out" / "report.html").table("")
     assert options["--density"] == {"": "--density", "few": "–", "apart": "1.0"}
     assert options["--merge"] == {"": "--merge", "few": "delay-corrected", "apart": "–"}
@@ -284,7 +284,7 @@ def refused(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[int, st
 def test_no_run_folder(runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for path in (tmp_path / "nowhere", tmp_path, runs / "blocking" / "summary.json"):
         said = f"loscar: {path} is not a run folder: it has no config.toml"
-        assert refused(capsys, path, "--out", tmp_path / "out") == (9, said)
+        assert refused(capsys, path, "--output", tmp_path / "out") == (9, said)
     assert not (tmp_path / "out").exists()
 
 
@@ -300,10 +300,10 @@ def test_the_same_run_twice(runs: Path, capsys: pytest.CaptureFixture[str]) -> N
 
 def test_an_out_that_cannot_be_written(runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "file").write_text("in the way")
-    status, said = refused(capsys, runs / "blocking", "--out", tmp_path / "file" / "out")
-    assert (status, said) == (3, f"loscar: --out {tmp_path / 'file' / 'out'} cannot be written: Not a directory")
-    status, said = refused(capsys, runs / "blocking", "--out", tmp_path / "file")
-    assert (status, said) == (3, f"loscar: --out {tmp_path / 'file'} cannot be written: File exists")
+    status, said = refused(capsys, runs / "blocking", "--output", tmp_path / "file" / "out")
+    assert (status, said) == (3, f"loscar: --output {tmp_path / 'file' / 'out'} cannot be written: Not a directory")
+    status, said = refused(capsys, runs / "blocking", "--output", tmp_path / "file")
+    assert (status, said) == (3, f"loscar: --output {tmp_path / 'file'} cannot be written: File exists")
 
 
 def test_a_run_that_had_not_begun(runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -413,7 +413,7 @@ def test_a_timeline_has_no_holes(runs: Path, reported: Reported) -> None:
 @pytest.mark.slow
 def test_workers_that_died_and_came_back(tmp_path: Path) -> None:
     """They count from 0 again; what they had done and sent before is not forgotten, nor drawn as work meanwhile."""
-    flags = ["--workers", "8", "--churn", "0.1", "--churn-every", "1s", "--away", "700ms", "--rounds", "20"]
+    flags = ["--workers", "8", "--churn", "0.1", "--churn-every", "1s", "--downtime", "700ms", "--rounds", "20"]
     flags += ["--density", "0.05", "--wire-dtype", "float32", "--sync-interval", "250ms", "--seed", "1"]
     folder = simulate(tmp_path / "run", *flags)
     run = load_run(folder)

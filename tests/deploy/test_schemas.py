@@ -33,7 +33,7 @@ REAL = {
 }
 BLOCKING = ["--link", "none", "--overlap-steps", "0", "--local-steps", "4", "--density", "0.5", "--duration", "10m"]
 SIMULATED = {
-    "churn": ["--churn", "0.5", "--churn-every", "1s", "--away", "1s", "--eval-every", "5", "--duration", "5s"],
+    "churn": ["--churn", "0.5", "--churn-every", "1s", "--downtime", "1s", "--eval-every", "5", "--duration", "5s"],
     "simulated dppf": ["--method", "dppf", "--local-steps", "4", "--rounds", "20", "--target-loss", "2.0"],
 }
 
@@ -70,7 +70,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Ran]:
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(SUPPORT)
             for kind, flags in SIMULATED.items():
-                assert main(["simulate", *TINY, *flags, "--json", "--out", str(folder / kind)]) == 0
+                assert main(["simulate", *TINY, *flags, "--json", "--output", str(folder / kind)]) == 0
         return [_read(kind, folder / kind) for kind in SIMULATED]
     finally:
         torch.set_num_threads(threads)
@@ -90,13 +90,13 @@ def more_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Ran]]:
 
 
 def _real(processes: Processes, kind: str, out: Path) -> Ran:
-    process = processes.loscar("run", *TINY, *REAL[kind], "--out", str(out), cwd=SUPPORT)
+    process = processes.loscar("run", *TINY, *REAL[kind], "--output", str(out), cwd=SUPPORT)
     assert process.wait(150) == 0, process.err
     return _read(kind, out)
 
 
 def _killed(processes: Processes, out: Path) -> Ran:
-    process = processes.loscar("run", *TINY, *BLOCKING, "--out", str(out), cwd=SUPPORT)
+    process = processes.loscar("run", *TINY, *BLOCKING, "--output", str(out), cwd=SUPPORT)
 
     def reported() -> bool:
         metrics = out / "metrics.jsonl"

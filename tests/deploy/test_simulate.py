@@ -40,7 +40,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
-    summary = simulated(capsys, "--out", str(out), "--eval-every", "4", "--slowdown", "1,2", "--duration", "20s")
+    summary = simulated(capsys, "--output", str(out), "--eval-every", "4", "--slowdown", "1,2", "--duration", "20s")
     names = {str(p.relative_to(out)) for p in out.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "evaluations.jsonl", "model.safetensors", "summary.json"}
     assert names == expected | {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
@@ -63,18 +63,18 @@ def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixtu
             assert r["snapshot_s"] <= r["received_s"] <= r["merged_s"]
     assert main(["evaluate", str(out), "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {key: summary[key] for key in ("loss", "accuracy")}
-    assert main([*TINY, "--out", str(out)]) == 3
+    assert main([*TINY, "--output", str(out)]) == 3
     assert "holds a run already" in capsys.readouterr().err
 
 
 def test_what_is_written_down_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--link", "rtt=80ms,jitter=20ms,rate=1mbit", "--sync-interval", "60ms"]
-    assert simulated(capsys, *flags) == simulated(capsys, *flags, "--out", str(tmp_path / "out"))
+    assert simulated(capsys, *flags) == simulated(capsys, *flags, "--output", str(tmp_path / "out"))
 
 
 def test_waits_are_those_that_were_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
-    summary = simulated(capsys, "--out", str(out), "--local-steps", "5", "--overlap-steps", "0", "--slowdown", "1,3")
+    summary = simulated(capsys, "--output", str(out), "--local-steps", "5", "--overlap-steps", "0", "--slowdown", "1,3")
     for i in (0, 1):
         rounds = lines(out / "workers" / f"w{i}.rounds.jsonl")
         waits = [(r["kind"], a, b) for r in rounds for a, b in r["waits"]]
@@ -134,7 +134,7 @@ def test_a_plan_is_for_all_its_workers() -> None:
 def test_a_newcomer_contributes_to_the_round_that_it_finds_open(seed: int, capsys: pytest.CaptureFixture[str]) -> None:
     """Whoever forgot that round would hold it up until its deadline, which for a newcomer is the two minutes of
     `--round-timeout`."""
-    flags = ["--workers", "8", "--seed", str(seed), "--churn", "0.1", "--churn-every", "1s", "--away", "700ms"]
+    flags = ["--workers", "8", "--seed", str(seed), "--churn", "0.1", "--churn-every", "1s", "--downtime", "700ms"]
     flags += ["--density", "0.05", "--wire-dtype", "float32", "--sync-interval", "250ms"]
     summary = simulated(capsys, *flags, "--rounds", "25", "--slowdown", "2")
     assert summary["deaths"] > 2
@@ -143,8 +143,8 @@ def test_a_newcomer_contributes_to_the_round_that_it_finds_open(seed: int, capsy
 
 def test_who_is_dead_at_the_end_did_not_see_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
-    flags = ["--workers", "6", "--churn", "0.3", "--churn-every", "500ms", "--away", "10m", "--duration", "4s"]
-    summary = simulated(capsys, *flags, "--rounds", "1000", "--out", str(out))
+    flags = ["--workers", "6", "--churn", "0.3", "--churn-every", "500ms", "--downtime", "10m", "--duration", "4s"]
+    summary = simulated(capsys, *flags, "--rounds", "1000", "--output", str(out))
     figures = [json.loads((out / "workers" / f"w{i}.json").read_text()) for i in range(6)]
     dead = [f for f in figures if not f["finished"]]
     assert len(dead) == summary["deaths"]

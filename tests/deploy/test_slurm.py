@@ -47,7 +47,7 @@ class Cluster:
             "LOSCAR_LISTEN": "127.0.0.1:0",
             "LOSCAR_TASK": "tiny_task:Tiny",
             "LOSCAR_SERVER_ARGS": "--start-delay 0s --linger 0s --checkpoint-every 1s --rounds 1000000000",
-            "LOSCAR_WORKER_ARGS": "--step-time 5ms --state-every 1s --server-timeout 3s --connect-timeout 3s",
+            "LOSCAR_WORKER_ARGS": "--step-time 5ms --checkpoint-every 1s --server-timeout 3s --connect-timeout 3s",
         }
 
     @staticmethod
@@ -147,7 +147,7 @@ def test_a_crashed_server_is_started_again_by_its_element(cluster: Cluster) -> N
 
 
 def test_a_server_that_is_there_already_is_taken(cluster: Cluster, processes: Processes) -> None:
-    server = processes.server("--start-delay", "0s", "--run-id", "tiny", "--token", "a long random text")
+    server = processes.server("--start-delay", "0s", "--run-name", "tiny", "--token", "a long random text")
     element = cluster.element(0, LOSCAR_SERVER=server.address)
     wait_until(times(element, "joined run", 1), "it trains")
     assert not (cluster.shared / "server").exists()

@@ -132,17 +132,17 @@ def test_the_command_line_with_the_example_settings_is_accepted(name: str) -> No
         options.run_config(args)
         options.server_limits(args)
         options.seconds("--linger", args.linger)
-        assert (args.resume, args.insecure, args.run_id) == (True, False, "example")
+        assert (args.resume, args.insecure, args.run_name) == (True, False, "example")
     else:
-        assert (words[0], args.name, args.run_id) == ("worker", "w0", "example")
-        assert args.state is not None
+        assert (words[0], args.name, args.run_name) == ("worker", "w0", "example")
+        assert args.checkpoint is not None
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_another_run_keeps_what_the_last_one_has_left(name: str) -> None:
     given = settings(UNITS / EXAMPLES[name]) | {"STATE_DIRECTORY": "/var/lib/loscar/x", "CREDENTIALS_DIRECTORY": "/run"}
     one, other = (
-        {word for word in expanded(name, "w0", given | {"LOSCAR_RUN_ID": run}) if word.startswith("/var/lib")}
+        {word for word in expanded(name, "w0", given | {"LOSCAR_RUN_NAME": run}) if word.startswith("/var/lib")}
         for run in ("first", "second")
     )
     assert one
@@ -195,7 +195,7 @@ def test_both_commands_train_with_tls_and_a_token_and_sigterm_ends_no_run(tmp_pa
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         listen = f"127.0.0.1:{probe.getsockname()[1]}"
-    common = {"LOSCAR_RUN_ID": "unit", "CREDENTIALS_DIRECTORY": str(credentials)}
+    common = {"LOSCAR_RUN_NAME": "unit", "CREDENTIALS_DIRECTORY": str(credentials)}
     states = {}
     for role in ("server", "worker"):
         states[role] = tmp_path / role
@@ -210,7 +210,7 @@ def test_both_commands_train_with_tls_and_a_token_and_sigterm_ends_no_run(tmp_pa
     worker = processes.loscar(
         *start(
             "loscar-worker@.service", "worker", LOSCAR_SERVERS=listen, LOSCAR_TASK="tiny_task:Tiny",
-            LOSCAR_ARGS="--step-time 5ms --state-every 1s",
+            LOSCAR_ARGS="--step-time 5ms --checkpoint-every 1s",
         ),
         cwd=SUPPORT,
     )  # fmt: skip

@@ -100,7 +100,7 @@ def test_a_run_that_keeps_its_models_can_be_looked_at(tmp_path: Path, capsys: py
     """Real processes; the kept models are those before the final round, at the distance that DPPF holds."""
     out = tmp_path / "run"
     flags = ["--method", "dppf:alpha=0.5,lambda=1", "--rounds", "12", "--local-steps", "2", "--workers", "2"]
-    flags += ["--slowdown", "1", "--step-time", "0s", "--link", "none", "--keep-models", "--out", str(out)]
+    flags += ["--slowdown", "1", "--step-time", "0s", "--link", "none", "--keep-models", "--output", str(out)]
     flags += ["--overlap-steps", "0"]  # or a slow machine's workers would take more steps apart from each other
     assert main(["run", *flags, "--json", "--log-level", "warning"]) == 0
     summary = json.loads(capsys.readouterr().out)

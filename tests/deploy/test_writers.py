@@ -1,4 +1,4 @@
-"""`--writer`: what TensorBoard's own reader and a Weights & Biases file say of a real run is what the run wrote."""
+"""`--report-to`: what TensorBoard's own reader and a Weights & Biases file say of a real run is what the run wrote."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from loscar_deploy.run.writers import Writers, scalars_of
 SUPPORT = Path(__file__).parents[1] / "support"
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
 OFFLINE = {"WANDB_MODE": "offline", "WANDB_API_KEY": "", "WANDB_PROJECT": "", "WANDB_NAME": "", "WANDB_DIR": ""}
-BOTH = ["--writer", "tensorboard", "--writer", "wandb"]
+BOTH = ["--report-to", "tensorboard", "--report-to", "wandb"]
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ def same(read: list[Point], written: list[Point]) -> bool:
 def test_both_have_the_figures_of_a_local_run(processes: Processes, tmp_path: Path) -> None:
     out = tmp_path / "out"
     flags = ["--workers", "2", "--link", "none", "--sync-interval", "20ms", "--duration", "3s", "--json"]
-    flags += ["--eval-every", "20", "--out", str(out), *BOTH]
+    flags += ["--eval-every", "20", "--output", str(out), *BOTH]
     run = processes.loscar("run", *TINY, *flags, cwd=SUPPORT, **OFFLINE)
     assert run.wait(150) == 0, run.err
     assert "the run goes on without it" not in run.err
@@ -136,7 +136,7 @@ def test_a_run_of_several_machines_is_written_by_whoever_watches_it(processes: P
     workers = [
         processes.loscar("worker", *TINY, "--server", server.address, "--name", f"w{i}", cwd=SUPPORT) for i in (0, 1)
     ]
-    flags = ["--server", server.address, "--watch", "--writer", "tensorboard", "--out", str(tmp_path / "out")]
+    flags = ["--server", server.address, "--watch", "--report-to", "tensorboard", "--output", str(tmp_path / "out")]
     watcher = processes.loscar("status", *flags)
     assert watcher.wait() == 0, watcher.err
     assert [worker.wait() for worker in workers] == [0, 0]
@@ -151,11 +151,11 @@ def test_a_run_of_several_machines_is_written_by_whoever_watches_it(processes: P
 @pytest.mark.slow
 def test_weights_and_biases_without_a_login_is_named_before_the_run(processes: Processes, tmp_path: Path) -> None:
     online = {**OFFLINE, "WANDB_MODE": "online", "HOME": str(tmp_path), "NETRC": str(tmp_path / "none")}
-    flags = ["--workers", "1", "--out", str(tmp_path / "out"), "--writer", "wandb"]
+    flags = ["--workers", "1", "--output", str(tmp_path / "out"), "--report-to", "wandb"]
     run = processes.loscar("run", *TINY, *flags, cwd=SUPPORT, **online)
     assert run.wait() == 3, run.err
     last = run.err.strip().splitlines()[-2]
-    assert last.startswith("loscar: --writer wandb cannot begin: ")
+    assert last.startswith("loscar: --report-to wandb cannot begin: ")
     assert "login" in last
     assert "Traceback" not in run.err
     assert not (tmp_path / "out" / "logs" / "server.log").exists()
@@ -164,9 +164,9 @@ def test_weights_and_biases_without_a_login_is_named_before_the_run(processes: P
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (["status", "--writer", "wandb"], "need --watch"),
-        (["status", "--watch", "--out", "x"], "--out is for the files of --writer"),
-        (["status", "--watch", "--writer", "wandb", "--writer", "wandb"], "--writer wandb is given twice"),
+        (["status", "--report-to", "wandb"], "need --watch"),
+        (["status", "--watch", "--output", "x"], "--output is for the files of --report-to"),
+        (["status", "--watch", "--report-to", "wandb", "--report-to", "wandb"], "--report-to wandb is given twice"),
     ],
 )
 def test_options_that_do_not_go_together(flags: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -204,7 +204,7 @@ def test_one_that_fails_is_left_out_and_the_others_go_on(caplog: pytest.LogCaptu
         writers.result({"loss": 1.0, "accuracy": 0.5})
         writers.close()
     assert [r.getMessage() for r in caplog.records] == [
-        "--writer bad: [Errno 28] No space left on device; the run goes on without it"
+        "--report-to bad: [Errno 28] No space left on device; the run goes on without it"
     ]
     assert len(bad.told) == 1
     assert good.told[0] == ("scalars", ({"evaluation/accuracy": 0.5}, 3))

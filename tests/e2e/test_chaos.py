@@ -14,7 +14,7 @@ SUPPORT = Path(__file__).parents[1] / "support"
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [(), ("--density", "0.1", "--local-steps", "5")], ids=["default", "fixed"])
 def test_nothing_is_lost_in_a_short_chaos(processes: Processes, settings: tuple[str, ...]) -> None:
-    options = ("--workers", "4", "--seconds", "8", "--faults", "1.5", "--seed", "2", "--alone", "--json")
+    options = ("--workers", "4", "--seconds", "8", "--faults", "1.5", "--seed", "2", "--no-baseline", "--json")
     run = processes.python("-m", "chaos_run", *options, *settings, PYTHONPATH=str(SUPPORT))
     assert run.wait(120) == 0, run.err
     verdict = json.loads(run.out)

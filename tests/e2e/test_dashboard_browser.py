@@ -23,7 +23,7 @@ axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip i
 SUPPORT = Path(__file__).parents[1] / "support"
 TOKEN = "open-sesame"
 RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", "--token", TOKEN, "--dashboard", "127.0.0.1:0"]
-WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--parting", "0s", "--token", TOKEN]
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s", "--token", TOKEN]
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 ALONE = [
     *("--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
@@ -286,7 +286,7 @@ def test_nothing_is_wider_than_the_screen(run: Watched, opened: Opened, size: st
 
 
 def test_a_report_fits_on_a_phone(processes: Processes, opened: Opened, tmp_path: Path) -> None:
-    simulated = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "6", "--out", str(tmp_path / "run")]
+    simulated = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "6", "--output", str(tmp_path / "run")]
     assert processes.loscar("simulate", *simulated, cwd=SUPPORT).wait() == 0
     assert processes.loscar("report", str(tmp_path / "run")).wait() == 0
     page = opened((tmp_path / "run" / "report" / "report.html").as_uri(), "phone")

@@ -47,7 +47,16 @@ def said_to_be_trained(checkpoint: Path) -> Counter[int]:
 )
 def test_every_sample_is_trained_whatever_fails(kind: str, processes: Processes, tmp_path: Path) -> None:
     saved = tmp_path / "saved"
-    flags = ["--run-id", "shared", "--checkpoint-dir", str(saved), "--checkpoint-every", "1s", "--worker-timeout", "4s"]
+    flags = [
+        "--run-name",
+        "shared",
+        "--checkpoint-dir",
+        str(saved),
+        "--checkpoint-every",
+        "1s",
+        "--worker-timeout",
+        "4s",
+    ]
     flags += ["--recovery-timeout", "6s"]  # so long the run's end may wait for the doomed one
     server = processes.server(*flags, "--min-workers", "3")
 

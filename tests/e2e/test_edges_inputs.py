@@ -113,7 +113,7 @@ def test_what_all_members_of_a_run_share(refused: Refused, command: str, options
 
 
 TRIED = {
-    "run": ["--on", "auto"],
+    "run": ["--ray-address", "auto"],
     "simulate": ["--task", "tiny_task:Tiny"],
     "plan": ["--params", "1M", "--step-time", "1"],
     "compare": ["--task", "tiny_task:Tiny"],
@@ -177,7 +177,7 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--worker-timeout 0s", "--worker-timeout '0s' must be above 0"),
         ("--divergence-factor 1", "divergence factor 1.0 is outside (1, ∞)"),
         ("--divergence-factor large", "divergence factor must be a number above 1 or 'off', got 'large'"),
-        ("--run-id=", "--run-id is empty: give a value or leave it out"),
+        ("--run-name=", "--run-name is empty: give a value or leave it out"),
         ("--token=é", "the token must be printable ASCII"),
         ("--tls-cert DIR/file", "--tls-cert and --tls-key belong together"),
         ("--tls-cert DIR/file --tls-key DIR/nothing", "--tls-key DIR/nothing: No such file"),
@@ -199,7 +199,7 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
         ("--server 127.0.0.1:1,", "server '': expected HOST:PORT"),
         ("--partition by-size", "partition 'by-size' is not one of iid, by-label, dirichlet:ALPHA"),
         ("--partition dirichlet:-1", "partition 'dirichlet:-1' is not one of iid, by-label, dirichlet:ALPHA"),
-        ("--workers 4 --slot 4", "there is no slot 4 of 4 workers"),
+        ("--num-partitions 4 --slot 4", "there is no slot 4 of 4 workers"),
         ("--slot 1e20", "--slot '1e20' is above 4294967295"),
         ("--slowdown nan", "--slowdown 'nan' is not a finite number"),
         ("--slowdown 0", "--slowdown '0' is below 1"),
@@ -212,13 +212,13 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
         ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
         ("--connect-timeout soon", "--connect-timeout 'soon' is not a duration"),
         ("--name=", "--name is empty: give a value or leave it out"),
-        ("--run-id=", "--run-id is empty: give a value or leave it out"),
+        ("--run-name=", "--run-name is empty: give a value or leave it out"),
         ("--token=é", "the token must be printable ASCII"),
         ("--result DIR/no/x", "--result DIR/no/x cannot be written: there is no folder DIR/no"),
         ("--rounds-log DIR/no/x", "--rounds-log DIR/no/x cannot be written: there is no folder DIR/no"),
         ("--save-model DIR", "--save-model DIR is a folder: give a file in it"),
-        ("--state DIR/no/x", "--state DIR/no/x cannot be written: there is no folder DIR/no"),
-        ("--state DIR/file", "--state DIR/file is not a worker's state"),
+        ("--checkpoint DIR/no/x", "--checkpoint DIR/no/x cannot be written: there is no folder DIR/no"),
+        ("--checkpoint DIR/file", "--checkpoint DIR/file is not a worker's state"),
         ("--tls-ca DIR/no", "--tls-ca DIR/no: No such file"),
         ("--tls-ca DIR/file", "--tls-ca DIR/file holds no certificate in PEM"),
         ("--tls-cert DIR/file --tls-key DIR/file", "--tls-cert needs --tls-ca: without it there is no TLS"),
@@ -274,17 +274,17 @@ def test_a_missing_data_file_says_what_to_put_where(refused: Refused, tmp_path: 
 
 def test_a_run_folder_that_cannot_be_one(refused: Refused, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
-    assert "file cannot be written: File exists" in refused(3, "run", "--json", "--out", tmp_path / "file")
-    assert "x cannot be written: Not a directory" in refused(3, "run", "--json", "--out", tmp_path / "file" / "x")
+    assert "file cannot be written: File exists" in refused(3, "run", "--json", "--output", tmp_path / "file")
+    assert "x cannot be written: Not a directory" in refused(3, "run", "--json", "--output", tmp_path / "file" / "x")
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "config.toml").touch()
-    assert "run holds a run already: give another folder" in refused(3, "run", "--json", "--out", tmp_path / "run")
+    assert "run holds a run already: give another folder" in refused(3, "run", "--json", "--output", tmp_path / "run")
     monkeypatch.chdir(tmp_path)
     first, second = RunFolder(None), RunFolder(None)
     assert first.path != second.path
     shutil.rmtree("runs")
     Path("runs").touch()
-    assert "--out runs cannot be written: " in refused(3, "run", "--json")
+    assert "--output runs cannot be written: " in refused(3, "run", "--json")
 
 
 def test_a_model_that_is_not_there(refused: Refused, tmp_path: Path) -> None:
@@ -315,9 +315,9 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
         ("matplotlib", "report RUN", "lab"),
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),
         ("prometheus-client", "worker --metrics 127.0.0.1:0", "metrics"),
-        ("ray", "run --on auto", "ray"),
-        ("tensorboard", "run --writer tensorboard", "tensorboard"),
-        ("wandb", "status --watch --writer wandb", "wandb"),
+        ("ray", "run --ray-address auto", "ray"),
+        ("tensorboard", "run --report-to tensorboard", "tensorboard"),
+        ("wandb", "status --watch --report-to wandb", "wandb"),
     ],
 )
 def test_a_package_that_is_missing_is_named_with_what_installs_it(
@@ -329,7 +329,7 @@ def test_a_package_that_is_missing_is_named_with_what_installs_it(
     monkeypatch.chdir(tmp_path)
     (tmp_path / package).mkdir()  # what an earlier run may have left here is no package
     if "RUN" in command:
-        assert main(["simulate", "--task", "digits", "--workers", "1", "--rounds", "1", "--out", "RUN"]) == 0
+        assert main(["simulate", "--task", "digits", "--workers", "1", "--rounds", "1", "--output", "RUN"]) == 0
         capsys.readouterr()
     assert main(command.split()) == 3
     needs, to_do = capsys.readouterr().err.splitlines()
@@ -365,7 +365,7 @@ def test_a_worker_that_is_not_of_the_run(
         )
         other = "00112233445566778899aabbccddeeff"
         told = f"this server holds run {server.run_id}, not the worker's"
-        assert refused(7, *worker(server, "--run-id", other)) == told
+        assert refused(7, *worker(server, "--run-name", other)) == told
         assert refused(3, *worker(server, "--slot", "5000")) == "slot 5000 is outside 0..99"
         assert "a worker's name must be 1 to 200 printable" in refused(3, *worker(server, "--name", "x" * 201))
         with monkeypatch.context() as patch:

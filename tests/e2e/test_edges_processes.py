@@ -111,7 +111,7 @@ def test_a_worker_looks_for_its_server(processes: Processes, deaf: tuple[str, Ca
 
 
 def start_run(processes: Processes, out: Path, *options: str, task: str = "tiny_task:Tiny", **env: str) -> Process:
-    flags = ["--link", "none", "--step-time", "2ms", "--sync-interval", "40ms", "--json", "--out", str(out)]
+    flags = ["--link", "none", "--step-time", "2ms", "--sync-interval", "40ms", "--json", "--output", str(out)]
     return processes.loscar("run", *flags, "--task", task, *options, cwd=SUPPORT, **env)
 
 
@@ -219,7 +219,7 @@ def test_members_of_a_deployment_leave_one_by_one(processes: Processes, tmp_path
     state = tmp_path / "soon gone" / "state"
     state.parent.mkdir()
     polite = [
-        worker(processes, server.address, "--name", "term", "--state", str(state)),
+        worker(processes, server.address, "--name", "term", "--checkpoint", str(state)),
         worker(processes, server.address, "--name", "int"),
     ]
     killed = worker(processes, server.address, "--name", "kill")
@@ -236,7 +236,7 @@ def test_members_of_a_deployment_leave_one_by_one(processes: Processes, tmp_path
         assert departure(server, name).reason == "left"
         assert process.out == ""
         assert process.err.count("leaving after this step; once more to stop at once\n") == 1
-    assert f"--state {state} cannot be written" in polite[0].err
+    assert f"--checkpoint {state} cannot be written" in polite[0].err
     killed.signal(signal.SIGKILL)
     assert departure(server, "kill").reason == "stream-closed"
     rounds_go_on(server.address)
@@ -332,7 +332,7 @@ def test_a_worker_is_told_that_the_run_was_ended_before_it_began(processes: Proc
 @pytest.mark.slow
 def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes, tmp_path: Path) -> None:
     """No disk: a new process with the same run id and address, and the state that the workers hold."""
-    flags = ["--run-id", "phoenix", "--min-workers", "2", "--rounds", "80"]
+    flags = ["--run-name", "phoenix", "--min-workers", "2", "--rounds", "80"]
     first = processes.server(*flags, "--sync-interval", "40ms", "--density", "0.3")
     workers = [
         worker(

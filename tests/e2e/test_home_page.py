@@ -56,7 +56,7 @@ def test_the_page_leads_to_a_model_that_talks(processes: Processes, tmp_path: Pa
     assert stop.wait() == 0, stop.err
     for worker in (anna, again):
         assert worker.wait(WORKER_S) == 0, worker.err
-    fetch = "loscar fetch --config-from anna --out gardener"
+    fetch = "loscar fetch --config-from anna --output gardener"
     assert fetch in text
     fetched = processes.line(fetch, cwd=tmp_path, LOSCAR_JOIN=ticket[0])
     assert fetched.wait() == 0, fetched.err

@@ -62,7 +62,7 @@ def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_
     server = processes.line(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
     command, call = invited(server)
     models = [tmp_path / f"{i}.safetensors" for i in range(2)]
-    more = [f"--log-level debug --save-model {model} --out {tmp_path / 'out' / model.stem}" for model in models]
+    more = [f"--log-level debug --save-model {model} --output {tmp_path / 'out' / model.stem}" for model in models]
     workers = [processes.line(f"{command} {options}", tmp_path) for options in more]
     model = load_task("digits").make_model(0)
     with eval(call, {"loscar": loscar, "model": model}) as session:
@@ -109,9 +109,9 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     anna = json.loads(invite("--name", "anna", "--expires", "7d", "--json"))["join"]
     revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
     session = loscar.join(own, torch.nn.Linear(3, 2), name="b")
-    assert main(["invite", kept, "--withdraw", "Anna"]) == ConfigError.exit_code
+    assert main(["invite", kept, "--revoke", "Anna"]) == ConfigError.exit_code
     assert "the names of the valid tickets are 1, anna" in capsys.readouterr().err
-    invite("--withdraw", "anna")
+    invite("--revoke", "anna")
     with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
         wait_until(revoked.step, "its worker is disconnected")
     revoked.close()
@@ -124,7 +124,7 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     wait_until(lambda: session.step() or session.engine.anchor.position.round > reached + 2, "it trains on")
     assert session.reconnects == 0
     monkeypatch.setenv("LOSCAR_JOIN", f"@{kept}/ticket")
-    for command in (["status"], ["fetch", "--out", str(tmp_path / "model.safetensors")], ["stop"]):
+    for command in (["status"], ["fetch", "--output", str(tmp_path / "model.safetensors")], ["stop"]):
         assert main(command) == 0
     session.finish()
     session.close()
@@ -145,7 +145,7 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
         server.says("w joined at slot 0 (ticket anna, address 127.0.0.1)")
         assert [(member.ticket, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
-        assert main(["fetch", "--join", anna, "--out", str(tmp_path / "model.safetensors")]) == 0
+        assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
         server.says("a client (ticket anna, address 127.0.0.1) fetches the model")
         assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
         server.says("the ticket anna may not stop the run")

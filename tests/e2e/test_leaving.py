@@ -36,7 +36,7 @@ def test_a_worker_saves_its_work_whatever_tells_it_to_leave(processes: Processes
     workers = {
         number: processes.loscar(
             *("worker", "--server", server.address, *TINY, "--name", number.name),
-            *("--state", str(state), "--state-every", "1h"),
+            *("--checkpoint", str(state), "--checkpoint-every", "1h"),
             cwd=SUPPORT,
         )
         for number, state in states.items()
@@ -64,11 +64,21 @@ def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_pa
     common = {"cwd": SUPPORT, "stdin": subprocess.DEVNULL, "stdout": unread, "stderr": unread}
     loscar = [sys.executable, "-m", "loscar_deploy"]
     worker = subprocess.Popen(
-        [*loscar, "worker", "--server", server.address, *TINY, "--state", str(state), "--state-every", "100ms"],
+        [
+            *loscar,
+            "worker",
+            "--server",
+            server.address,
+            *TINY,
+            "--checkpoint",
+            str(state),
+            "--checkpoint-every",
+            "100ms",
+        ],
         **common,  # type: ignore[call-overload]
     )
     run = subprocess.Popen(
-        [*loscar, "run", *TINY, "--workers", "1", "--duration", "10m", "--out", str(folder)],
+        [*loscar, "run", *TINY, "--workers", "1", "--duration", "10m", "--output", str(folder)],
         **common,  # type: ignore[call-overload]
     )
     try:

@@ -40,7 +40,7 @@ def test_both_workers_save_one_model(name: str, processes: Processes, tmp_path: 
     if any((saved / config).exists() for config in ("config.json", "adapter_config.json", "modules.json")):
         fetched = tmp_path / "fetched"
         fetch = processes.loscar(
-            "fetch", "--server", server.address, "--config-from", str(saved), "--out", str(fetched)
+            "fetch", "--server", server.address, "--config-from", str(saved), "--output", str(fetched)
         )
         assert fetch.wait() == 0, fetch.err
         files = [file.relative_to(fetched) for file in fetched.rglob("*.safetensors")]

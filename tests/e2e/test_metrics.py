@@ -184,7 +184,7 @@ def test_a_worker_s_figures_lead_to_its_result(watched: Watched) -> None:
 
 @pytest.mark.slow
 def test_a_worker_tells_that_its_server_is_away(processes: Processes) -> None:
-    flags = ["--min-workers", "1", "--run-id", "away", "--local-steps", "2"]
+    flags = ["--min-workers", "1", "--run-name", "away", "--local-steps", "2"]
     server = processes.server(*flags)
     options = ["--task", "tiny_task:Tiny", "--server", server.address, "--step-time", "2ms", "--log-format", "json"]
     worker = processes.loscar("worker", *options, *METRICS, cwd=SUPPORT)

@@ -276,7 +276,7 @@ def test_the_command_line_s_workers_compute_them_too(processes: Processes, tmp_p
     server = processes.server(*server_flags(case))
     workers = []
     for i in range(3):
-        flags = ["--server", server.address, "--name", f"w{i}", "--slot", str(i), "--workers", "3"]
+        flags = ["--server", server.address, "--name", f"w{i}", "--slot", str(i), "--num-partitions", "3"]
         flags += ["--local-steps", str(case.local[i]), "--overlap-steps", str(case.overlap[i]), "--seed", str(SEED)]
         flags += ["--threads", "1", "--save-model", str(tmp_path / f"{i}.safetensors")]
         workers.append(processes.loscar("worker", "--task", "tiny_task:Tiny", *flags, cwd=SUPPORT))

@@ -44,7 +44,7 @@ def test_a_run_is_as_planned(decided: str, waits: tuple[float, float], processes
     words = shlex.split(plan["commands"]["try"])
     assert words[0] == "loscar"
     out = tmp_path / "out"
-    run = processes.loscar(*words[1:], "--rounds", str(ROUNDS), "--final-round", "none", "--json", "--out", str(out))
+    run = processes.loscar(*words[1:], "--rounds", str(ROUNDS), "--final-round", "none", "--json", "--output", str(out))
     assert run.wait(120) == 0, run.err
     summary = json.loads((out / "summary.json").read_text())
 

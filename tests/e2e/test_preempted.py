@@ -1,4 +1,4 @@
-"""`loscar worker --state`: a worker that is pre-empted or killed comes back as itself, and no step counts twice."""
+"""`loscar worker --checkpoint`: a pre-empted or killed worker comes back as itself, and no step counts twice."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from loscar_worker.tasks import load_task
 from loscar_worker.tasks.partition import Batches, partition
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
-FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-id", "preempted"]
+FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-name", "preempted"]
 
 
 class Life:
@@ -36,7 +36,7 @@ class Life:
         self._trace = folder / "trace"
         self._processes = processes
         self._flags = ["--task", "steady_task:Steady", "--name", "w", "--server", listen, "--step-time", "3ms"]
-        self._flags += ["--state", str(self.state), "--save-model", str(self.model), "--result", str(self.result)]
+        self._flags += ["--checkpoint", str(self.state), "--save-model", str(self.model), "--result", str(self.result)]
         self._flags += flags
 
     def start(self, *flags: str) -> Process:
@@ -135,7 +135,7 @@ def test_a_worker_that_is_killed_comes_back_and_no_step_counts_twice(
     """It had been saved, and had contributed since: the file alone would have it send the same steps again."""
     server = processes.server(*FLAGS, "--linger", "0s", listen=listen)
     life = Life(processes, tmp_path, listen)
-    worker = life.start("--state-every", "50ms")
+    worker = life.start("--checkpoint-every", "50ms")
     kept = tmp_path / "kept"
     wait_until(life.state.exists, "its state is saved")
     shutil.copy(life.state, kept)  # the file is replaced whole, so a copy of it is whole too
@@ -149,12 +149,12 @@ def test_a_worker_that_is_killed_comes_back_and_no_step_counts_twice(
     done = len(life.steps)
     assert done > saved["session"]["steps"]
 
-    second = life.start("--state-every", "10m")
+    second = life.start("--checkpoint-every", "10m")
     life.wait_for_steps(done + 20)
     second.signal(signal.SIGKILL)
     second.wait()
     assert life.state.read_bytes() == kept.read_bytes()
-    third = life.start("--state-every", "10m")
+    third = life.start("--checkpoint-every", "10m")
     life.wait_for_steps(len(life.steps) + 20)
     finish(server, third)
     for worker in (second, third):
@@ -209,7 +209,7 @@ def test_a_damaged_or_foreign_state_is_refused_with_a_reason(processes: Processe
     with pytest.raises(ConfigError, match="state is not what"):
         loscar.join(listen, model, state=whole)
     with pytest.raises(WrongRunError, match="the saved state is of run"):
-        loscar.join(listen, model, state=state, run_id=b"x" * 16)
+        loscar.join(listen, model, state=state, run_name="another")
     with pytest.raises(WrongModelError):
         loscar.join(listen, load_task("tiny_task:Other").make_model(0), state=state)
     server.signal(signal.SIGKILL)

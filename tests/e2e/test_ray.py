@@ -1,4 +1,4 @@
-"""`loscar run --on`: a run on a real Ray cluster of several nodes, all of them on this machine.
+"""`loscar run --ray-address`: a run on a real Ray cluster of several nodes, all of them on this machine.
 
 The cluster is a process of its own (`ray_nodes`), and so is the command: nothing of Ray is loaded here.
 """
@@ -36,7 +36,7 @@ PATIENCE_S = 200.0
 
 
 def test_each_worker_has_its_resources() -> None:
-    flags = ["--on", "auto", "--workers", "3", "--worker-resources", "gpus=0.5;cpus=2,fast=1;cpus=0"]
+    flags = ["--ray-address", "auto", "--workers", "3", "--worker-resources", "gpus=0.5;cpus=2,fast=1;cpus=0"]
     args = build_parser("run").parse_args(["run", *flags])
     found = ray_options(args)
     assert found is not None
@@ -52,14 +52,14 @@ def test_each_worker_has_its_resources() -> None:
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        (["--restarts", "1"], "it needs --on"),
-        (["--on", ""], "--on is empty"),
-        (["--on", "auto", "--link", "wan"], "have links of their own"),
-        (["--on", "auto", "--target-loss", "0.1"], "live models on this machine"),
-        (["--on", "auto", "--dashboard", "127.0.0.1:0"], "LOSCAR_TOKEN"),
-        (["--on", "auto", "--worker-resources", "cpus=1;cpus=2"], "2 lists for 4 workers"),
-        (["--on", "auto", "--worker-resources", "cpus"], "expected NAME=AMOUNT"),
-        (["--on", "auto", "--working-dir", "/nowhere"], "is not a folder"),
+        (["--restarts", "1"], "it needs --ray-address"),
+        (["--ray-address", ""], "--ray-address is empty"),
+        (["--ray-address", "auto", "--link", "wan"], "have links of their own"),
+        (["--ray-address", "auto", "--target-loss", "0.1"], "live models on this machine"),
+        (["--ray-address", "auto", "--dashboard", "127.0.0.1:0"], "LOSCAR_TOKEN"),
+        (["--ray-address", "auto", "--worker-resources", "cpus=1;cpus=2"], "2 lists for 4 workers"),
+        (["--ray-address", "auto", "--worker-resources", "cpus"], "expected NAME=AMOUNT"),
+        (["--ray-address", "auto", "--working-dir", "/nowhere"], "is not a folder"),
     ],
 )
 def test_what_has_no_meaning_there_is_refused(
@@ -159,10 +159,10 @@ def cluster() -> Iterator[Cluster]:
 
 
 class Driver:
-    """`loscar run --on` with two workers."""
+    """`loscar run --ray-address` with two workers."""
 
     def __init__(self, processes: Processes, cluster: Cluster, out: Path, *flags: str, at: str, **more: str) -> None:
-        flags = ("--on", at, "--workers", "2", "--sync-interval", "50ms", "--out", str(out), *flags)
+        flags = ("--ray-address", at, "--workers", "2", "--sync-interval", "50ms", "--output", str(out), *flags)
         self.out = out
         self.process: Process = processes.loscar("run", *flags, cwd=SUPPORT, **{**cluster.environment, **more})
 
@@ -230,8 +230,8 @@ class TestOnACluster:
         code.mkdir()
         (code / "tiny_task.py").write_text("raise RuntimeError('not that one')\n", encoding="utf-8")
         for at, flags, status, why in (
-            ("nonsense", [], 3, "--on"),
-            ("ray://127.0.0.1:1", [], 4, "--on ray://127.0.0.1:1: nothing answers there: Connection refused"),
+            ("nonsense", [], 3, "--ray-address"),
+            ("ray://127.0.0.1:1", [], 4, "--ray-address ray://127.0.0.1:1: nothing answers there: Connection refused"),
             (cluster.client.removeprefix("ray://"), [], 4, "no Ray cluster"),
             (cluster.address, ["--worker-resources", "cpus=-1"], 3, "Ray does not take these resources: "),
             (

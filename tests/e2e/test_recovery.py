@@ -140,7 +140,7 @@ def test_workers_that_are_started_again_find_the_run_at_the_standby(
 ) -> None:
     """The first server was cut off, and the run has moved. It still has its old state, and they try it first."""
     flags = [
-        "--run-id",
+        "--run-name",
         "moved",
         "--min-workers",
         "3",

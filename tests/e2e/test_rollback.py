@@ -60,7 +60,7 @@ def test_chosen_worker_supplies_the_initial_model_although_it_joins_last(
 def test_file_supplies_the_initial_model(shards: int, processes: Processes, tmp_path: Path) -> None:
     file = tmp_path / "trained.safetensors"
     save_file(filled(3, torch.bfloat16).state_dict(), file)
-    flags = ["--min-workers", "1", "--run-id", "new", "--init-from", str(file)]
+    flags = ["--min-workers", "1", "--run-name", "new", "--init-from", str(file)]
     servers = [processes.server(*flags, "--shard", f"{index}/{shards}") for index in range(shards)]
     address = ";".join(server.address for server in servers)
     with pytest.raises(WrongModelError, match=r"0\.weight float32\[2x4\], but in --init-from .* BF16\[2, 3\]"):
@@ -101,7 +101,16 @@ class Checkpointed:
         if self.server is not None:
             self.server.signal(ending)
             self.server.wait()
-        common = ["--run-id", "mine", "--min-workers", "1", "--checkpoint-dir", str(self.folder), "--start-delay", "0s"]
+        common = [
+            "--run-name",
+            "mine",
+            "--min-workers",
+            "1",
+            "--checkpoint-dir",
+            str(self.folder),
+            "--start-delay",
+            "0s",
+        ]
         self.server = self._processes.server(*common, *flags, listen=self.address)
         return self.server
 
@@ -161,7 +170,17 @@ def test_finished_run_is_extended_only_by_a_higher_limit(
     run: Checkpointed, processes: Processes, tmp_path: Path
 ) -> None:
     model, state = tmp_path / "model.safetensors", tmp_path / "worker.state"
-    worker = ["worker", "--server", run.address, "--run-id", "mine", "--save-model", str(model), "--state", str(state)]
+    worker = [
+        "worker",
+        "--server",
+        run.address,
+        "--run-name",
+        "mine",
+        "--save-model",
+        str(model),
+        "--checkpoint",
+        str(state),
+    ]
     run.restart("--rounds", "3")
     assert processes.loscar(*worker).wait() == 0
     first = load_file(model)
@@ -200,7 +219,9 @@ def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported
 ) -> None:
     server, state = processes.server("--min-workers", "1"), tmp_path / "worker.state"
     for flags in (["--name", "old", "--lr", "0.1"], ["--name", "new", "--lr", "0.001", "--seed", "1"]):
-        worker = processes.loscar("worker", "--server", server.address, "--state", str(state), "--parting", "0", *flags)
+        worker = processes.loscar(
+            "worker", "--server", server.address, "--checkpoint", str(state), "--drain-timeout", "0", *flags
+        )
         worker.says("joined run")
         worker.signal(signal.SIGTERM)
         assert worker.wait() == 0, worker.err

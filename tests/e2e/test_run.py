@@ -47,7 +47,7 @@ pytestmark = pytest.mark.timeout(120)
 
 @dataclass(frozen=True)
 class Run:
-    """A finished `loscar run --json --out`."""
+    """A finished `loscar run --json --output`."""
 
     process: Process
     folder: Path
@@ -65,7 +65,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     processes = Processes(folder / "logs")
     flags = ["--task", "tiny_task:Normalised", "--workers", "2", "--rounds", "10", "--slowdown", "1,2"]
     flags += ["--link", "rtt=4ms", "--step-time", "2ms", "--sync-interval", "40ms", "--density", "0.2"]
-    flags += ["--wire-dtype", "bfloat16", "--seed", "3", "--json", "--out", str(folder / "out")]
+    flags += ["--wire-dtype", "bfloat16", "--seed", "3", "--json", "--output", str(folder / "out")]
     try:
         process = processes.loscar("run", *flags, cwd=SUPPORT)
         assert process.wait() == 0, process.err
@@ -184,17 +184,17 @@ def test_statistics_are_averaged(run: Run) -> None:
 
 
 def test_a_folder_that_holds_a_run_is_left_alone(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["run", "--out", str(run.folder)]) == 3
+    assert main(["run", "--output", str(run.folder)]) == 3
     assert "holds a run already" in capsys.readouterr().err
 
 
 def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_path: Path) -> None:
-    """With `--out`, as on one machine. Another server does not write into it."""
+    """With `--output`, as on one machine. Another server does not write into it."""
     folder = str(tmp_path / "run")
     server = processes.server(
-        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--out", folder, "--token", "s3cret"
+        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", folder, "--token", "s3cret"
     )
-    task = ["--task", "tiny_task:Normalised", "--out", folder, "--token", "s3cret"]
+    task = ["--task", "tiny_task:Normalised", "--output", folder, "--token", "s3cret"]
     task += ["--server", server.address]
     workers = [processes.loscar("worker", "--name", name, *task, cwd=SUPPORT) for name in ("w0", "w1")]
     for process in (*workers, server):
@@ -208,7 +208,7 @@ def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_p
     assert all(len(rounds) == 5 for rounds in run.rounds.values())
     assert any(name.endswith("running_mean") for name in load_file(tmp_path / "run" / "model.safetensors"))
     assert "s3cret" not in "".join(path.read_text(errors="replace") for path in run.path.rglob("*") if path.is_file())
-    again = processes.loscar("server", "--listen", "127.0.0.1:0", "--out", folder)
+    again = processes.loscar("server", "--listen", "127.0.0.1:0", "--output", folder)
     assert again.wait() == ConfigError.exit_code
     assert "holds a run already" in again.err
 
@@ -224,7 +224,7 @@ def test_a_small_terminal_without_unicode_is_enough(tmp_path: Path) -> None:
         "5",
         "--step-time",
         "2ms",
-        "--out",
+        "--output",
         str(tmp_path),
     ]
     plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": str(SUPPORT)}
@@ -302,7 +302,7 @@ class Terminal:
 @pytest.mark.slow
 def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
     flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--duration", "10m", "--link", "none", "--step-time", "2ms"]
-    terminal = Terminal("run", *flags, "--sync-interval", "50ms", "--out", str(tmp_path / "out"))
+    terminal = Terminal("run", *flags, "--sync-interval", "50ms", "--output", str(tmp_path / "out"))
     try:
         terminal.read_until(r"w1[ │┃]+active[^\n]*\n")
         # Redrawn in place: the cursor goes up again.

@@ -256,7 +256,7 @@ def test_a_worker_with_a_bad_certificate_ends_at_once(processes: Processes, pki:
 def test_coming_back_under_mutual_tls(processes: Processes, pki: Path) -> None:
     """The server is killed twice. Restarted with another token it gets nobody back, and nobody gives up either."""
     listen = free_address()
-    tls = [*as_server(pki / "good"), "--tls-client-ca", str(pki / "good" / "ca.pem"), "--run-id", "mine"]
+    tls = [*as_server(pki / "good"), "--tls-client-ca", str(pki / "good" / "ca.pem"), "--run-name", "mine"]
 
     def start(token: str) -> Server:
         return processes.server(*FLAGS, *tls, "--token", token, listen=listen)
@@ -289,9 +289,9 @@ def test_coming_back_under_mutual_tls(processes: Processes, pki: Path) -> None:
 def test_a_worker_outlasts_a_server_that_was_restarted_as_another_run(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody forgot --run-id: the workers hold the run's state, so they must not end because of that."""
+    """Somebody forgot --run-name: the workers hold the run's state, so they must not end because of that."""
     listen = free_address()
-    server = processes.server(*FLAGS, "--run-id", "mine", listen=listen)
+    server = processes.server(*FLAGS, "--run-name", "mine", listen=listen)
     caplog.set_level("INFO", "loscar.worker")
     member = Member(listen)
     member.train_until(lambda: member.round >= 2, "rounds")
@@ -302,7 +302,7 @@ def test_a_worker_outlasts_a_server_that_was_restarted_as_another_run(
     member.train_until(lambda: "this server holds run" in caplog.text, "it is told so")
     mistake.signal(signal.SIGKILL)
     mistake.wait()
-    processes.server(*FLAGS, "--run-id", "mine", listen=listen)
+    processes.server(*FLAGS, "--run-name", "mine", listen=listen)
     member.train_until(lambda: member.round >= held + 2, "rounds go on")
     member.session.close()
 

@@ -54,7 +54,7 @@ def _consensus(result: SimulationResult) -> bytes:
 )
 def test_the_same_bits_as_real_processes(tmp_path: Path, dtype: ValueType, selection: SelectionKind) -> None:
     out = tmp_path / "run"
-    command = [sys.executable, "-m", "loscar_deploy", "run", "--out", str(out), "--json", "--workers", "3"]
+    command = [sys.executable, "-m", "loscar_deploy", "run", "--output", str(out), "--json", "--workers", "3"]
     command += ["--rounds", "6", "--density", "0.1", "--local-steps", "3", "--overlap-steps", "2", "--link", "none"]
     command += ["--selection", selection.value]
     command += ["--wire-dtype", dtype.value, "--step-time", "5ms", "--slowdown", "1,1,2"]
@@ -137,7 +137,7 @@ def test_a_worker_aside_is_not_in_the_average_that_is_tested(monkeypatch: pytest
 def test_workers_die_and_come_back(selection: SelectionKind) -> None:
     pace = {"rounds": 40, "local_steps": 8, "overlap_steps": None}
     plan = _plan(workers=6, link="rtt=50ms", selection=selection, **pace)
-    plan = replace(plan, churn=0.3, churn_every_s=1.0, away_s=0.5)
+    plan = replace(plan, churn=0.3, churn_every_s=1.0, downtime_s=0.5)
     result = Simulation(plan).run()
     assert result.deaths > 3
     assert result.rounds == 41
@@ -159,7 +159,7 @@ def test_workers_die_and_come_back(selection: SelectionKind) -> None:
 def test_steps_computed_together_are_separate_ones_within_rounding(workers: int, pace: dict[str, object]) -> None:
     plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", evaluate_every=2, **pace)
     step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))
-    changes = {"step_s": step_s, "churn": 0.2, "churn_every_s": 0.3, "away_s": 0.1}
+    changes = {"step_s": step_s, "churn": 0.2, "churn_every_s": 0.3, "downtime_s": 0.1}
     separate, together, again = (
         Simulation(replace(plan, **changes, separate=each)).run() for each in (True, False, False)
     )

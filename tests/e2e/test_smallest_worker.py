@@ -20,7 +20,7 @@ from loscar_core.selection.select import SelectionKind, select
 from loscar_core.server.tuning import KINDS
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
-RUN = ["--run-id", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]
+RUN = ["--run-name", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]
 
 
 def official(address: str, model: torch.nn.Linear) -> None:

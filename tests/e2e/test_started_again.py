@@ -25,7 +25,7 @@ class Deployment:
         self._options = ["--server", self.listen, "--task", "tiny_task:Tiny", "--step-time", "2ms", *options]
 
     def server(self, *options: str) -> Server:
-        common = ["--run-id", "mine", "--rounds", "20", "--linger", "1h", "--start-delay", "0s"]
+        common = ["--run-name", "mine", "--rounds", "20", "--linger", "1h", "--start-delay", "0s"]
         return self._processes.server(*common, *options, listen=self.listen)
 
     def worker(self, *options: str) -> Process:
@@ -33,7 +33,7 @@ class Deployment:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept", ["--save-model", "--state"])
+@pytest.mark.parametrize("kept", ["--save-model", "--checkpoint"])
 def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, kept: str) -> None:
     file = tmp_path / "kept"
     ours = Deployment(processes, kept, str(file))
@@ -47,9 +47,9 @@ def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, ke
     assert f"run mine is over: this worker has been there, and {file} stays as it is" in again.err
     second.signal(signal.SIGKILL)
     second.wait()
-    alone = ours.worker("--run-id", "mine")
+    alone = ours.worker("--run-name", "mine")
     assert alone.wait() == 0, "it needs no server for that"
-    assert f"the run of this --run-id is over: this worker has been there, and {file} stays as it is" in alone.err
+    assert f"the run of this --run-name is over: this worker has been there, and {file} stays as it is" in alone.err
     assert file.read_bytes() == content
     if kept == "--save-model":
         assert run_ended_with(file) == first.run_id
@@ -58,12 +58,12 @@ def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, ke
 @pytest.mark.slow
 def test_a_server_that_resumes_a_finished_run_gives_its_model_away(processes: Processes, tmp_path: Path) -> None:
     """With a run folder, too, which is complete: that is no reason to fail."""
-    ours = Deployment(processes, "--save-model", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out"))
-    options = ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume", "--out", str(tmp_path / "out")]
+    ours = Deployment(processes, "--save-model", str(tmp_path / "model.safetensors"), "--output", str(tmp_path / "out"))
+    options = ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume", "--output", str(tmp_path / "out")]
     for _ in range(2):
         server, worker = ours.server(*options), ours.worker()
         assert worker.wait() == 0, worker.err
-        fetch = processes.loscar("fetch", "--server", ours.listen, "--out", str(tmp_path / "fetched.safetensors"))
+        fetch = processes.loscar("fetch", "--server", ours.listen, "--output", str(tmp_path / "fetched.safetensors"))
         assert fetch.wait() == 0, fetch.err
         server.signal(signal.SIGTERM)
         assert server.wait() == 0, server.err
@@ -76,7 +76,7 @@ def test_who_comes_after_the_end_of_its_run_gets_the_final_model(processes: Proc
     server, worker = ours.server(), ours.worker("--save-model", str(tmp_path / "first.safetensors"))
     assert worker.wait() == 0, worker.err
     assert ours.worker().wait() == RunOverError.exit_code
-    assert ours.worker("--run-id", "mine", "--save-model", str(late)).wait() == 0
+    assert ours.worker("--run-name", "mine", "--save-model", str(late)).wait() == 0
     assert late.read_bytes() == (tmp_path / "first.safetensors").read_bytes()
     assert load_file(late)
     server.signal(signal.SIGTERM)

@@ -35,7 +35,7 @@ TOPK = (
     "300ms",
     "--recovery-timeout",
     "1s",
-    "--run-id",
+    "--run-name",
     "largest",
 )
 

@@ -60,7 +60,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--crashes", type=Path, default=Path("fuzz-crashes"), help="inputs that crash or hang go here")
     parser.add_argument("--blind", action="store_true", help="mutations that nothing guides")
     parser.add_argument("--input", type=Path, help="run this one input and nothing else")
-    parser.add_argument("--out", type=Path, help="write the figures here, as JSON")
+    parser.add_argument("--output", type=Path, help="write the figures here, as JSON")
     parser.add_argument("--child", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     args.blind = args.blind or find_spec("atheris") is None
@@ -112,7 +112,7 @@ def supervise(args: argparse.Namespace) -> int:
         complete = p.inputs >= args.runs
         flat = p.blocks <= FLAT * p.blocks_early and (not args.blind or p.peak <= FLAT * p.peak_early)
         met = complete and flat and not crashes and not hangs
-        if args.out is not None:
+        if args.output is not None:
             cells = [
                 ("inputs", f"{p.inputs:,}"),
                 ("seconds", f"{took:.0f}"),
@@ -127,7 +127,7 @@ def supervise(args: argparse.Namespace) -> int:
             ]
             table = {"headings": [c[0] for c in cells], "rows": [[c[1] for c in cells]]}
             result = {"targets": {"crashes": 0, "hangs": 0}, "met": met, "table": table, "machine": _bench.machine()}
-            args.out.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
+            args.output.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
         print(
             f"inputs   {p.inputs} in {took:.0f} s ({p.inputs / max(took, 1e-9):.0f} a second), {how}"
             f"{'' if complete else f'; {args.runs} were wanted'}\n"

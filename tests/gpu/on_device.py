@@ -169,7 +169,7 @@ def test_workers_take_the_device_and_come_back_to_it(processes: Processes, tmp_p
     server, told = processes.server("--min-workers", "2"), tmp_path / "reports"
 
     def start(name: str) -> Process:
-        files = {option: str(tmp_path / f"{name}.{option}") for option in ("state", "save-model")}
+        files = {option: str(tmp_path / f"{name}.{option}") for option in ("checkpoint", "save-model")}
         flags = {"server": server.address, "task": "tiny_task:Normalised", "name": name, **files}
         own = [f"--{option}={value}" for option, value in flags.items()]
         return processes.loscar("worker", *own, cwd=SUPPORT, PRETEND_REPORTS=str(told))

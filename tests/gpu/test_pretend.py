@@ -90,7 +90,7 @@ def test_what_takes_a_gpu_if_there_is_one(kind: str, tests: str, build: Build, t
 @pytest.mark.timeout(600)
 def test_make_test_gpu(build: Build, tmp_path: Path) -> None:
     """All that it runs, with a smaller model."""
-    small = f"--size small --batch 2 --steps 12 --megabytes 0.3 --out {tmp_path / 'found.json'}"
+    small = f"--size small --batch 2 --steps 12 --megabytes 0.3 --output {tmp_path / 'found.json'}"
     reports = reported(build("CUDA"), f"sh gpu/run.sh {small}", tmp_path, 1e-5)
     assert "unordered" not in reports
     ways = json.loads((tmp_path / "found.json").read_text())["ways"]

@@ -928,7 +928,7 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
     folder = tmp_path / "checkpoints"
     listen = f"127.0.0.1:{free_port()}"
     saving = ["--checkpoint-dir", str(folder), "--checkpoint-every", "100ms"]
-    first = processes.server(*FLAGS, *saving, "--run-id", "mine", listen=listen)
+    first = processes.server(*FLAGS, *saving, "--run-name", "mine", listen=listen)
     second = processes.server(*FLAGS, *saving, wait=False)
     worker = Trainee(first, "w")
     worker.train_until(lambda: len(checkpoints_in(folder)) == 3, "checkpoints are written")
@@ -941,7 +941,7 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
     assert anew.wait() == 3
     assert "go on with --resume, or name another folder" in anew.err
     # Not before the other one has ended: it uses the folder for a moment.
-    other_run = processes.server(*FLAGS, *saving, "--resume", "--run-id", "yours", wait=False)
+    other_run = processes.server(*FLAGS, *saving, "--resume", "--run-name", "yours", wait=False)
     assert other_run.wait() == 7
     assert "the checkpoint is of run mine, not yours" in other_run.err
 
@@ -950,8 +950,8 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
     nameless = processes.server(*FLAGS, *saving, "--resume", wait=False)
     assert nameless.wait() == 3
     assert "none of the 3 checkpoints" in nameless.err
-    assert "give --run-id to recover the run from its workers" in nameless.err
-    again = processes.server(*FLAGS, *saving, "--resume", "--run-id", "mine", listen=listen)
+    assert "give --run-name to recover the run from its workers" in nameless.err
+    again = processes.server(*FLAGS, *saving, "--resume", "--run-name", "mine", listen=listen)
     worker.train_until(lambda: worker.session.reconnects == 1, "the worker is back")
     worker.train_until(lambda: status_of(again.address).round > held, "the run goes on where the worker was")
     assert "adopting 1:" in again.err or "adopting 2:" in again.err
@@ -1003,7 +1003,7 @@ def test_a_final_model_is_saved_or_missed(processes: Processes, tmp_path: Path, 
 
 def process_of_another_run(folder: Path) -> None:
     """Embedded, the refusal leaves the folder to others."""
-    options = ServerOptions(checkpoint_dir=folder.with_name("copy"), resume=True, run_id="other")
+    options = ServerOptions(checkpoint_dir=folder.with_name("copy"), resume=True, run_name="other")
     shutil.copytree(folder, folder.with_name("copy"), ignore=shutil.ignore_patterns("lock"))
     try:
         ServerProcess(options)

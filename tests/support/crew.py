@@ -58,7 +58,7 @@ class Crew:
     @property
     def flags(self) -> list[str]:
         """For `loscar server`."""
-        flags = ["--run-id", "crew", "--seed", str(CONFIG.seed), "--density", str(CONFIG.density)]
+        flags = ["--run-name", "crew", "--seed", str(CONFIG.seed), "--density", str(CONFIG.density)]
         flags += ["--local-steps", str(CONFIG.local_steps), "--final-round", CONFIG.final_round.value]
         return [*flags, "--event-log", str(self.folder / "events.jsonl")]
 

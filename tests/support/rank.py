@@ -149,7 +149,7 @@ def errors(server: str) -> None:
     with pytest.raises(loscar.WrongModelError, match=r"0\.weight"):
         loscar.join(server, nn.Sequential(nn.Linear(20 + RANK, 1)))
     with pytest.raises(loscar.WrongRunError):
-        loscar.join(server, model_of(0), run_id=b"another run's id")
+        loscar.join(server, model_of(0), run_name="another")
 
     model = Ddp(model_of(0))
     session = loscar.join(server, model, name="again")
@@ -199,7 +199,7 @@ def shares(server: str) -> None:
             model(x.to(DEVICE)).sum().backward()
             torch.optim.SGD(model.parameters(), lr=0.1).step()
 
-    with pytest.raises(loscar.ConfigError, match="several processes"), loscar.attach(server, share_data=True):
+    with pytest.raises(loscar.ConfigError, match="several processes"), loscar.attach(server, split_data=True):
         train_once()
 
 

@@ -83,7 +83,7 @@ def own_loop(kind: str, server: str, model: Book, name: str) -> None:
 
 def script(server: str, model: Book, name: str) -> None:
     """It knows nothing of the run, but for the first line."""
-    with loscar.attach(server, name=name, share_data=True) as run:
+    with loscar.attach(server, name=name, split_data=True) as run:
         optimizer, data = torch.optim.SGD(model.parameters(), lr=1e-3), DataLoader(NUMBERS, 4, True, num_workers=2)  # type: ignore[arg-type]
         while not run.finished:
             for batch in data:
@@ -100,7 +100,7 @@ def trainer(server: str, model: Book, name: str) -> None:
     quiet: dict[str, Any] = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no"}
     size: dict[str, Any] = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
     arguments = TrainingArguments(num_train_epochs=10**5, use_cpu=True, **size, **quiet)
-    with LoscarCallback(server, name=name, share_data=True) as callback:
+    with LoscarCallback(server, name=name, split_data=True) as callback:
         Trainer(model, arguments, train_dataset=NUMBERS, callbacks=[callback]).train()  # type: ignore[arg-type]
 
 
@@ -122,7 +122,7 @@ def lightning(server: str, model: Book, name: str) -> None:
             return torch.optim.SGD(self.parameters(), lr=1e-3)
 
     quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
-    callback = LoscarCallback(server, name=name, share_data=True)
+    callback = LoscarCallback(server, name=name, split_data=True)
     loader: Any = DataLoader(NUMBERS, 4, shuffle=True, num_workers=2)  # type: ignore[arg-type]
     Trainer(accelerator="cpu", devices=1, max_epochs=-1, callbacks=[callback], **quiet).fit(Module(), loader)
 

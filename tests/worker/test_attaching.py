@@ -65,7 +65,7 @@ def test_scripts_join_by_words_before_their_command(processes: Processes, script
     """They read no data in vain once the run is over, test with all of it, and save the run's model."""
     server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
     files = [tmp_path / f"{seed}.pt" for seed in range(2)]
-    words = ("worker", "--join", server.address, "--share-data", "--", sys.executable, str(script))
+    words = ("worker", "--join", server.address, "--split-data", "--", sys.executable, str(script))
     workers = [processes.loscar(*words, str(file), str(seed), "300") for seed, file in enumerate(files)]
     for worker in workers:
         assert worker.wait() == 0, worker.err
@@ -152,9 +152,9 @@ def test_a_command_without_training_and_options_that_do_not_go_with_one(processe
     wrong = processes.loscar("worker", "--lr", "0.1", "--", "true")
     assert wrong.wait() == ConfigError.exit_code
     assert "--lr concerns LOSCAR's own tasks" in wrong.err
-    alone = processes.loscar("worker", "--share-data")
+    alone = processes.loscar("worker", "--split-data")
     assert alone.wait() == ConfigError.exit_code
-    assert "--share-data concerns a command" in alone.err
+    assert "--split-data concerns a command" in alone.err
     unused = processes.loscar("worker", "--metrics", "127.0.0.1:0", "--", "true")
     assert unused.wait() == ConfigError.exit_code
     assert "--metrics concerns LOSCAR's own tasks" in unused.err
@@ -167,7 +167,7 @@ def test_a_script_without_a_data_loader_ends_with_the_run(processes: Processes, 
     script.write_text(SCRIPT.replace("in loader:", "in iter(lambda: (x, x[:, :2]), None):"))
     server = processes.server("--min-workers", "1", "--rounds", "5", "--linger", "100s")
     command = sys.executable, str(script), str(tmp_path / "m"), "0", "1"
-    worker = processes.loscar("worker", "--join", server.address, "--stop", "--", *command)
+    worker = processes.loscar("worker", "--join", server.address, "--exit-on-finish", "--", *command)
     assert worker.wait() == 0, worker.err
     assert "Traceback" not in worker.err
     assert status_of(server.address).phase == "finished"
@@ -214,7 +214,7 @@ def test_models_that_were_given_up_do_not_join(processes: Processes) -> None:
     del tried
     model = nn.Linear(3, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
-    with loscar.attach(server.address, stop=True) as run:
+    with loscar.attach(server.address, exit_on_finish=True) as run:
         while True:
             model(torch.randn(2, 3)).mean().backward()
             optimizer.step()
@@ -337,7 +337,7 @@ def test_a_block_is_left_when_the_run_is_over(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = Adam(model.parameters())
-    with loscar.attach(server.address, stop=True) as run:
+    with loscar.attach(server.address, exit_on_finish=True) as run:
         while True:
             model(torch.randn(2, 3)).mean().backward()
             optimizer.step()
@@ -408,7 +408,7 @@ def unshuffled() -> None:
     ],
 )
 def test_what_cannot_be_attached_is_refused(act: object, message: str) -> None:
-    with pytest.raises(ConfigError, match=message), loscar.attach("127.0.0.1:1", share_data=act is unshuffled):
+    with pytest.raises(ConfigError, match=message), loscar.attach("127.0.0.1:1", split_data=act is unshuffled):
         act()  # type: ignore[operator]
 
 
@@ -428,7 +428,7 @@ def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:
 
 @pytest.fixture
 def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
-    """A function that takes one step within `attach(share_data=True)`."""
+    """A function that takes one step within `attach(split_data=True)`."""
     server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(4, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
@@ -438,7 +438,7 @@ def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
         optimizer.step()
         optimizer.zero_grad()
 
-    with loscar.attach(server.address, share_data=True):
+    with loscar.attach(server.address, split_data=True):
         yield step
     assert status_of(server.address).epochs > 0, "the server has assigned data"
 
@@ -477,7 +477,7 @@ def test_unshuffled_training_beside_shuffled_validation_is_reported(
     server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(4, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
-    with loscar.attach(server.address, share_data=True):
+    with loscar.attach(server.address, split_data=True):
         list(indexed_loader(8, 4))
         for _ in range(101):
             optimizer.step()

@@ -204,8 +204,8 @@ def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, light
 
     server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
-    saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_last=True, every_n_epochs=1000)
-    callback = LoscarCallback(server.address, name="lightning", share_data=True)
+    saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_local_model=True, every_n_epochs=1000)
+    callback = LoscarCallback(server.address, name="lightning", split_data=True)
     scheduler = loscar.schedule(module.configure_optimizers(), callback, shape="linear", warm_up=0, lowest=0)
     schedule = {"scheduler": scheduler, "interval": "step"}
     module.configure_optimizers = lambda: {"optimizer": scheduler.optimizer, "lr_scheduler": schedule}
@@ -435,7 +435,7 @@ def test_huggingface_with_the_runs_own_number_of_steps(processes: Processes, hug
 
     server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
     model, other = Net(), Net(1)
-    callback = LoscarCallback(server.address, name="huggingface", share_data=True)
+    callback = LoscarCallback(server.address, name="huggingface", split_data=True)
     with beside(server, other, other, step_s=0.03):
         huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=40).train()
     assert model.vector().tobytes() == other.vector().tobytes()

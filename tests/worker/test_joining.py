@@ -24,20 +24,20 @@ from loscar_worker.training_half import Pace, cycle_of
 pytestmark = pytest.mark.timeout(100)
 
 
-def test_run_id_is_a_name_or_the_id_of_a_session(processes: Processes) -> None:
-    server = processes.server("--min-workers", "1", "--run-id", "first")
-    by_name = loscar.join(server.address, nn.Linear(2, 1), name="a", run_id="first")
+def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--run-name", "first")
+    by_name = loscar.join(server.address, nn.Linear(2, 1), name="a", run_name="first")
     by_name.close()
-    loscar.join(server.address, nn.Linear(2, 1), name="b", run_id=by_name.run_id).close()
+    loscar.join(server.address, nn.Linear(2, 1), name="b", run_name=by_name.run_id).close()
     with pytest.raises(WrongRunError, match="holds run first"):
-        loscar.join(server.address, nn.Linear(2, 1), run_id="second")
+        loscar.join(server.address, nn.Linear(2, 1), run_name="second")
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"run_id": b"short"},
-        {"run_id": 7},
+        {"run_name": b"short"},
+        {"run_name": 7},
         {"name": 7},
         {"slot": "0"},
         {"slot": -1},

@@ -23,12 +23,12 @@ with loscar.join(sys.argv[1], torch.nn.Linear(3, 2)) as session, tqdm(mininterva
 @pytest.mark.timeout(200)
 def test_a_lost_connection_and_its_return_are_seen_beside_a_progress_bar(processes: Processes) -> None:
     pytest.importorskip("tqdm")
-    first = processes.server("--min-workers", "1", "--run-id", "seen")
+    first = processes.server("--min-workers", "1", "--run-name", "seen")
     script = processes.python("-c", SCRIPT, first.address)
     script.says("it/s")
     first.signal(signal.SIGKILL)
     script.says("training on, reconnecting")
-    processes.server("--run-id", "seen", listen=first.address)
+    processes.server("--run-name", "seen", listen=first.address)
     assert script.wait() == 0, script.err
     shown = [line.rpartition("\r")[2] for line in script.err.split("\n")]
     assert [line.split()[0] for line in shown if "connect" in line] == ["connection", "connected"], shown

@@ -222,7 +222,7 @@ def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
     found = []
     for churn in (0.0, 0.34):
         plan = SimulationPlan(
-            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=churn, churn_every_s=0.4, away_s=0.1
+            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=churn, churn_every_s=0.4, downtime_s=0.1
         )
         result = Simulation(plan).run()
         counts = result.contributions
@@ -242,7 +242,7 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
         "mixvr:budget=4,schedule=fixed",
         "--min-workers",
         "3",
-        "--run-id",
+        "--run-name",
         "r",
         "--worker-timeout",
         "4s",

@@ -17,7 +17,7 @@ def test_the_paper_s_experiments_run(tiny_data: Path, tmp_path: Path, monkeypatc
     rows = [f"{'+1' if a > 60 else '-1'} {a}:1 {b}:1" for a, b in np.sort(rng.integers(1, 124, (400, 2))) if a < b]
     (tiny_data / "a9a").write_text("\n".join(rows))
     out = tmp_path / "paper.json"
-    flags = ["--only", "main", "--seeds", "0", "--data-dir", str(tiny_data), "--out", str(out)]
+    flags = ["--only", "main", "--seeds", "0", "--data-dir", str(tiny_data), "--output", str(out)]
     monkeypatch.setattr(sys, "argv", ["paper.py", *flags])
     assert paper.main() == 0
     (losses,) = json.loads(out.read_text())["mean_loss"].values()

@@ -56,7 +56,7 @@ def train(server: Server, model: nn.Module, name: str) -> None:
 
 
 def fetch(processes: Processes, server: Server, source: Path, out: Path) -> str:
-    done = processes.loscar("fetch", "--server", server.address, "--config-from", str(source), "--out", str(out))
+    done = processes.loscar("fetch", "--server", server.address, "--config-from", str(source), "--output", str(out))
     return "" if done.wait() == 0 else done.err
 
 

@@ -34,7 +34,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     """Two fast workers and a slow one, some of which die and are replaced."""
     config = RunConfig(local_steps=3, overlap_steps=2, density=0.3, **end)
     links, step_s = parse_links("rtt=20ms", 3), (0.2, 0.2, 0.5)
-    more: dict[str, Any] = {"churn": 0.3, "churn_every_s": 15.0, "away_s": 2.0}
+    more: dict[str, Any] = {"churn": 0.3, "churn_every_s": 15.0, "downtime_s": 2.0}
     seen: dict[object, list[float]] = defaultdict(list)
     spread: list[float] = []
 

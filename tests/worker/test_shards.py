@@ -24,7 +24,7 @@ from loscar_worker.session import Session
 
 pytestmark = pytest.mark.timeout(100)
 
-COMMON = ("--run-id", "spread", "--start-delay", "300ms", "--recovery-timeout", "1s")
+COMMON = ("--run-name", "spread", "--start-delay", "300ms", "--recovery-timeout", "1s")
 
 
 class Trainer:
@@ -112,7 +112,7 @@ def final_of(processes: Processes, count: int) -> tuple[np.ndarray, list[Session
         "0",
     )
     if count == 1:
-        servers = [processes.server("--run-id", "whole", "--min-workers", "2", *flags, "--rounds", "5")]
+        servers = [processes.server("--run-name", "whole", "--min-workers", "2", *flags, "--rounds", "5")]
     else:
         servers = start(processes, count, *flags, workers=2, ending=("--rounds", "5"))
     trainers = {f"w{i}": Trainer(i) for i in range(2)}
@@ -264,7 +264,7 @@ def test_servers_in_the_wrong_order_or_number(processes: Processes) -> None:
     ):
         with pytest.raises(WrongRunError, match=what):
             loscar.join(addresses(wrong), model, name="w")
-    stranger = processes.server("--run-id", "another", "--shard", "1/2", "--min-workers", "1")
+    stranger = processes.server("--run-name", "another", "--shard", "1/2", "--min-workers", "1")
     with pytest.raises(WrongRunError, match="this server holds run"):
         loscar.join(addresses([servers[0], stranger]), model, name="w")
 
@@ -284,12 +284,12 @@ def test_a_model_with_fewer_values_than_shards_is_refused() -> None:
 @pytest.mark.parametrize(
     ("flags", "what"),
     [
-        (("--shard", "2/2", "--run-id", "r", "--min-workers", "1"), "there is no shard 2 of 2"),
-        (("--shard", "half", "--run-id", "r", "--min-workers", "1"), "not of the form K/N"),
-        (("--shard", "0/2", "--min-workers", "1"), "--shard needs --run-id and --min-workers"),
-        (("--shard", "0/2", "--run-id", "r"), "--shard needs --run-id and --min-workers"),
+        (("--shard", "2/2", "--run-name", "r", "--min-workers", "1"), "there is no shard 2 of 2"),
+        (("--shard", "half", "--run-name", "r", "--min-workers", "1"), "not of the form K/N"),
+        (("--shard", "0/2", "--min-workers", "1"), "--shard needs --run-name and --min-workers"),
+        (("--shard", "0/2", "--run-name", "r"), "--shard needs --run-name and --min-workers"),
         (
-            ("--shard", "1/2", "--run-id", "r", "--min-workers", "1", "--rounds", "3"),
+            ("--shard", "1/2", "--run-name", "r", "--min-workers", "1", "--rounds", "3"),
             "only shard 0 says when a run ends",
         ),
     ],
@@ -324,7 +324,7 @@ def test_the_model_of_all_shards_is_fetched(processes: Processes, tmp_path: Path
     out = tmp_path / "model.safetensors"
     nowhere = "127.0.0.1:1"
     text = f"{nowhere},{servers[0].address};{servers[1].address}"
-    done = processes.loscar("fetch", "--server", text, "--out", str(out))
+    done = processes.loscar("fetch", "--server", text, "--output", str(out))
     assert done.wait() == 0, done.err
     found = load_file(out)
     model = trainers["w0"].model.state_dict()
@@ -332,7 +332,7 @@ def test_the_model_of_all_shards_is_fetched(processes: Processes, tmp_path: Path
     for name, values in found.items():
         assert np.array_equal(values, model[name].numpy()), name
     for wrong, code in ((f"{servers[1].address};{servers[0].address}", 7), (servers[0].address, 7), (nowhere, 4)):
-        done = processes.loscar("fetch", "--server", wrong, "--out", str(tmp_path / "no"))
+        done = processes.loscar("fetch", "--server", wrong, "--output", str(tmp_path / "no"))
         assert done.wait() == code, done.err
     assert not (tmp_path / "no").exists()
 

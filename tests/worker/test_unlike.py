@@ -101,7 +101,7 @@ def require_equal(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
 
 def test_unlike_machines_end_with_one_model(processes: Processes) -> None:
     """So does a machine that comes in the middle of the run, after another server took over."""
-    flags = ("--run-id", "unlike", "--min-workers", "2", "--recovery-timeout", "2s")
+    flags = ("--run-name", "unlike", "--min-workers", "2", "--recovery-timeout", "2s")
     server = processes.server(*flags)
     workers = [Worker(machine) for machine in range(3)]
     begun = [threading.Event() for _ in workers]
@@ -135,7 +135,7 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
     worker = Worker(0)
     final = worker.train(server.address)
     out = tmp_path / "model.safetensors"
-    assert processes.loscar("fetch", "--server", server.address, "--out", str(out)).wait() == 0
+    assert processes.loscar("fetch", "--server", server.address, "--output", str(out)).wait() == 0
     saved = load_file(out)
     require_equal(saved, final)
     lacking = worker.model.load_state_dict(saved, strict=False)
@@ -145,7 +145,7 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
 
 def test_a_saved_worker_comes_back_with_what_training_changed(processes: Processes) -> None:
     """Also where that is a frozen parameter, as in a teacher that follows its student."""
-    server = processes.server("--run-id", "again", "--min-workers", "1")
+    server = processes.server("--run-name", "again", "--min-workers", "1")
     worker = Worker(0)
     with loscar.join(server.address, worker.model, name="w") as session:
         for _ in range(20):

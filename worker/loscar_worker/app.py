@@ -50,16 +50,16 @@ log = logging.getLogger("loscar.worker")
 DURATIONS_KEPT = 8192
 
 EXTENSION_TIMEOUT_S = 3.0
-"""How long a worker that has the final model of its --run-id looks for a server that continues the run."""
+"""How long a worker that has the final model of its --run-name looks for a server that continues the run."""
 
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
 
-OUTPUTS = ("result", "rounds_log", "save_model", "save_last", "state", "evaluation")
+OUTPUTS = ("result", "rounds_log", "save_model", "save_local_model", "checkpoint", "evaluation")
 """Options that name an output file."""
 
 JOINING = (
-    *("token", "name", "slot", "run_id", "local_steps", "sync_interval_s", "overlap_steps"),
+    *("token", "name", "slot", "local_steps", "sync_interval_s", "overlap_steps"),
     *("tls_ca", "tls_cert", "tls_key", "insecure", "connect_timeout_s", "server_timeout_s"),
 )
 """Options that are passed on to `loscar.join`."""
@@ -179,7 +179,7 @@ def run_worker(
     _check_outputs(options)
     if options.threads is not None:
         torch.set_num_threads(options.threads)
-    saved = load_state(options.state)
+    saved = load_state(options.checkpoint)
     over = b"" if saved is None else bytes.fromhex(saved.get("over", ""))
     if over:
         saved = None
@@ -192,7 +192,7 @@ def run_worker(
     stopper.install()
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
     # Checked here, before this worker takes a slot in the run.
-    partition(task.labels(), options.partition, options.workers, options.slot or 0, options.seed)
+    partition(task.labels(), options.partition, options.num_partitions, options.slot or 0, options.seed)
     model = task.make_model(options.seed).to(choose_device(options.device))
     task.make_optimizer(model)  # torch's first one imports its compiler for seconds: before the run, not in it
     books = None if books_of is None else books_of(model, None if saved is None else saved["books"])
@@ -201,7 +201,7 @@ def run_worker(
         session = stopper.join(lambda: _join(options, model, saved, over, metrics, books))
     except (ConnectError, WrongRunError) as error:
         if has_seen_end:
-            return _stay_away(options, "the run of this --run-id is over: this worker has been there")
+            return _stay_away(options, "the run of this --run-name is over: this worker has been there")
         if not (isinstance(error, RunOverError) and error.been_there):
             raise  # it has come for another run than the one that this server still has
         return _stay_away(options, str(error))
@@ -210,26 +210,26 @@ def run_worker(
         trainer = Trainer(task, model, session.method, batches)
         if saved is not None:
             _load_optimizer(options, trainer.optimizer, saved)
-            log.info("%s goes on from %s after %d steps", session.name, options.state, session.steps)
+            log.info("%s goes on from %s after %d steps", session.name, options.checkpoint, session.steps)
         if metrics is not None:
             metrics.joined(session)
-        if options.save_last is not None:
+        if options.save_local_model is not None:
             session.keep_last()
         if on_join is not None:
             on_join(session)
         log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
-        saver = StateSaver(options.state, options.state_every_s, session, trainer.optimizer, batches, books)
+        saver = StateSaver(options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, books)
         _train(session, model, trainer, timer, stopper, saver)
         if not session.finished:
             saver.save()
-            if options.parting_s > 0:
-                if not session.part(options.parting_s):
-                    log.info("left after %g s; the last progress was not sent", options.parting_s)
+            if options.drain_timeout_s > 0:
+                if not session.part(options.drain_timeout_s):
+                    log.info("left after %g s; the last progress was not sent", options.drain_timeout_s)
                 saver.save()
     final_of = session.end_marker if session.finished else ""
     for output, values, run in (
         ("save_model", session.live_values, final_of),
-        ("save_last", session.last_values, ""),
+        ("save_local_model", session.last_values, ""),
     ):
         if getattr(options, output) is not None:
             with _writing(options, output) as path:
@@ -237,9 +237,9 @@ def run_worker(
                 size = found.size - layout.statistics_size
                 save_model(path, layout, found[:size], found[size:], run)
             log.info("saved the model in %s", path)
-    if final_of and options.state is not None:  # after the model, which would be lost if this were all there is
-        with _expendable(options, "state"):
-            write_state(options.state, {"over": final_of})
+    if final_of and options.checkpoint is not None:  # after the model, which would be lost if this were all there is
+        with _expendable(options, "checkpoint"):
+            write_state(options.checkpoint, {"over": final_of})
     if options.result is not None:
         with _expendable(options, "result"):
             write_json(options.result, figures(session, timer))
@@ -248,8 +248,8 @@ def run_worker(
 
 def _stay_away(options: WorkerOptions, why: str) -> int:
     """Whoever starts everything again after the end, as container engines do, must not replace the final model."""
-    kept = options.save_model or options.state
-    log.info("%s, and %s stays as it is. For another run name it anew (--run-id), or move that file away", why, kept)
+    kept = options.save_model or options.checkpoint
+    log.info("%s, and %s stays as it is. For another run name it anew (--run-name), or move that file away", why, kept)
     return 0
 
 
@@ -297,7 +297,7 @@ def _load_optimizer(options: WorkerOptions, optimizer: torch.optim.Optimizer, sa
     try:
         optimizer.load_state_dict(saved["optimizer"])
     except (AttributeError, LookupError, TypeError, ValueError) as error:
-        raise ConfigError(f"--state {options.state} does not fit --task {options.task}: {error}") from None
+        raise ConfigError(f"--checkpoint {options.checkpoint} does not fit --task {options.task}: {error}") from None
     for group, settings in zip(getattr(optimizer, "param_groups", []), current, strict=True):
         for name, value in settings.items():
             if group.get(name) != value:
@@ -354,6 +354,7 @@ def _join(
         options.servers,
         model,
         **{name: getattr(options, name) for name in JOINING},
+        run_name=options.run_id.hex(),
         on_round=on_round if told else None,
         on_evaluation=None if options.evaluation is None else on_evaluation,
         state=None if saved is None else saved["session"],
@@ -367,7 +368,7 @@ def _join(
 
 def _batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> Batches:
     slot = session.slot
-    indices = partition(task.labels(), options.partition, options.workers, slot, options.seed)
+    indices = partition(task.labels(), options.partition, options.num_partitions, slot, options.seed)
     # A worker that takes over a slot later must not repeat the data order of the slot's first worker.
     incarnation = 0 if session.joined_at_start else int.from_bytes(session.engine.incarnation[:4], "little")
     kept = None if saved is None else saved["batches"]

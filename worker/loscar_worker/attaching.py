@@ -76,19 +76,19 @@ class Attached:
         self,
         servers: str | Sequence[str] | None,
         *,
-        stop: bool,
-        share_data: bool,
+        exit_on_finish: bool,
+        split_data: bool,
         options: dict[str, Any],
         joined: Path | None = None,
     ) -> None:
         self.session: Session | None = None
-        self._servers, self._stop, self._options, self._joined = servers, stop, options, joined
+        self._servers, self._exit_on_finish, self._options, self._joined = servers, exit_on_finish, options, joined
         self._counted: Optimizer | None = None
         self._beside: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # see `_meet`
         self._strangers: WeakSet[Optimizer] = WeakSet()  # which train what is not averaged
         self._averaged: set[int] = set()  # the parameters' ids
         self._data = _TrainingData(self._is_over)
-        self._shared = SharedLoaders(lambda: self.session) if share_data else None
+        self._shared = SharedLoaders(lambda: self.session) if split_data else None
         self._sharing = ExitStack()
 
     @property
@@ -130,7 +130,7 @@ class Attached:
             self._data.trained()
             if self._shared is not None and self.session.steps == SPLIT_CHECK_STEP:
                 self._shared.warn_if_unused()
-            if self._stop and self.session.finished:
+            if self._exit_on_finish and self.session.finished:
                 raise RunOver
 
     def _is_over(self) -> bool:
@@ -204,7 +204,11 @@ class Attached:
 
 
 def attach(
-    servers: str | Sequence[str] | None = None, *, stop: bool = False, share_data: bool = False, **options: Any
+    servers: str | Sequence[str] | None = None,
+    *,
+    exit_on_finish: bool = False,
+    split_data: bool = False,
+    **options: Any,
 ) -> Attached:
     """Within this block the first model that a PyTorch optimizer trains joins a run, and each step counts.
 
@@ -217,9 +221,9 @@ def attach(
 
     Args:
         servers: as for `join`; by default the environment's LOSCAR_JOIN.
-        stop: leave the block as soon as the run is over, also if the training reads no `DataLoader`. What the library
-            does after its loop is left out then.
-        share_data: all machines have the same data, and each trains its share: what a `DataLoader` with `shuffle=True`
+        exit_on_finish: leave the block as soon as the run is over, also if the training reads no `DataLoader`.
+            What the library does after its loop is left out then.
+        split_data: all machines have the same data, and each trains its share: what a `DataLoader` with `shuffle=True`
             reads. See `Session.batches`.
         options: further arguments of `join`.
 
@@ -228,7 +232,7 @@ def attach(
             parameters that the optimizer trains, or there are no data to share.
         LoscarError: at any step, as `join` and `Session.step`.
     """
-    return Attached(servers, stop=stop, share_data=share_data, options=options)
+    return Attached(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
 
 
 def _alive(kind: type[T]) -> list[T]:

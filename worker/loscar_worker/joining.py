@@ -42,8 +42,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("loscar.worker")
 
-RUN_ID_BYTES = 16
-
 _default_names: dict[tuple[str, str], Callable[[], Session | None] | None] = {}
 """The sessions of this process that have a default name, by servers and name; None while a session is joining."""
 
@@ -77,13 +75,11 @@ def _reserve_default_name(servers: str) -> str:
         return name
 
 
-def _parse_run_id(run_id: str | bytes | None) -> bytes:
-    """Return the 16 bytes of a run's id, or no bytes for any run. Raises ConfigError for another type or length."""
-    if isinstance(run_id, str) and run_id:
-        return run_id_bytes(run_id)
-    if run_id in (None, "", b"") or (isinstance(run_id, bytes) and len(run_id) == RUN_ID_BYTES):
-        return run_id if isinstance(run_id, bytes) else b""
-    raise ConfigError(f"run_id must be the server's --run-id or a `Session.run_id`, got {run_id!r}")
+def _parse_run_name(run_name: str | None) -> bytes:
+    """Return the 16-byte id of the named run, or no bytes for any run. Raises ConfigError if the name is no string."""
+    if run_name is not None and not isinstance(run_name, str):
+        raise ConfigError(f"run_name must be the server's --run-name or a `Session.run_id`, got {run_name!r}")
+    return run_id_bytes(run_name) if run_name else b""
 
 
 def _check_types(**arguments: tuple[object, Any]) -> None:
@@ -100,7 +96,7 @@ def join(
     token: str | None = None,
     name: str | None = None,
     slot: int | None = None,
-    run_id: str | bytes | None = None,
+    run_name: str | None = None,
     over: bytes = b"",
     local_steps: int | str | None = None,
     sync_interval_s: float | None = None,
@@ -136,8 +132,8 @@ def join(
         token: the run's token; defaults to the environment's LOSCAR_TOKEN.
         name: this worker's name, unique in the run; defaults to host and process id.
         slot: a fixed place in the sums, or None for the smallest free one.
-        run_id: the server's `--run-id` or a `Session.run_id`, to insist on one run. If it is over, the model gets its
-            final values, and the session is finished at once.
+        run_name: the server's `--run-name` or a `Session.run_id`, to insist on one run. If it is over, the model gets
+            its final values, and the session is finished at once.
         over: the bytes of a `Session.end_marker` that this worker has seen: that run is not joined again, even if a
             server that has lost its memory begins it anew.
         local_steps, sync_interval_s, overlap_steps: see `Pace`.
@@ -184,7 +180,7 @@ def join(
     )
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
-    wanted_run = _parse_run_id(run_id)
+    wanted_run = _parse_run_name(run_name)
     targets_of = parse_servers(servers)
     security = ClientSecurity(
         token if token is not None else os.environ.get("LOSCAR_TOKEN"),

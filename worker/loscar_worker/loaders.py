@@ -182,7 +182,7 @@ class SharedLoaders:
         if not self._has_loader:
             if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
                 raise no_shares()
-            raise ConfigError("share_data has nothing to share: no DataLoader shuffles a data set").with_hint(
+            raise ConfigError("split_data has nothing to share: no DataLoader shuffles a data set").with_hint(
                 "give it shuffle=True; streams are shared by session.units() (docs/own-model.md)"
             )
 

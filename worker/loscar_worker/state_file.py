@@ -66,7 +66,7 @@ class StateSaver:
             write_state(self._path, state)
         except OSError as error:
             reason = error.strerror or error
-            log.error("--state %s cannot be written: %s; what was saved before is untouched", self._path, reason)
+            log.error("--checkpoint %s cannot be written: %s; what was saved before is untouched", self._path, reason)
         else:
             log.info("saved the worker's state in %s after %d steps", self._path, self._session.steps)
         self._saved_at = time.monotonic()
@@ -91,9 +91,9 @@ def load_state(path: Path | None) -> dict[str, Any] | None:
         with zipfile.ZipFile(path) as file:  # torch does not verify the checksums that it writes
             state: object = None if file.testzip() else torch.load(path, weights_only=True)
     except OSError as error:
-        raise ConfigError(f"--state {path} cannot be read: {error.strerror or error}") from None
+        raise ConfigError(f"--checkpoint {path} cannot be read: {error.strerror or error}") from None
     except Exception:  # torch may raise any error for a foreign file
         state = None
     if isinstance(state, dict) and ({"session", "optimizer", "batches"} <= state.keys() or state.keys() == {"over"}):
         return state
-    raise ConfigError(f"--state {path} is not a worker's state, or damaged: without it, a new worker joins")
+    raise ConfigError(f"--checkpoint {path} is not a worker's state, or damaged: without it, a new worker joins")

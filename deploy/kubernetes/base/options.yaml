@@ -8,7 +8,7 @@ metadata:
 data:
   # The name of the run: a server that comes back, with its checkpoints or without, is recognised by it. Each run has
   # folders of its own.
-  LOSCAR_RUN_ID: loscar
+  LOSCAR_RUN_NAME: loscar
   LOSCAR_DENSITY: auto
   LOSCAR_SYNC_INTERVAL: auto
   LOSCAR_ROUNDS: "2000"
@@ -19,7 +19,7 @@ data:
   LOSCAR_PARTITION: iid
   LOSCAR_DEVICE: auto
   LOSCAR_THREADS: "1"
-  LOSCAR_STATE_EVERY: 30s
+  LOSCAR_WORKER_CHECKPOINT_EVERY: 30s
   # Further options of each command, split at spaces; the last one of its kind counts.
   LOSCAR_SERVER_ARGS: ""
   LOSCAR_WORKER_ARGS: ""

@@ -64,8 +64,8 @@ spec:
             - server
             - --listen
             - 0.0.0.0:50051
-            - --run-id
-            - $(LOSCAR_RUN_ID)
+            - --run-name
+            - $(LOSCAR_RUN_NAME)
             - --density
             - $(LOSCAR_DENSITY)
             - --sync-interval
@@ -75,7 +75,7 @@ spec:
             - --seed
             - $(LOSCAR_SEED)
             - --checkpoint-dir
-            - /var/lib/loscar/checkpoints/$(LOSCAR_RUN_ID)
+            - /var/lib/loscar/checkpoints/$(LOSCAR_RUN_NAME)
             - --checkpoint-every
             - $(LOSCAR_CHECKPOINT_EVERY)
             - --resume

@@ -74,8 +74,8 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - worker
-            - --run-id
-            - $(LOSCAR_RUN_ID)
+            - --run-name
+            - $(LOSCAR_RUN_NAME)
             - --task
             - $(LOSCAR_TASK)
             - --partition
@@ -86,8 +86,8 @@ spec:
             - $(LOSCAR_THREADS)
             - --connect-timeout
             - 5m
-            - --state-every
-            - $(LOSCAR_STATE_EVERY)
+            - --checkpoint-every
+            - $(LOSCAR_WORKER_CHECKPOINT_EVERY)
             - --log-format
             - json
           envFrom:
@@ -96,10 +96,10 @@ spec:
           env:
             - name: LOSCAR_SECURITY
               value: --token-file /etc/loscar/token --insecure
-            - name: LOSCAR_STATE_DIR
-              value: /var/lib/loscar/states/$(LOSCAR_RUN_ID)
+            - name: LOSCAR_WORKER_CHECKPOINT_DIR
+              value: /var/lib/loscar/states/$(LOSCAR_RUN_NAME)
             - name: LOSCAR_MODEL_DIR
-              value: /var/lib/loscar/models/$(LOSCAR_RUN_ID)
+              value: /var/lib/loscar/models/$(LOSCAR_RUN_NAME)
             - name: LOSCAR_ARGS
               valueFrom:
                 configMapKeyRef:

@@ -361,7 +361,7 @@ def add_machines(parser: ArgumentParser, *, link: bool = True) -> None:
 def add_writers(parser: ArgumentParser) -> None:
     """The options for writers of figures."""
     parser.add_argument(
-        "--writer",
+        "--report-to",
         choices=["tensorboard", "wandb"],
         action="append",
         help="hand the figures to TensorBoard or Weights & Biases as well; may be given twice",

@@ -150,7 +150,7 @@ def cases_of(
             for density in densities:
                 for variant in (*variants[turn:], *variants[:turn]):
                     name = f"link{place}-density{density}-seed{seed}-{_SPECIAL.sub('-', variant)}"
-                    own = {"density": density, "link": link, "seed": str(seed), "out": out / "runs" / name}
+                    own = {"density": density, "link": link, "seed": str(seed), "output": out / "runs" / name}
                     own |= _fastest_machine(common, link) if variant == ALONE else settings[variant]
                     cases.append(Case(variant, density, link, seed, name, Namespace(**{**vars(common), **own})))
     return cases
@@ -210,7 +210,7 @@ def run_all(
             raise type(error)(f"{case.name}: {error}") from None
         if stopped == "interrupted":
             raise InterruptedRunError(f"interrupted in {case.name}; the runs before it are complete")
-        yield row_of(case, load_run(case.args.out, case.variant), target_loss, stopped)
+        yield row_of(case, load_run(case.args.output, case.variant), target_loss, stopped)
 
 
 def row_of(case: Case, run: RunData, target_loss: float | None, stopped: str) -> Row:
@@ -329,12 +329,12 @@ def new_folder(path: Path) -> None:
     """
     for held, what in (("runs", "a comparison"), ("compare.json", "a comparison"), ("config.toml", "a run")):
         if (path / held).exists():
-            raise ConfigError(f"--out {path} holds {what} already: give another folder")
+            raise ConfigError(f"--output {path} holds {what} already: give another folder")
     try:
         path.mkdir(parents=True, exist_ok=True)
         (path / "runs").mkdir()
     except OSError as error:
-        raise ConfigError(f"--out {path} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"--output {path} cannot be written: {error.strerror or error}") from None
 
 
 def write_csv(path: Path, rows: Sequence[Row]) -> None:

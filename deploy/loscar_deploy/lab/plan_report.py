@@ -64,7 +64,7 @@ def commands(plan: Plan, place: Place) -> dict[str, Any]:
         listen += [] if host == "0.0.0.0" else ["--advertise", host]
     count = str(plan.question.workers)
     server = ["loscar", "server", *listen, "--min-workers", count, *options]
-    worker = ["loscar", "worker", *joined, "--task", place.task, "--workers", count]
+    worker = ["loscar", "worker", *joined, "--task", place.task, "--num-partitions", count]
     slots = [[*worker, "--name", f"w{i}", "--slot", str(i)] for i in range(plan.question.workers)]
     attempt = ["loscar", "run", "--task", place.task, "--workers", count, "--link", place.link]
     attempt += ["--step-time", place.step_time, "--slowdown", place.slowdown or "1", *options]

@@ -101,7 +101,7 @@ def write_report(runs: Sequence[RunData], folder: Path) -> dict[str, Any]:
         files = {name: plots.save(figure, folder / f"{name}.png") for name, figure in figures.items()}
         write_whole(page, page_of(runs, files))
     except OSError as error:
-        raise ConfigError(f"--out {folder} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"--output {folder} cannot be written: {error.strerror or error}") from None
     written = {"page": str(page), "timeline": str(timeline), "figures": [str(p) for p in files.values()]}
     return {**written, "runs": [_told(run, runs) for run in runs]}
 

@@ -16,7 +16,7 @@ from typing import Any
 from loscar_core.errors import ConfigError, DataMissingError
 from loscar_deploy.common.options import number
 
-NO_RUN_FOLDER = "give the folder that `loscar run`, or another command with --out, has written"
+NO_RUN_FOLDER = "give the folder that `loscar run`, or another command with --output, has written"
 
 TEST_LOSS = "test loss of the live models' average"
 TRAINING_LOSS = "training loss (mean over workers)"

@@ -43,7 +43,7 @@ async def fetch(
 
         source = find_source(config_from)
         if out.exists() and out.samefile(source):
-            raise ConfigError(f"--out {out} is the folder of --config-from, which stays as it is: name another one")
+            raise ConfigError(f"--output {out} is the folder of --config-from, which stays as it is: name another one")
         save = partial(save_pretrained, source)
     _check_writable(out, folder=config_from is not None)
     parts = [await _part(Shard(i, len(shards)), addresses, security) for i, addresses in enumerate(shards)]
@@ -58,7 +58,7 @@ async def fetch(
     try:
         save(out, layout, vector, first.statistics)
     except OSError as error:
-        raise SystemRefusedError(f"--out {out} cannot be written: {error.strerror or error}") from None
+        raise SystemRefusedError(f"--output {out} cannot be written: {error.strerror or error}") from None
     size = saved_bytes(layout)
     if as_json:
         found = {"file": str(out), "run_id": status.run_id, "phase": status.phase, "bytes": size}
@@ -95,4 +95,4 @@ def _check_writable(out: Path, *, folder: bool) -> None:
     elif not os.access(out.parent, os.W_OK):
         reason = f"no permission to write in {out.parent}"
     if reason is not None:
-        raise ConfigError(f"--out {out} cannot be written: {reason}")
+        raise ConfigError(f"--output {out} cannot be written: {reason}")

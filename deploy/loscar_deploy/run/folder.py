@@ -27,7 +27,16 @@ from loscar_wire.own_code import load_method
 from loscar_wire.status import to_json
 
 RUNS = Path("runs")
-NOT_SAVED = {"handler", "exit_with_parent", "log_level", "json", "config", "out", "token", "server"}  # may be a ticket
+NOT_SAVED = {
+    "handler",
+    "exit_with_parent",
+    "log_level",
+    "json",
+    "config",
+    "output",
+    "token",
+    "server",
+}  # may be a ticket
 
 
 class RunFolder:
@@ -46,11 +55,11 @@ class RunFolder:
             self.path = path if path is not None else _fresh()
             self.path.mkdir(parents=True, exist_ok=True)
             if self.summary.exists() or (self.config.exists() and not goes_on):
-                raise ConfigError(f"--out {self.path} holds a run already: give another folder")
+                raise ConfigError(f"--output {self.path} holds a run already: give another folder")
             (self.path / "logs").mkdir(exist_ok=True)
             (self.path / "workers").mkdir(exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"--out {path or RUNS} cannot be written: {error.strerror or error}") from None
+            raise ConfigError(f"--output {path or RUNS} cannot be written: {error.strerror or error}") from None
 
     @staticmethod
     def is_complete(path: Path) -> bool:
@@ -99,7 +108,9 @@ class RunFolder:
         under another method, which has its own, and those of a Ray cluster.
         """
         given = vars(args)
-        kinds = [RunConfig] * (given.get("method", "loscar") != "loscar") + [RayOptions] * (given.get("on") is None)
+        kinds = [RunConfig] * (given.get("method", "loscar") != "loscar") + [RayOptions] * (
+            given.get("ray_address") is None
+        )
         void = {name for kind in kinds for name, _, _ in options_of(kind) if isinstance(given.get(name), Default)}
         known = {k: v for k, v in given.items() if v is not None and k not in NOT_SAVED | void}
         texts = {k: str(v) if isinstance(v, Path) else v for k, v in known.items()}

@@ -1,4 +1,4 @@
-"""`loscar run --on`: a run whose server and workers are actors of a Ray cluster.
+"""`loscar run --ray-address`: a run whose server and workers are actors of a Ray cluster.
 
 Ray places each actor, restarts it when its process or node is lost, and then repeats the interrupted call of its `run`.
 A restarted server recovers the run from its workers, which ask its actor for the new address.
@@ -105,7 +105,7 @@ class WorkerActor(Actor):
     def run(
         self, server: Any, options: WorkerOptions, keep_model: bool, download: bool
     ) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """Train until the run is over; returns the files of --result, --rounds-log and, if wanted, --save-last.
+        """Train until the run is over; returns the files of --result, --rounds-log and, if wanted, --save-local-model.
 
         An actor that Ray restarts on the same node goes on from the state that was saved there.
 
@@ -132,9 +132,9 @@ class WorkerActor(Actor):
         try:
             if download:
                 download_task(options.task, options.data_dir)
-            own = replace(options, servers=address(), result=result, rounds_log=rounds, save_last=model)
+            own = replace(options, servers=address(), result=result, rounds_log=rounds, save_local_model=model)
             run_worker(
-                replace(own, state=folder / "state"),
+                replace(own, checkpoint=folder / "state"),
                 on_join=lambda session: threading.Thread(target=follow, args=(session,), daemon=True).start(),
             )
             # What only records the run may be missing.
@@ -258,7 +258,7 @@ class RayRun(LocalRun):
 
     Args:
         plan, others: see `LocalRun`.
-        ray: the options of --on.
+        ray: the options of --ray-address.
     """
 
     def __init__(self, plan: RunPlan, *others: Any, ray: RayOptions) -> None:
@@ -276,7 +276,7 @@ class RayRun(LocalRun):
     async def _start_server(self) -> str:
         await self._place()
         options = ServerOptions(
-            run_id=self._run_id,
+            run_name=self._run_id,
             config=self._plan.config,
             limits=server_limits(self._plan.args),
             security=ServerSecurity(self._token, insecure=True),
@@ -366,25 +366,25 @@ def connected(options: RayOptions) -> Iterator[None]:
         ConfigError: Ray is not installed, or the cluster refuses this Ray or the code.
         ConnectError: there is no cluster at the address.
     """
-    require("ray", "ray", "--on")
+    require("ray", "ray", "--ray-address")
     # By default Ray looks for a cluster for a quarter of an hour.
     os.environ.setdefault("RAY_NUM_REDIS_GET_RETRIES", "1")
     import ray
 
-    address, code = str(options.on), options.working_dir
+    address, code = str(options.ray_address), options.working_dir
     if address != "auto":
-        host, port = parse_address(address.removeprefix("ray://"), "--on")
+        host, port = parse_address(address.removeprefix("ray://"), "--ray-address")
         try:
             socket.create_connection((host, port), CONNECT_S).close()
         except OSError as error:
-            raise ConnectError(f"--on {address}: nothing answers there: {error.strerror or error}") from None
+            raise ConnectError(f"--ray-address {address}: nothing answers there: {error.strerror or error}") from None
     try:
         more = {} if code is None else {"runtime_env": {"working_dir": str(code)}}
         ray.init(address, log_to_driver=False, logging_level="CRITICAL", **more)
     except (ConnectionError, TimeoutError) as error:
-        raise ConnectError(f"--on {address}: no Ray cluster: {first_line(error)}") from None
+        raise ConnectError(f"--ray-address {address}: no Ray cluster: {first_line(error)}") from None
     except (RuntimeError, ValueError, ray.exceptions.RayError) as error:
-        raise ConfigError(f"--on {address}: {first_line(error)}") from None
+        raise ConfigError(f"--ray-address {address}: {first_line(error)}") from None
     try:
         yield
     finally:
@@ -392,7 +392,7 @@ def connected(options: RayOptions) -> Iterator[None]:
 
 
 def execute_on_ray(plan: RunPlan, options: RayOptions) -> dict[str, Any]:
-    """`loscar run --on`, like `execute`.
+    """`loscar run --ray-address`, like `execute`.
 
     Raises:
         LoscarError: the run could not be done.

@@ -1,4 +1,4 @@
-"""The options of `loscar run --on`; reading them does not need Ray."""
+"""The options of `loscar run --ray-address`; reading them does not need Ray."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HEAD = "node:__internal_head__"
 class RayOptions:
     """Where Ray places a run's processes, and how often it restarts them."""
 
-    on: str | None = option(None, "a Ray cluster: auto, HOST:PORT or ray://HOST:PORT", "ADDRESS")
+    ray_address: str | None = option(None, "a Ray cluster: auto, HOST:PORT or ray://HOST:PORT", "ADDRESS")
     worker_resources: str = option("cpus=1", "what each worker takes: cpus=1,gpus=0.5,NAME=1; ; separates", "LIST")
     server_resources: str = option(f"cpus=0,{HEAD}=0.001", "what the server takes; by default the head node", "LIST")
     working_dir: Path | None = option(None, "a folder with the task's code, for all nodes", "DIR")
@@ -29,7 +29,9 @@ class RayOptions:
 
 
 def ray_options(args: Namespace) -> RayOptions | None:
-    """The options of a run on a cluster, or None without --on. Sets the defaults that differ from those on one machine.
+    """Return the options of a run on a Ray cluster, or None without --ray-address.
+
+    Also sets the defaults in `args` that differ from those of a run on one machine.
 
     Raises:
         ConfigError: a wrong value, or an option that does not apply to clusters.
@@ -37,8 +39,10 @@ def ray_options(args: Namespace) -> RayOptions | None:
     given = o.chosen(RayOptions, args)
     if not given:
         return None
-    if "on" not in given:
-        raise ConfigError(f"--{next(iter(given)).replace('_', '-')} is for runs on a Ray cluster: it needs --on")
+    if "ray_address" not in given:
+        raise ConfigError(
+            f"--{next(iter(given)).replace('_', '-')} is for runs on a Ray cluster: it needs --ray-address"
+        )
     options = RayOptions(**o.read(RayOptions, args))
     if options.working_dir is not None and not options.working_dir.is_dir():
         raise ConfigError(f"--working-dir {options.working_dir} is not a folder")

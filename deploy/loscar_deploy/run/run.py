@@ -207,7 +207,7 @@ class LocalRun:
                 servers=target,
                 result=folder.worker_result(name),
                 rounds_log=folder.worker_rounds(name),
-                save_last=folder.worker_model(name) if self._plan.args.keep_models else None,
+                save_local_model=folder.worker_model(name) if self._plan.args.keep_models else None,
                 evaluation=folder.worker_slots(name) if self._plan.config.evaluate_every else None,
             )
             self._workers.append(await self._children.start("loscar_deploy worker", written(own), folder.log(name)))
@@ -372,10 +372,10 @@ def execute(
     import uvloop
 
     args = plan.args
-    folder = RunFolder(args.out)
+    folder = RunFolder(args.output)
     folder.write_options(args)
     progress = Progress(lenient(sys.stderr if args.json else sys.stdout), quiet=quiet)
-    writers = open_writers(args.writer or (), folder.path, folder.path.resolve().name)
+    writers = open_writers(args.report_to or (), folder.path, folder.path.resolve().name)
     writers.settings(folder.options())
     run = run_of(plan, folder, progress, writers)
 

@@ -1,4 +1,4 @@
-"""`loscar server --out`: the run folder of a server whose workers may be anywhere."""
+"""`loscar server --output`: the run folder of a server whose workers may be anywhere."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class ServerFolder:
     """Writes the run folder while the server runs.
 
     Args:
-        args: the command line. A folder in `--out` whose run is not over is continued.
+        args: the command line. A folder in `--output` whose run is not over is continued.
 
     Raises:
         ConfigError: the run in the folder is over, or the folder cannot be written.
     """
 
     def __init__(self, args: Namespace) -> None:
-        self._folder = RunFolder(args.out, goes_on=True)
+        self._folder = RunFolder(args.output, goes_on=True)
         self._folder.write_options(args)
         if self._folder.metrics.exists():  # the last line is cut short if the machine has failed
             os.truncate(self._folder.metrics, self._folder.metrics.read_bytes().rfind(b"\n") + 1)
@@ -78,7 +78,7 @@ class ServerFolder:
                 save = (self._folder.model, state.layout, replica.vector, replica.statistics, end_marker)
                 await asyncio.to_thread(save_model, *save)
         except (OSError, SystemRefusedError) as error:  # now, since the server may linger for long
-            log.error("--out: %s", error)
+            log.error("--output: %s", error)
             raise
         else:
             log.info("the run folder is %s; `loscar report` draws it", self._folder.path)

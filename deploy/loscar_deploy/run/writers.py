@@ -1,4 +1,4 @@
-"""`--writer`: sends a run's figures to TensorBoard or Weights & Biases while it goes on.
+"""`--report-to`: sends a run's figures to TensorBoard or Weights & Biases while it goes on.
 
 Both get the same scalars, made from the run's status, with the round as their step. A writer that fails, for example
 because the disk is full, is dropped with a warning, and the run goes on.
@@ -20,7 +20,7 @@ from loscar_deploy.common.extras import require
 
 log = logging.getLogger("loscar")
 
-OPTION = "--writer"
+OPTION = "--report-to"
 NAMES = ("tensorboard", "wandb")
 """The writers. Their packages, and the extras that install these, have the same names."""
 

@@ -531,7 +531,7 @@ class Simulation:
                 peer, worker.peer = worker.peer, None
                 if peer is not None and self._streams.pop(peer, None) is not None:
                     self._carry_out(self._server.disconnected(peer, self._now))
-                self._at(self._now + self._plan.away_s, lambda w=worker: self._reborn(w))  # type: ignore[misc]
+                self._at(self._now + self._plan.downtime_s, lambda w=worker: self._reborn(w))  # type: ignore[misc]
         self._at(self._now + self._plan.churn_every_s, self._churn)
 
     def _reborn(self, dead: _Worker) -> None:
@@ -580,14 +580,14 @@ def _rarely_collected() -> Iterator[None]:
 
 
 def execute(plan: SimulationPlan, args: Namespace) -> dict[str, Any]:
-    """Simulate; returns the summary. With `args.out` it writes a run folder there, as `loscar run` does.
+    """Simulate; returns the summary. With `args.output` it writes a run folder there, as `loscar run` does.
 
     Raises:
         ConfigError: see `Simulation.run` and `RunFolder`.
     """
-    if args.out is None:
+    if args.output is None:
         return summary_of(plan, Simulation(plan).run())
-    folder = RunFolder(args.out)
+    folder = RunFolder(args.output)
     folder.write_options(args)
     recorder = Recorder(folder, plan.workers)
     try:

@@ -36,7 +36,7 @@ class SimulationPlan:
         target_loss: test loss of the average that ends the run, or None.
         churn: share of the workers that die (and are replaced) every `churn_every_s`, until the run is to end.
         churn_every_s: see `churn`.
-        away_s: time until a dead worker is replaced.
+        downtime_s: time until a dead worker is replaced.
         limits: the server's limits.
         max_virtual_s: virtual time after which the simulation gives up.
         batch_sizes: each worker's; None stands for the task's.
@@ -56,7 +56,7 @@ class SimulationPlan:
     target_loss: float | None = None
     churn: float = 0.0
     churn_every_s: float = 10.0
-    away_s: float = 5.0
+    downtime_s: float = 5.0
     limits: ServerLimits | None = None
     max_virtual_s: float = 1e6
     batch_sizes: tuple[int, ...] | None = None

@@ -54,8 +54,8 @@ class ChaosOptions:
         None, "only these, such as 'server killed,worker killed'", "KIND[,KIND…]", parse=parse_kinds
     )
     patience_s: float = option(3.0, "a server is killed once rounds go on, or after this time", "TIME", least=0)
-    alone: bool = option(False, "leave out the undisturbed run to compare with")
-    out: Path | None = option(None, "keep logs and books here", "DIR")
+    no_baseline: bool = option(False, "leave out the undisturbed run to compare with")
+    output: Path | None = option(None, "keep logs and books here", "DIR")
     step_time_s: float = 0.02
     calm_rounds: int = 40
     config: RunConfig = field(default_factory=RunConfig)

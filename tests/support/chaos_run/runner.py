@@ -166,7 +166,7 @@ class ChaosRun:
             settings = {
                 **written(self.config),
                 "listen": f"127.0.0.1:{self._port}",
-                "run_id": f"chaos-{options.seed}",
+                "run_name": f"chaos-{options.seed}",
                 "min_workers": options.workers,
                 "worker_timeout": LEASE_S,
                 "round_timeout": "2s",
@@ -184,7 +184,7 @@ class ChaosRun:
             "server": f"{host}:{port}",
             "name": process.name,
             "slot": slot,
-            "workers": options.workers,
+            "num_partitions": options.workers,
             "seed": options.seed,
             "step_time": options.step_time_s,
             "threads": 1,
@@ -193,7 +193,7 @@ class ChaosRun:
             "folder": str(folder),
         }
         if slot in killable_workers(options) and slot % 2 == 0:  # resumed from its state
-            settings |= {"state": str(folder / f"{process.name}.state"), "state_every": "1s"}
+            settings |= {"checkpoint": str(folder / f"{process.name}.state"), "checkpoint_every": "1s"}
         return "chaos_run.worker", settings
 
     async def _supervise(self, process: Process) -> None:

@@ -26,13 +26,13 @@ ACCURACY_MARGIN = 0.01
 
 async def execute(options: ChaosOptions) -> dict[str, Any]:
     """Run, audit, compare; returns the verdict."""
-    base = Path(tempfile.mkdtemp(prefix="loscar-chaos-")) if options.out is None else options.out
+    base = Path(tempfile.mkdtemp(prefix="loscar-chaos-")) if options.output is None else options.output
     try:
         verdict = await _verdict(options, base)
         write_json(base / "verdict.json", verdict)
         return verdict
     finally:
-        if options.out is None:
+        if options.output is None:
             shutil.rmtree(base, ignore_errors=True)
 
 
@@ -81,7 +81,7 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
         "accuracy_undisturbed": None,
         "left_behind": left,
     }
-    if not options.alone and not run.failures:
+    if not options.no_baseline and not run.failures:
         peaceful = replace(options, faulty_s=run.seconds, calm_rounds=1)
         other, compared, expected = await attempt("undisturbed", peaceful, disturbed=False)
         failures += [f"undisturbed: {text}" for text in other.failures + compared.failures]

@@ -52,7 +52,7 @@ class LoscarCallback(TrainerCallback):
 
     Args:
         servers: as for `join`.
-        share_data: all machines have the same data set, and each trains its share. See `Session.batches`.
+        split_data: all machines have the same data set, and each trains its share. See `Session.batches`.
         options: further arguments of `join`. A `state` is used for the first `train()`, instead of a checkpoint's.
 
     Attributes:
@@ -64,12 +64,12 @@ class LoscarCallback(TrainerCallback):
         OSError: by `train()`, when `loscar.pt` cannot be written.
     """
 
-    def __init__(self, servers: str | Sequence[str] | None, *, share_data: bool = False, **options: Any) -> None:
+    def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._state: Mapping[str, Any] | None = options.pop("state", None)
         self._options = options
-        self._share_data = share_data
+        self._split_data = split_data
         self._lent = ExitStack()  # while the model has the run's values
         self._over = False  # whether this worker takes no more steps
         self._began = 0, 0.0  # the trainer's steps and the run's progress when this worker came
@@ -110,7 +110,7 @@ class LoscarCallback(TrainerCallback):
         self._over = False
         self._began, self._bar = (state.global_step, self.progress or 0.0), None
         sampler = get_sampler(loader)
-        if self._share_data:
+        if self._split_data:
             shared = SharedLoaders(lambda: self.session, only_training=True)
             shared.share(loader)
             shared.require()

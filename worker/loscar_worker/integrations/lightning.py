@@ -34,7 +34,7 @@ class LoscarCallback(Callback):
 
     Args:
         servers: as for `join`.
-        share_data: all machines have the same data set, and each trains its share. See `Session.batches`.
+        split_data: all machines have the same data set, and each trains its share. See `Session.batches`.
         options: further arguments of `join`. A `state` is used for the first `fit` without a checkpoint.
 
     Attributes:
@@ -46,12 +46,12 @@ class LoscarCallback(Callback):
         LoscarError: by `fit`, as `join` and `Session.step`.
     """
 
-    def __init__(self, servers: str | Sequence[str] | None, *, share_data: bool = False, **options: Any) -> None:
+    def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
         self._state: Mapping[str, Any] | None = options.pop("state", None)
         self._options = options
-        self._shared = SharedLoaders(lambda: self.session, only_training=True) if share_data else None
+        self._shared = SharedLoaders(lambda: self.session, only_training=True) if split_data else None
         self._sharing = ExitStack()
         self._optimizer_steps = 0
         self._lent = ExitStack()  # while the model has the run's values

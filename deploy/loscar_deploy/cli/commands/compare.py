@@ -60,7 +60,7 @@ def declare(compare: ArgumentParser) -> None:
     compare.add_argument(
         "--past-target", action="store_true", help="go on after the target, to compare what comes later too"
     )
-    compare.add_argument("--out", metavar="DIR", type=Path, help="where to (default: a new folder under runs/)")
+    compare.add_argument("--output", metavar="DIR", type=Path, help="where to (default: a new folder under runs/)")
     o.add_json(compare, "print the results as JSON, progress on standard error")
     o.add_machines(compare, link=False)
     o.add_task(compare, many=True)
@@ -78,7 +78,7 @@ def run(args: Namespace) -> int:
     target_loss = o.target_loss(args)
     if args.past_target and target_loss is None:
         raise ConfigError("--past-target says nothing without --target-loss")
-    out: Path = args.out if args.out is not None else Path("runs") / time.strftime("%Y%m%d-%H%M%S-compare")
+    out: Path = args.output if args.output is not None else Path("runs") / time.strftime("%Y%m%d-%H%M%S-compare")
     seed = o.whole("--seed", args.seed)
     blocking_steps = _blocking_steps(args)
     cases = c.cases_of(
@@ -126,11 +126,11 @@ def run(args: Namespace) -> int:
 def _common(args: Namespace) -> Namespace:
     """The options that all runs share, as `loscar run` or `loscar simulate` would have them."""
     common = Namespace(**{k: v for k, v in vars(args).items() if k not in _OWN})
-    common.coordinates = common.dashboard = common.writer = None
+    common.coordinates = common.dashboard = common.report_to = None
     common.keep_models = False
     common.method = o.Default("loscar")
     if args.simulate:
-        common.churn, common.churn_every, common.away = "0", "10s", "5s"
+        common.churn, common.churn_every, common.downtime = "0", "10s", "5s"
     if args.eval_every == "0":
         common.eval_every = "1"
     if args.past_target:

@@ -45,7 +45,7 @@ def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--server-key", metavar="FILE", type=Path, help="and whether this key belongs to it")
     parser.add_argument("--task", help="are this task's data there?")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="where they should be")
-    parser.add_argument("--out", metavar="DIR", type=Path, help="can this folder be written?")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="can this folder be written?")
     o.add_json(parser)
     o.add_client(parser)
 
@@ -92,8 +92,8 @@ def checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
         yield "server", lambda: server(args.server, security)
     if args.task is not None:
         yield "task", lambda: task(args.task, args.data_dir)
-    if args.out is not None:
-        yield "out", lambda: folder(args.out)
+    if args.output is not None:
+        yield "out", lambda: folder(args.output)
 
 
 def packages() -> str:

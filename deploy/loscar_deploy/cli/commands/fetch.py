@@ -12,12 +12,12 @@ from loscar_deploy.common.extras import require
 
 def declare(parser: ArgumentParser) -> None:
     o.add_servers(parser)
-    parser.add_argument("--out", metavar="FILE", type=Path, default=Path("model.safetensors"), help="write it here")
+    parser.add_argument("--output", metavar="FILE", type=Path, default=Path("model.safetensors"), help="write it here")
     parser.add_argument(
         "--config-from",
         metavar="DIR|NAME",
-        help="make --out a folder that Hugging Face's from_pretrained loads, with the configuration and tokenizer of "
-        "this one, such as a worker's newest checkpoint, or of this model on the Hub",
+        help="make --output a folder that Hugging Face's from_pretrained loads, with the configuration and tokenizer "
+        "of this one, such as a worker's newest checkpoint, or of this model on the Hub",
     )
     o.add_json(parser)
     o.add_client(parser)
@@ -31,4 +31,4 @@ def run(args: Namespace) -> int:
 
     from loscar_deploy.run.fetch import fetch
 
-    return uvloop.run(fetch(args.server, o.client_security(args), args.out, args.config_from, as_json=args.json))
+    return uvloop.run(fetch(args.server, o.client_security(args), args.output, args.config_from, as_json=args.json))

@@ -27,7 +27,7 @@ def declare(parser: ArgumentParser) -> None:
     text = "let the tickets of this name stop the run; otherwise only the server's own ticket may"
     parser.add_argument("--allow-stop", action="store_true", help=text)
     text = "invalidate the tickets of this name, and disconnect their workers"
-    parser.add_argument("--withdraw", metavar="NAME", help=text)
+    parser.add_argument("--revoke", metavar="NAME", help=text)
     o.add_json(parser)
 
 
@@ -40,11 +40,11 @@ def run(args: Namespace) -> int:
     folder = args.folder or state_folder(50051)
     _await_server(folder)
     issuer = open_issuer(folder)
-    if args.withdraw is not None:
-        issuer.withdraw(args.withdraw)
-        said = {"withdrawn": args.withdraw}
+    if args.revoke is not None:
+        issuer.withdraw(args.revoke)
+        said = {"withdrawn": args.revoke}
         print_json(said) if args.json else print(
-            f"withdrew the tickets named {args.withdraw}; their workers are disconnected"
+            f"withdrew the tickets named {args.revoke}; their workers are disconnected"
         )
         return 0
     if expires and args.name is None:

@@ -27,7 +27,7 @@ def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--limit", metavar="TIME", help=text)
     o.add(parser, LoadPlan, without=("workers",))
     text = "write the results as loadtest.json here, and a picture where matplotlib is installed"
-    parser.add_argument("--out", metavar="DIR", type=Path, help=text)
+    parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     o.add_json(parser)
     o.add_client(parser)
 
@@ -54,15 +54,15 @@ def run(args: Namespace) -> int:
         raise ConfigError("--server is for one number of --workers: each number needs a fresh server")
     if not measurable and args.server is None:
         print("without psutil there are no figures of the server's process: pip install 'loscar[lab]'", file=sys.stderr)
-    if args.out is not None:
-        _make(args.out)
+    if args.output is not None:
+        _make(args.output)
     results = uvloop.run(run_load_tests(plans, o.client_security(args), limit_s))
     told: dict[str, Any] = results[0]
     if several:
         limit = {} if args.limit is None else {"limit_s": limit_s, "most_workers": most_workers(results, limit_s)}
         told = {**limit, "tests": results}
-    if args.out is not None:
-        _write(args.out, told, results, limit_s)
+    if args.output is not None:
+        _write(args.output, told, results, limit_s)
     if args.json:
         print_json(told)
     elif not several:
@@ -76,7 +76,7 @@ def _make(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"--out {folder} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"--output {folder} cannot be written: {error.strerror or error}") from None
 
 
 def _write(folder: Path, told: dict[str, Any], results: list[dict[str, Any]], limit_s: float) -> None:

@@ -11,7 +11,7 @@ from loscar_deploy.common.strict_json import print_json
 
 def declare(parser: ArgumentParser) -> None:
     parser.add_argument("runs", metavar="RUN", type=Path, nargs="+", help="run folders")
-    parser.add_argument("--out", metavar="DIR", type=Path, help="where to (default: RUN/report; of several, report)")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="where to (default: RUN/report; of several, report)")
     o.add_json(parser)
 
 
@@ -21,7 +21,7 @@ def run(args: Namespace) -> int:
 
     runs = load_runs(args.runs)
     default = args.runs[0] / "report" if len(args.runs) == 1 else Path("report")
-    told = write_report(runs, args.out or default)
+    told = write_report(runs, args.output or default)
     if args.json:
         print_json(told)
     else:

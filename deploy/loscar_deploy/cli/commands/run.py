@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def declare(parser: ArgumentParser) -> None:
-    parser.add_argument("--out", metavar="DIR", type=Path, help="the run folder (default: a new one under runs/)")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="the run folder (default: a new one under runs/)")
     parser.add_argument("--keep-models", action="store_true", help="keep each worker's own last model as well")
     o.add_dashboard(parser)
     o.add_writers(parser)
@@ -41,7 +41,7 @@ def run(args: Namespace) -> int:
         require_torch()
         on_ray = ray_options(args)
         plan = run_plan(args)
-        check_writers(args.writer or ())
+        check_writers(args.report_to or ())
         if on_ray is None:  # there its module may be on the nodes only
             check_task(plan)
     if on_ray is None:
@@ -73,7 +73,7 @@ def run_plan(args: Namespace) -> RunPlan:
     machines = machines_of(args)
     config = o.run_config(args)
     own = o.read(WorkerOptions, args, *o.TASK, "step_time")
-    own |= {"workers": machines.count, "seed": config.seed, "threads": 1, "parting_s": 0.0}
+    own |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1, "drain_timeout_s": 0.0}
     workers = tuple(
         WorkerOptions(
             **own,

@@ -30,7 +30,7 @@ def declare(parser: ArgumentParser) -> None:
     o.add(parser, ServerOptions, without=_PROTECTION)
     o.add(parser, ServerLimits, "init_from_worker", "min_workers")
     o.add_json(parser, "say where it listens as JSON")
-    parser.add_argument("--out", metavar="DIR", type=Path, help="write a run folder, for `loscar report`")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder, for `loscar report`")
     o.add_dashboard(parser)
     o.add_metrics(parser)
     o.add_run(parser)
@@ -71,13 +71,13 @@ def run(args: Namespace) -> int:
     )
     if server.resume and server.checkpoint_dir is None:
         raise ConfigError("--resume needs --checkpoint-dir: the folder to go on from")
-    if config.shard.count > 1 and (server.run_id is None or server.limits.min_workers is None):
-        raise ConfigError("--shard needs --run-id and --min-workers, the same for all shards: they are one run's")
+    if config.shard.count > 1 and (server.run_name is None or server.limits.min_workers is None):
+        raise ConfigError("--shard needs --run-name and --min-workers, the same for all shards: they are one run's")
     if (wrong := wrong_clock()) is not None:
         log.warning("%s: until it is right, tickets do not expire, and certificates may be refused", wrong)
     server = with_tickets(server, args.advertise, args.credentials_dir)
-    if server.run_id is not None:
-        logs.know(run=server.run_id, run_id=run_id_bytes(server.run_id).hex())
+    if server.run_name is not None:
+        logs.know(run=server.run_name, run_id=run_id_bytes(server.run_name).hex())
 
     with (
         metrics_at(o.given("--metrics", args.metrics)) as endpoint,
@@ -91,9 +91,9 @@ def run(args: Namespace) -> int:
             endpoint.serve(metrics)
 
         folder = None
-        if args.resume and args.out is not None and RunFolder.is_complete(args.out):
-            log.warning("--out %s holds a whole run already: nothing more is written there", args.out)
-        elif args.out is not None:
+        if args.resume and args.output is not None and RunFolder.is_complete(args.output):
+            log.warning("--output %s holds a whole run already: nothing more is written there", args.output)
+        elif args.output is not None:
             folder = ServerFolder(args)
 
         def ready(process: ServerProcess) -> None:

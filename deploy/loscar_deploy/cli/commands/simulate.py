@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--churn", metavar="P", default="0", help="share of the workers that die at once, now and then")
     parser.add_argument("--churn-every", metavar="TIME", default="10s", help="how often")
-    parser.add_argument("--away", metavar="TIME", default="5s", help="they come back after so long, as new ones")
-    parser.add_argument("--out", metavar="DIR", type=Path, help="write a run folder")
+    parser.add_argument("--downtime", metavar="TIME", default="5s", help="they come back after so long, as new ones")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder")
     o.add_json(parser, "print the summary as JSON")
     o.add_machines(parser)
     o.add_task(parser, many=True)
@@ -51,8 +51,8 @@ def run(args: Namespace) -> int:
         print("the workers' steps were computed together: other bits than with real processes, by rounding only")
     if plan.target_loss is not None and summary["seconds_to_target"] is None:
         print(f"target loss {plan.target_loss:g} NOT reached")
-    if args.out is not None:
-        print(f"the run folder is {args.out}")
+    if args.output is not None:
+        print(f"the run folder is {args.output}")
     return 0
 
 
@@ -90,7 +90,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
         target_loss=target_loss,
         churn=o.number("--churn", args.churn),
         churn_every_s=o.seconds("--churn-every", args.churn_every, positive=True),
-        away_s=o.seconds("--away", args.away),
+        downtime_s=o.seconds("--downtime", args.downtime),
         batch_sizes=sizes,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
     )

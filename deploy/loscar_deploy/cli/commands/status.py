@@ -16,7 +16,7 @@ def declare(parser: ArgumentParser) -> None:
     o.add_json(parser)
     o.add_writers(parser)
     parser.add_argument(
-        "--out", metavar="DIR", type=Path, help="where the writers write (default: runs/ and the run's id)"
+        "--output", metavar="DIR", type=Path, help="where the writers write (default: runs/ and the run's id)"
     )
     o.add_client(parser)
 
@@ -28,13 +28,13 @@ def run(args: Namespace) -> int:
     from loscar_deploy.run.status import show_status
     from loscar_deploy.run.writers import check as check_writers
 
-    if not args.watch and (args.writer or args.out is not None):
-        raise ConfigError("--writer and --out need --watch: a single look makes no curve")
-    if args.out is not None and not args.writer:
-        raise ConfigError("--out is for the files of --writer: give one")
-    writers = args.writer or ()
+    if not args.watch and (args.report_to or args.output is not None):
+        raise ConfigError("--report-to and --output need --watch: a single look makes no curve")
+    if args.output is not None and not args.report_to:
+        raise ConfigError("--output is for the files of --report-to: give one")
+    writers = args.report_to or ()
     check_writers(writers)
     security = o.client_security(args)
     return uvloop.run(
-        show_status(args.server, security, as_json=args.json, watch=args.watch, writers=writers, out=args.out)
+        show_status(args.server, security, as_json=args.json, watch=args.watch, writers=writers, out=args.output)
     )

@@ -36,13 +36,13 @@ def declare(parser: ArgumentParser) -> None:
     text = "what to run instead of a task: whatever its PyTorch optimizer trains joins the run"
     parser.add_argument("command", nargs="*", default=[], type=_word, metavar="-- COMMAND", help=text)
     o.add(parser, WorkerOptions, without=(*o.TASK, "batch_size"))
-    parser.add_argument("--run-id", metavar="ID", help="insist on this run")
+    parser.add_argument("--run-name", metavar="NAME", help="insist on this run")
     text = "all machines have the same data, and each trains its share of what COMMAND's DataLoader shuffles"
-    parser.add_argument("--share-data", action="store_true", help=text)
+    parser.add_argument("--split-data", action="store_true", help=text)
     text = "end COMMAND when the run is over: for training that reads no DataLoader, and would go on in vain"
-    parser.add_argument("--stop", action="store_true", help=text)
+    parser.add_argument("--exit-on-finish", action="store_true", help=text)
     text = "write --result and --rounds-log into this run folder, for `loscar report`"
-    parser.add_argument("--out", metavar="DIR", type=Path, help=text)
+    parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     o.add_metrics(parser)
     o.add_task(parser)
     o.add_client(parser)
@@ -57,7 +57,7 @@ def _word(text: str) -> str:
 def run(args: Namespace) -> int:
     if args.command:
         return run_command(args)
-    for name in ("share_data", "stop"):
+    for name in ("split_data", "exit_on_finish"):
         if getattr(args, name):
             raise ConfigError(f"--{name.replace('_', '-')} concerns a command, not LOSCAR's own tasks")
     logs.know(role="worker")
@@ -79,19 +79,19 @@ def run(args: Namespace) -> int:
     values["name"] = values["name"] or default_name()
     # Started again after the run's end, it has nothing to add to a folder that is complete.
     ended = values["save_model"] is not None and run_ended_with(values["save_model"])
-    if args.out is not None and not (ended and RunFolder.is_complete(args.out)):
-        folder = RunFolder(args.out, goes_on=True)
+    if args.output is not None and not (ended and RunFolder.is_complete(args.output)):
+        folder = RunFolder(args.output, goes_on=True)
         if not folder.config.exists():  # the server's, on the same machine
             folder.write_options(args)
         values["result"] = values["result"] or folder.worker_result(values["name"])
         values["rounds_log"] = values["rounds_log"] or folder.worker_rounds(values["name"])
     security = {name: getattr(args, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
-    run_id = run_id_bytes(args.run_id) if o.given("--run-id", args.run_id) else b""
+    run_id = run_id_bytes(args.run_name) if o.given("--run-name", args.run_name) else b""
     worker = WorkerOptions(**values, **security, token=o.token(args), run_id=run_id)
     if worker.name is not None:
         logs.know(worker=worker.name)
     if run_id:
-        logs.know(run=args.run_id, run_id=run_id.hex())
+        logs.know(run=args.run_name, run_id=run_id.hex())
 
     def joined(session: Session) -> None:
         logs.know(worker=session.name, run=session.run_name, run_id=session.run_id)
@@ -118,7 +118,7 @@ def run_command(args: Namespace) -> int:
     from loscar_worker import startup
     from loscar_worker.attaching import VARIABLE, nothing_joined
 
-    others = {name for name in ("out", "metrics", "download") if getattr(args, name) not in (None, False)}
+    others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
     if only := sorted((o.chosen(WorkerOptions, args).keys() | others) - {*OF_COMMANDS}):
         raise ConfigError(f"--{only[0].replace('_', '-')} concerns LOSCAR's own tasks, not a command")
     options: dict[str, Any] = o.read(WorkerOptions, args, *OF_COMMANDS)
@@ -128,9 +128,9 @@ def run_command(args: Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="loscar-") as folder:
         joined = Path(folder) / "joined"
         told = {
-            "options": {**options, "insecure": args.insecure, "run_id": o.given("--run-id", args.run_id)},
-            "share_data": args.share_data,
-            "stop": args.stop,
+            "options": {**options, "insecure": args.insecure, "run_name": o.given("--run-name", args.run_name)},
+            "split_data": args.split_data,
+            "exit_on_finish": args.exit_on_finish,
             "joined": str(joined),
             "log_level": args.log_level,
         }
