@@ -9,7 +9,7 @@ averaged estimators. The parts and the schedules are the paper's; how they fit t
     synchronisation:       w, x' and t as above; w and x' are averaged (2d values);
                            d ← ∇f(x̄; B) + (1 − β)(d − ∇f(x; B)) on an own minibatch B; d is averaged (d values)
 
-The run's rounds average x', which is the model; w and d are averaged after each round, by `session.average`. Nothing
+The run's rounds average x', which is the model; w and d are averaged after each round, by `session.all_reduce`. Nothing
 overlaps: the estimator d belongs to the point x that it was computed at, and a delayed x̄ with the steps in flight added
 would be another point than the one whose gradient is in d.
 

@@ -1,4 +1,4 @@
-"""The server's side of `session.average`: one-off averages between the workers of a run, apart from its rounds."""
+"""The server's side of `session.all_reduce`: one-off averages between the workers of a run, apart from its rounds."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ class StreamLimits:
 
     streams_per_host: int = option(512, "open streams from one address", "N", least=1)
     joins_per_second: int = option(200, "new streams a second", "N", least=1)
-    average_bytes: int = option(10**9, "memory for `session.average`", "BYTES", name="max_average_bytes", least=0)
+    average_bytes: int = option(10**9, "memory for `session.all_reduce`", "BYTES", name="max_average_bytes", least=0)
     fetches: int = 16
     hello_s: float = 10.0
     stall_s: float = 120.0

@@ -42,7 +42,7 @@ EXPORTED = {
     "loscar": {"RoundRecord", "Session", "attach", "join", "schedule", *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},
 }
-SESSION = {"average", "close", "finished", "resume", "should_stop", "state_dict", "step", "stop_run"}
+SESSION = {"all_reduce", "close", "finished", "resume", "should_stop", "state_dict", "step", "stop_run"}
 """What a loop of one's own calls; there is more for the command line."""
 
 # --- names and types ----------------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ def test_what_the_pages_call_is_there() -> None:
     """`session.…` in the documentation, and what a loop needs."""
     said = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("*.md"))
     named = set(re.findall(r"`session\.(\w+)", said)) - {"py"}
-    assert {"step", "state_dict", "average"} <= named
+    assert {"step", "state_dict", "all_reduce"} <= named
     attributes = {"finished", "name", "slot", "steps"}  # of an instance
     missing = {name for name in SESSION | named if not hasattr(loscar.Session, name)}
     assert missing <= attributes

@@ -175,7 +175,7 @@ def test_member_whose_ticket_has_expired_keeps_training_and_averaging(processes:
     model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
     with loscar.join(Issuer(tmp_path).ticket("anna", expires), model) as session:
         wait_until(lambda: session.step() or time.time() > expires, "the ticket expires")
-        assert session.average(torch.ones(2)).tolist() == [1, 1], "which needs a further call"
+        assert session.all_reduce(torch.ones(2)).tolist() == [1, 1], "which needs a further call"
         assert session.reconnects == 0
         session.close()
 
@@ -331,7 +331,7 @@ def test_an_average_outlives_a_stranger_in_the_server_s_place(
         near = ticket.replace(server.address, gate.address)
         with loscar.join(near, torch.nn.Linear(3, 2)) as session, ThreadPoolExecutor(1) as pool:
             lead_to(impostor(identities[1]).address)
-            average = pool.submit(session.average, torch.ones(2))
+            average = pool.submit(session.all_reduce, torch.ones(2))
             refused = re.compile("another certificate")
             wait_until(lambda: average.done() or refused.search(caplog.text), "its session has met the stranger")
             lead_to(server.address)

@@ -70,7 +70,7 @@ def wrap_first(server: str) -> None:
     model = Ddp(model_of(RANK))
     with loscar.join(server, model, name="first") as session:
         assert session.name == "first"
-        assert torch.equal(session.average(torch.tensor([2.0, 6.0]) * RANK), torch.tensor([1.0, 3.0]))
+        assert torch.equal(session.all_reduce(torch.tensor([2.0, 6.0]) * RANK), torch.tensor([1.0, 3.0]))
         train(session, model)
         for _ in range(2):  # steps after the run's end; the second is undone when the block is left
             session.step()
@@ -82,7 +82,7 @@ def wrap_first(server: str) -> None:
 def join_first(server: str) -> None:
     model = model_of(2 + RANK)
     with loscar.join(server, model) as session:
-        session.average(torch.tensor([1.0, 3.0]))
+        session.all_reduce(torch.tensor([1.0, 3.0]))
         train(session, Ddp(model), 10)  # and wait for the others' end
     print(zlib.crc32(session.live_values().tobytes()))
 

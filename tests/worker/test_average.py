@@ -55,7 +55,7 @@ def joined(processes: Processes, crew: Crew, *flags: str, names: Sequence[str] =
 
 def together(crew: Crew, pool: ThreadPoolExecutor, tensors: dict[str, Tensor], **options: object) -> list[Tensor]:
     """What each worker gets when all of them call at once."""
-    calls = [pool.submit(crew.sessions[name].average, tensor, **options) for name, tensor in tensors.items()]  # type: ignore[arg-type]
+    calls = [pool.submit(crew.sessions[name].all_reduce, tensor, **options) for name, tensor in tensors.items()]  # type: ignore[arg-type]
     return [call.result(DEADLINE_S) for call in calls]
 
 
@@ -108,7 +108,7 @@ def test_it_is_still_possible_when_the_run_is_over(processes: Processes, crew: C
 
 def test_a_worker_that_leaves_is_not_waited_for(processes: Processes, crew: Crew, pool: ThreadPoolExecutor) -> None:
     server = joined(processes, crew)
-    calls = [pool.submit(crew.sessions[name].average, torch.tensor(v)) for name, v in (("w0", 1.0), ("w1", 2.0))]
+    calls = [pool.submit(crew.sessions[name].all_reduce, torch.tensor(v)) for name, v in (("w0", 1.0), ("w1", 2.0))]
     wait_until(offered(server, 2), "two vectors are there")
     crew.sessions.pop("w2").close()
     assert [float(call.result(DEADLINE_S)) for call in calls] == [1.5, 1.5]
@@ -121,12 +121,12 @@ def test_who_does_not_come_in_time_gets_the_others_average(
     server = joined(processes, crew)
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
     assert [float(x) for x in together(crew, pool, on_time, label="early", timeout_s=4.0)] == [1.5, 1.5]
-    assert float(crew.sessions["w2"].average(torch.tensor(100.0), "early")) == 1.5
+    assert float(crew.sessions["w2"].all_reduce(torch.tensor(100.0), "early")) == 1.5
     assert "average 'early': 2 others were averaged before this worker came" in caplog.text
     with pytest.raises(RefusedError, match=r"'many': 1 of at least 3 vectors came in 0\.5 s"):
-        crew.sessions["w0"].average(torch.tensor(1.0), "many", timeout_s=0.5, at_least=3)
+        crew.sessions["w0"].all_reduce(torch.tensor(1.0), "many", timeout_s=0.5, at_least=3)
     # What one of three wants does not bind the others.
-    assert float(crew.sessions["w1"].average(torch.tensor(5.0), "many", timeout_s=0.5)) == 5.0
+    assert float(crew.sessions["w1"].all_reduce(torch.tensor(5.0), "many", timeout_s=0.5)) == 5.0
     assert "Traceback" not in server.err
 
 
@@ -135,13 +135,13 @@ def test_a_worker_that_joins_meanwhile_gets_the_others_average(
 ) -> None:
     server = joined(processes, crew, names=("w0", "w1"))
     crew.train_until(lambda: status_of(server.address).round >= 2, "rounds go on")
-    first = pool.submit(crew.sessions["w0"].average, torch.tensor(1.0), "epoch 1")
+    first = pool.submit(crew.sessions["w0"].all_reduce, torch.tensor(1.0), "epoch 1")
     wait_until(offered(server, 1), "its vector is there")
     crew.join({"late": server.address})
-    assert float(crew.sessions["w1"].average(torch.tensor(3.0), "epoch 1")) == 2.0
+    assert float(crew.sessions["w1"].all_reduce(torch.tensor(3.0), "epoch 1")) == 2.0
     assert float(first.result(DEADLINE_S)) == 2.0
     wait_until(lambda: not status_of(server.address).averages, "all have it that were waited for")
-    assert float(crew.sessions["late"].average(torch.tensor(100.0), "epoch 1")) == 2.0
+    assert float(crew.sessions["late"].all_reduce(torch.tensor(100.0), "epoch 1")) == 2.0
 
 
 @pytest.mark.slow
@@ -173,7 +173,7 @@ def test_a_server_that_ends_while_vectors_are_gathered_changes_nothing(
     first = joined(processes, crew)
     crew.train_until(lambda: status_of(first.address).round >= 2, "rounds go on")
     values = {"w0": 1.0, "w1": 2.0, "w2": 6.0}
-    calls = [pool.submit(crew.sessions[name].average, torch.tensor(values[name])) for name in ("w0", "w1")]
+    calls = [pool.submit(crew.sessions[name].all_reduce, torch.tensor(values[name])) for name in ("w0", "w1")]
     wait_until(offered(first, 2), "two vectors are there")
     first.signal(number)
     first.wait()
@@ -181,7 +181,7 @@ def test_a_server_that_ends_while_vectors_are_gathered_changes_nothing(
     second = processes.server(*crew.flags, listen=first.address)
     wait_until(offered(second, 2), "both have offered again")
     assert not any(call.done() for call in calls)
-    last = crew.sessions["w2"].average(torch.tensor(values["w2"]))
+    last = crew.sessions["w2"].all_reduce(torch.tensor(values["w2"]))
     assert [float(call.result(DEADLINE_S)) for call in calls] == [3.0, 3.0]
     assert float(last) == 3.0
     assert "Traceback" not in second.err
@@ -198,7 +198,7 @@ def test_who_missed_the_answer_of_a_server_that_died_gets_it_from_the_others(
         crew.join({"w0": first.address, "w1": first.address, "w2": gate.address})
         crew.train_until(lambda: status_of(first.address).round >= 2, "rounds go on")
         values = {name: torch.randn(1000) for name in NAMES}
-        cut_off = pool.submit(crew.sessions["w2"].average, values["w2"])
+        cut_off = pool.submit(crew.sessions["w2"].all_reduce, values["w2"])
         wait_until(offered(first, 1), "its vector is there")
         gate.shut()
         got = together(crew, pool, {name: values[name] for name in ("w0", "w1")})
@@ -222,48 +222,48 @@ def test_what_makes_no_sense_is_refused_before_anything_is_sent(processes: Proce
     server = joined(processes, crew, names=("w0",))
     session = crew.sessions["w0"]
     for error, message, call in (
-        (ConfigError, "only floating ones", lambda: session.average(torch.arange(3))),
-        (NonFiniteError, "NaN or infinity", lambda: session.average(torch.tensor([1.0, float("nan")]))),
-        (ConfigError, "out of range", lambda: session.average(torch.ones(1), timeout_s=0.0)),
-        (ConfigError, "out of range", lambda: session.average(torch.ones(1), at_least=0)),
-        (ConfigError, "out of range", lambda: session.average(torch.ones(1), at_least=1 << 31)),
-        (ConfigError, "1 to 200 printable", lambda: session.average(torch.ones(1), "a\n")),
-        (ConfigError, "up to 86400 s", lambda: session.average(torch.ones(1), timeout_s=1e6)),
+        (ConfigError, "only floating ones", lambda: session.all_reduce(torch.arange(3))),
+        (NonFiniteError, "NaN or infinity", lambda: session.all_reduce(torch.tensor([1.0, float("nan")]))),
+        (ConfigError, "out of range", lambda: session.all_reduce(torch.ones(1), timeout_s=0.0)),
+        (ConfigError, "out of range", lambda: session.all_reduce(torch.ones(1), at_least=0)),
+        (ConfigError, "out of range", lambda: session.all_reduce(torch.ones(1), at_least=1 << 31)),
+        (ConfigError, "1 to 200 printable", lambda: session.all_reduce(torch.ones(1), "a\n")),
+        (ConfigError, "up to 86400 s", lambda: session.all_reduce(torch.ones(1), timeout_s=1e6)),
     ):
         with pytest.raises(error, match=message):
             call()
-    assert session.average(torch.empty(0, 3)).shape == (0, 3)
+    assert session.all_reduce(torch.empty(0, 3)).shape == (0, 3)
     assert not status_of(server.address).rejection_counts
     session.close()
     with pytest.raises(SessionFailedError, match="after the session was closed"):
-        session.average(torch.ones(1))
+        session.all_reduce(torch.ones(1))
 
 
 def test_another_size_is_refused_and_the_others_have_theirs(
     processes: Processes, crew: Crew, pool: ThreadPoolExecutor
 ) -> None:
     server = joined(processes, crew)
-    calls = [pool.submit(crew.sessions[name].average, torch.ones(3)) for name in ("w0", "w1")]
+    calls = [pool.submit(crew.sessions[name].all_reduce, torch.ones(3)) for name in ("w0", "w1")]
     wait_until(offered(server, 2), "two vectors are there")
     with pytest.raises(MalformedError, match="'#1' is of 3 values of float32, not 4 of float32"):
-        crew.sessions["w2"].average(torch.ones(4))
-    assert torch.equal(crew.sessions["w2"].average(torch.full((3,), 4.0), "#1"), torch.full((3,), 2.0))
+        crew.sessions["w2"].all_reduce(torch.ones(4))
+    assert torch.equal(crew.sessions["w2"].all_reduce(torch.full((3,), 4.0), "#1"), torch.full((3,), 2.0))
     assert all(torch.equal(call.result(DEADLINE_S), torch.full((3,), 2.0)) for call in calls)
 
 
 def test_a_server_without_room_says_so(processes: Processes, crew: Crew) -> None:
     joined(processes, crew, "--max-average-bytes", "1000", names=("w0",))
     session = crew.sessions["w0"]
-    assert torch.equal(session.average(torch.ones(125)), torch.ones(125))
+    assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
     with pytest.raises(RefusedError, match="no room for 504 more bytes, of 1000 for all averages"):
-        session.average(torch.ones(126))
+        session.all_reduce(torch.ones(126))
 
 
 def test_a_session_that_ends_does_not_leave_its_caller_waiting(
     processes: Processes, crew: Crew, pool: ThreadPoolExecutor
 ) -> None:
     server = joined(processes, crew)
-    coming: Future[Tensor] = pool.submit(crew.sessions["w0"].average, torch.ones(1))
+    coming: Future[Tensor] = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(offered(server, 1), "its vector is there")
     old = crew.sessions["w0"].engine
     vectors = old.anchor.vector, old.anchor.statistics
@@ -279,8 +279,8 @@ def test_a_call_that_fails_counts_so_that_the_next_ones_go_together(
 ) -> None:
     joined(processes, crew, names=("w0", "w1"))
     with pytest.raises(NonFiniteError):
-        crew.sessions["w0"].average(torch.tensor(float("inf")))
-    assert float(crew.sessions["w1"].average(torch.tensor(7.0), timeout_s=0.5)) == 7.0
+        crew.sessions["w0"].all_reduce(torch.tensor(float("inf")))
+    assert float(crew.sessions["w1"].all_reduce(torch.tensor(7.0), timeout_s=0.5)) == 7.0
     got = together(crew, pool, {"w0": torch.tensor(1.0), "w1": torch.tensor(3.0)})
     assert [float(x) for x in got] == [2.0, 2.0]
 
@@ -290,7 +290,7 @@ def test_who_waits_is_freed_by_its_own_session(
     processes: Processes, crew: Crew, pool: ThreadPoolExecutor, how: str
 ) -> None:
     server = joined(processes, crew)
-    coming = pool.submit(crew.sessions["w0"].average, torch.ones(1))
+    coming = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(offered(server, 1), "its vector is there")
     getattr(crew.sessions["w0"], how)()
     with pytest.raises(InterruptedRunError if how == "interrupt" else SessionFailedError):
@@ -304,7 +304,7 @@ def test_a_label_is_not_used_twice(processes: Processes, crew: Crew, pool: Threa
     together(crew, pool, on_time, label="epoch", timeout_s=4.0)
     wait_until(lambda: [a.missing for a in status_of(server.address).averages] == [1], "two have taken it")
     with pytest.raises(RefusedError, match="has had the average 'epoch' already"):
-        crew.sessions["w0"].average(torch.tensor(5.0), "epoch")
+        crew.sessions["w0"].all_reduce(torch.tensor(5.0), "epoch")
 
 
 def test_a_vector_that_is_here_already_may_come_again_with_the_call(
@@ -320,7 +320,7 @@ def test_a_vector_that_is_here_already_may_come_again_with_the_call(
         wait_until(offered(server, 1), "its vector is there")
         broken.cancel()
     again = pool.submit(said, server, *messages, TAKEN)
-    assert torch.equal(crew.sessions["w1"].average(torch.full((4,), 3.0), "x"), torch.full((4,), 2.0))
+    assert torch.equal(crew.sessions["w1"].all_reduce(torch.full((4,), 3.0), "x"), torch.full((4,), 2.0))
     assert again.result(DEADLINE_S) == ""
 
 

@@ -34,7 +34,7 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
     server = processes.server("--min-workers", "3", "--rounds", "8")
     started = [p for part in ("wrap_first", "join_first") for p in ranks(processes, tmp_path, part, server.address)]
     with loscar.join(server.address, model_of(9)) as session:
-        assert torch.equal(session.average(torch.tensor([1.0, 3.0])), torch.tensor([1.0, 3.0]))
+        assert torch.equal(session.all_reduce(torch.tensor([1.0, 3.0])), torch.tensor([1.0, 3.0]))
         while not session.finished:
             session.step()
     for process in started:

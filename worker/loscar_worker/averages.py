@@ -1,4 +1,4 @@
-"""The worker's side of `session.average`: calls the server until all workers have the answer.
+"""The worker's side of `session.all_reduce`: calls the server until all workers have the answer.
 
 It runs on the event loop; the training thread waits only for the answer. Vector and answer are kept until the server
 says that all workers have the answer: if the server dies before that, the next one needs them again.

@@ -93,7 +93,7 @@ def group_of(model: nn.Module, group: ProcessGroup | str | None) -> ProcessGroup
 class GroupSession(Session):
     """One rank's part in the session of several processes; made by `join`.
 
-    All ranks have to call `step`, `average`, `consensus`, `state_dict`, `part` and `finish`, and to leave the `with`
+    All ranks have to call `step`, `all_reduce`, `consensus`, `state_dict`, `part` and `finish`, and to leave the `with`
     block, in the same order. The figures are those of rank 0's session at the end of the last such call, so that a loop
     takes the same way on all ranks. A rank that finds itself apart from rank 0 raises ConfigError. There is no
     `engine`, `halves`, `keep_last` or `last_values`.
@@ -238,16 +238,16 @@ class GroupSession(Session):
 
         return not self.closed and dist.is_initialized() and self._together("the end", undo)
 
-    def average(
+    def all_reduce(
         self, tensor: Tensor, label: str | None = None, *, timeout_s: float = 60.0, at_least: int = 1
     ) -> Tensor:
-        """As `Session.average`; this worker's tensor is the mean over its ranks."""
-        self._together("average", lambda: None)  # otherwise the sum might meet another call
+        """As `Session.all_reduce`; this worker's tensor is the mean over its ranks."""
+        self._together("all_reduce", lambda: None)  # otherwise the sum might meet another call
         total = tensor.detach().cpu().to(torch.float64, copy=True)  # not all devices have float64
         dist.all_reduce(total, group=self._words)
         own = (total / len(self._ranks)).to(tensor.dtype)
         mean = self._together(
-            "average", lambda: self._session.average(own, label, timeout_s=timeout_s, at_least=at_least)
+            "all_reduce", lambda: self._session.all_reduce(own, label, timeout_s=timeout_s, at_least=at_least)
         )
         return mean.to(tensor.device)
 

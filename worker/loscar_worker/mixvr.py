@@ -1,7 +1,7 @@
 """The optimizer of Local MixVR: double momentum with two gradients on the same samples; see
 `loscar_core.methods.mixvr`.
 
-The run's rounds average the query point x, which is the model; `session.average` averages w and d after each round.
+The run's rounds average the query point x, which is the model; `session.all_reduce` averages w and d after each round.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ class MixVrOptimizer(torch.optim.Optimizer):
         if vector is None:
             return
         try:
-            self.take(session.average(vector, f"mixvr {session.round}", timeout_s=AVERAGE_S))
+            self.take(session.all_reduce(vector, f"mixvr {session.round}", timeout_s=AVERAGE_S))
         except RefusedError as error:
             log.warning("%s goes on with its own gradient estimate: %s", session.name, error)
         except (InterruptedRunError, ServerLostError) as error:  # the training loop sees it at its next step

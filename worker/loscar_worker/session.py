@@ -362,7 +362,7 @@ class Session(BaseSession):
 
     # --- one-off averages ---------------------------------------------------------------------------------------
 
-    def average(
+    def all_reduce(
         self, tensor: Tensor, label: str | None = None, *, timeout_s: float = 60.0, at_least: int = 1
     ) -> Tensor:
         """Average a tensor over the run's workers, which all have to call this; independent of rounds and model.
@@ -390,20 +390,22 @@ class Session(BaseSession):
             LoscarError: as `step`.
         """
         if self.closed or os.getpid() != self._pid:
-            raise SessionFailedError("average() after the session was closed, or in a forked process")
+            raise SessionFailedError("all_reduce() after the session was closed, or in a forked process")
         if label is None:  # counted even if this call fails, as in the other workers
             self._averages += 1
             label = f"#{self._averages}"
         if not tensor.is_floating_point():
-            raise ConfigError(f"average() of a tensor of {tensor.dtype}: only floating ones have a mean; cast it first")
+            raise ConfigError(
+                f"all_reduce() of a tensor of {tensor.dtype}: only floating ones have a mean; cast it first"
+            )
         if not (timeout_s > 0 and math.isfinite(timeout_s)) or not 1 <= at_least < 1 << 31:
-            raise ConfigError(f"average() with timeout_s={timeout_s} and at_least={at_least}: out of range")
+            raise ConfigError(f"all_reduce() with timeout_s={timeout_s} and at_least={at_least}: out of range")
         wide = torch.float64 if tensor.dtype == torch.float64 else torch.float32
         values = tensor.detach().to(device="cpu", dtype=wide, copy=True).reshape(-1).numpy()
         if values.size == 0:
             return tensor.detach().clone()
         if not np.isfinite(values).all():
-            raise NonFiniteError("average() of a tensor with NaN or infinity")
+            raise NonFiniteError("all_reduce() of a tensor with NaN or infinity")
         try:
             coming = self._backgrounds[0].average(label, values, timeout_s, at_least)
         except MalformedError as error:

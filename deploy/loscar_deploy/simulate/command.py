@@ -442,7 +442,7 @@ class Simulation:
         elif not session.finished:
             worker.waiting_since_s = self._now
 
-    # --- the averages of Local MixVR, as `session.average` makes them --------------------------------------------
+    # --- the averages of Local MixVR, as `session.all_reduce` makes them --------------------------------------------
 
     def _offer(self, worker: _Worker, vector: Tensor) -> None:
         """Send a worker's vector for an average; its training waits for the answer."""
