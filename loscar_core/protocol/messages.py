@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 from loscar_core.codec.planes import pack, unpack
 from loscar_core.codec.values import Payload
 from loscar_core.errors import MalformedError
+from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
+from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Included, Lineage, Position
 from loscar_core.protocol.layout import Layout, Shard
@@ -337,7 +339,9 @@ class StateOffer:
     elapsed_s: float
 
 
-WorkerMessage = Hello | Contribution | Heartbeat | VectorChunk | Ready | Refresh | StopRun | Leave | StateOffer
+WorkerMessage = (
+    Hello | Contribution | Heartbeat | VectorChunk | Ready | Refresh | StopRun | Leave | StateOffer | AllReduceChunk
+)
 
 
 # --- server to worker ---------------------------------------------------------------------------------------
@@ -538,4 +542,5 @@ ServerMessage = (
     | LogMessage
     | Goodbye
     | VectorChunk
+    | AllReduceResult
 )

@@ -153,14 +153,11 @@ class RefusalStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AverageStatus:
-    """An all-reduce that at least one worker still needs."""
+    """An all-reduce that is waiting for vectors."""
 
     label: str = status_field("", "Label of the all-reduce; vectors with the same label are averaged together.")
-    offered: int = status_field(0, "Number of vectors that were received or are included in the result.")
-    missing: int = status_field(
-        0, "Number of workers that have not sent their vector, or have not received the result yet."
-    )
-    answered: bool = status_field(False, "Whether the result is complete.")
+    offered: int = status_field(0, "Number of vectors that were received.")
+    missing: int = status_field(0, "Number of workers that have not sent their vector.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -220,7 +217,7 @@ class RunStatus:
     departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
     rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
     rejections: tuple[RefusalStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
-    averages: tuple[AverageStatus, ...] = status_field((), "All-reduces that at least one worker still needs.")
+    averages: tuple[AverageStatus, ...] = status_field((), "All-reduces that are waiting for vectors.")
 
 
 def is_fraction(name: str) -> bool:

@@ -275,6 +275,7 @@ BY_FIELDS = ByFields(
         "why": text_of,
         "detail": text_of,
         "text": text_of,
+        "error": text_of,
         "pause_ms": pause_from_pb,
         (m.Welcome, "elapsed_s"): _elapsed,
         (m.OpenRound, "elapsed_s"): _elapsed,

@@ -29,7 +29,6 @@ TRAIN = f"/{SERVICE}/Train"
 STATUS = f"/{SERVICE}/Status"
 FETCH_MODEL = f"/{SERVICE}/FetchModel"
 STOP = f"/{SERVICE}/Stop"
-AVERAGE = f"/{SERVICE}/Average"
 
 DEFAULT_SERVER = "127.0.0.1:50051"
 HANDSHAKE_S = 10.0

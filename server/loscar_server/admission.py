@@ -20,8 +20,6 @@ from loscar_core.errors import (
     LoscarError,
     MalformedError,
     RefusedError,
-    TicketError,
-    TicketRevokedError,
 )
 from loscar_core.server.members import Caller
 from loscar_server.connections import Peer, connections, peer_of, shut_down
@@ -29,7 +27,7 @@ from loscar_server.options import StreamLimits
 from loscar_server.refusals import Refusals
 from loscar_wire.errors import to_status
 from loscar_wire.tickets import Issuer, revoked_error
-from loscar_wire.transport import AVERAGE, check_token
+from loscar_wire.transport import check_token
 
 log = logging.getLogger("loscar.server")
 
@@ -131,10 +129,6 @@ class Door(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         except AuthenticationError as error:
             wrong = error
         else:
-            return await continuation(details)
-        has_expired = isinstance(wrong, TicketError) and not isinstance(wrong, TicketRevokedError)
-        if has_expired and details.method == AVERAGE:
-            # It is for members alone, who stay when their ticket expires.
             return await continuation(details)
 
         async def refuse(_: object, context: Context) -> None:

@@ -17,17 +17,18 @@ from functools import lru_cache
 import grpc
 
 from loscar_core.errors import LoscarError, MalformedError, NoModelError, StopDeniedError
+from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import HeartbeatReply, Hello, StopRun, VectorChunk
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
+from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.members import Caller
 from loscar_core.server.stage import Phase
 from loscar_core.server.status import RunStatus, status_of
 from loscar_server.admission import Context, Door, stalled
-from loscar_server.averages import AverageDesk
 from loscar_server.clock import Clock
 from loscar_server.options import StreamLimits
 from loscar_server.refusals import Refusals
@@ -101,9 +102,9 @@ class ParameterService:
         self._end_known = asyncio.Event()
         self.stepped_down: str | None = None
         self._door = Door(token, guard or StreamLimits())
-        self._averages = AverageDesk(machine, self._door, self._door.limits.average_bytes, self.clock)
-        self._bytes_in = 0
-        self._bytes_out = 0
+        self._all_reducer = AllReducer(machine, self._door.limits.average_bytes)
+        self.bytes_in = 0
+        self.bytes_out = 0
         self._observe = observe
         self._streams: dict[int, _Stream] = {}
         self._peers = 0
@@ -115,16 +116,6 @@ class ParameterService:
         self._looked_s = -math.inf  # when somebody last asked for the status
         self._ending: asyncio.Task[None] | None = None
         self._held: list[fx.ServerEffect] | None = None  # while the last state is being saved
-
-    @property
-    def bytes_in(self) -> int:
-        """Payload received from workers."""
-        return self._bytes_in + self._averages.bytes_in
-
-    @property
-    def bytes_out(self) -> int:
-        """Payload sent to workers."""
-        return self._bytes_out + self._averages.bytes_out
 
     @property
     def door(self) -> Door:
@@ -189,7 +180,7 @@ class ParameterService:
             return
         data = first.result()
         while data is not grpc.aio.EOF and not stream.outbox.closing:
-            self._bytes_in += len(data)
+            self.bytes_in += len(data)
             self._received(peer, stream, data)
             if stream.outbox.closing:
                 return
@@ -201,6 +192,10 @@ class ParameterService:
             message = decode_worker_message(data)
             if isinstance(message, Hello):
                 stream.name = message.name
+            if isinstance(message, AllReduceChunk) and peer in self.machine.members.by_peer:
+                if self._all_reducer.on_chunk(self.machine.members.by_peer[peer], message, now):
+                    self._poll_all_reduces()
+                return
             effects = self.machine.received(peer, message, now, stream.caller)
             if isinstance(message, StopRun) and self.machine.end_is_known:
                 self._end_known.set()
@@ -218,12 +213,26 @@ class ParameterService:
 
     async def _write(self, peer: int, outbox: Outbox, context: Context) -> None:
         def written(size: int) -> None:
-            self._bytes_out += size
+            self.bytes_out += size
 
         def drained() -> None:
             self._carry_out(self.machine.drained(peer, self.clock()))
+            self._send_all_reduce_chunk(peer)
 
         await outbox.write_all(context.write, written, drained)
+
+    def _poll_all_reduces(self) -> None:
+        for peer in self._all_reducer.poll(self.clock()):
+            self._send_all_reduce_chunk(peer)
+
+    def _send_all_reduce_chunk(self, peer: int) -> None:
+        """Queue one chunk of a reply if the stream is idle, so that a large result does not delay the rounds."""
+        stream = self._streams.get(peer)
+        if stream is not None and stream.outbox.queued_bytes == 0:
+            max_bytes = stream.outbox.rate.message_bytes(self.machine.limits.sizes.message_bytes)
+            chunk = self._all_reducer.next_chunk(peer, max_bytes)
+            if chunk is not None:
+                stream.outbox.put(encode_server_message(chunk))
 
     def _carry_out(self, effects: list[fx.ServerEffect]) -> None:
         if self._save_end is not None and any(isinstance(e, fx.RunFinished) for e in effects):
@@ -268,9 +277,9 @@ class ParameterService:
                 if stream is not None:
                     self._door.note(stream.caller.address, stream.name, error)
             case fx.MemberGone(departure):
-                self._averages.gone(departure)
-            case fx.RunStarted(position):
-                self._averages.started(position)
+                self._all_reducer.on_departure(departure, self.clock())
+            case fx.RunStarted(position) if position.round > 0 and self.machine.replica is not None:
+                self._all_reducer.on_recovery(self.machine.replica.members, self.clock())
             case fx.RoundCommitted(position=position):
                 self.first_round = self.first_round or position.round
                 usual = self.machine.limits.sizes.message_bytes
@@ -298,7 +307,7 @@ class ParameterService:
                 looked = now
                 self._drop_stalled(now)
                 self._drop_revoked()
-                self._averages.look()
+                self._poll_all_reduces()
             due = self.machine.next_wakeup()
             wait = MAX_TICK_S if due is None else min(MAX_TICK_S, max(0.001, due - self.clock()))
             await asyncio.sleep(wait)
@@ -325,7 +334,6 @@ class ParameterService:
         self._carry_out(self.machine.shut_down(self.clock()))
         if self._ending is not None:
             await self._ending
-        await self._averages.close()
         await self.streams_ended(GOODBYE_FLUSH_S)
 
     async def delivered(self) -> None:
@@ -375,7 +383,7 @@ class ParameterService:
             phase=self.phase.value,
             rejection_counts=self.refusals.by_kind(),
             rejections=self.refusals.status(now),
-            averages=self._averages.status(),
+            averages=self._all_reducer.status(),
         )
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
@@ -389,10 +397,6 @@ class ParameterService:
             with contextlib.suppress(TimeoutError):  # then the next server ends the run, should this one die
                 await asyncio.wait_for(self._end_known.wait(), TOLD_S)
         return pb.StopReply()
-
-    async def average(self, _: AsyncIterator[bytes], context: Context) -> None:
-        """Serve a worker's call for a one-off average."""
-        await self._averages.serve(context)
 
     async def copied(self) -> SavedState | None:
         """A copy of the run's state as of one commit, or None if there is none. Rounds go on meanwhile."""
@@ -455,7 +459,6 @@ class ParameterService:
             "Stop": grpc.unary_unary_rpc_method_handler(
                 self.stop_run, response_serializer=pb.StopReply.SerializeToString
             ),
-            "Average": grpc.stream_stream_rpc_method_handler(self.average),
             "FetchModel": grpc.unary_stream_rpc_method_handler(self.fetch_model),
         }
         handler: grpc.GenericRpcHandler = grpc.method_handlers_generic_handler(SERVICE, methods)

@@ -175,7 +175,7 @@ def test_member_whose_ticket_has_expired_keeps_training_and_averaging(processes:
     model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
     with loscar.join(Issuer(tmp_path).ticket("anna", expires), model) as session:
         wait_until(lambda: session.step() or time.time() > expires, "the ticket expires")
-        assert session.all_reduce(torch.ones(2)).tolist() == [1, 1], "which needs a further call"
+        assert session.all_reduce(torch.ones(2)).tolist() == [1, 1]
         assert session.reconnects == 0
         session.close()
 

@@ -24,7 +24,7 @@ from loscar_core.selection.top_k import top_k
 from loscar_wire._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "d31caca8",
+    "messages": "9e26ea8f",
     "values": "3fa97871",
     "indices": "fb9d4a83",
     "selections": "734574ae",

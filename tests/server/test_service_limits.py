@@ -25,7 +25,7 @@ from loscar_server.connections import peer_of
 from loscar_server.options import StreamLimits
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.mapping import encode_worker_message
-from loscar_wire.transport import AVERAGE, FETCH_MODEL, STATUS, STOP, TRAIN
+from loscar_wire.transport import FETCH_MODEL, STATUS, STOP, TRAIN
 
 IMPATIENT = Path(__file__).parent.parent / "support" / "impatient.py"
 DIMENSION = 6_000_000
@@ -152,7 +152,7 @@ def test_a_member_that_falls_silent_is_let_go(site: Site) -> None:
 def test_nothing_is_received_of_a_call_without_the_token(processes: Processes) -> None:
     """Messages of 4 MB are announced, and sent but for their last byte: by then the server would hold them all."""
     server = processes.server("--token", "secret")
-    size, methods = 4_000_000, [STATUS, STOP, FETCH_MODEL, TRAIN, AVERAGE]
+    size, methods = 4_000_000, [STATUS, STOP, FETCH_MODEL, TRAIN]
     methods += ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/no.such.Service/Method"]
     methods += ["/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"]
     before = resident_bytes(server)

@@ -50,7 +50,7 @@ SERVER_MESSAGES = typing.get_args(m.ServerMessage)
 U32 = st.integers(0, (1 << 32) - 1)
 U62 = st.one_of(st.integers(0, 200), st.integers(0, 1 << 62))
 NARROW = {"protocol_version", "slot", "part", "checksum", "vector_checksum", "digest", "local_steps", "overlap_steps"}
-NARROW |= {"waiting_for", "awaited", "previous_checksum", "pause_ms"}
+NARROW |= {"waiting_for", "awaited", "previous_checksum", "pause_ms", "at_least", "num_workers"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
@@ -158,6 +158,10 @@ def message(kind: type) -> st.SearchStrategy[Any]:
         special = {"elapsed_s": TIMES | st.just(-1.0)}
     if kind in (m.StopRun, m.Leave, m.Goodbye):
         special = {"why" if kind is m.StopRun else "detail": LINES}
+    if kind is m.AllReduceChunk:
+        special = {"timeout_s": TIMES}
+    if kind is m.AllReduceResult:
+        special = {"error": LINES}
     if kind is m.LogMessage:
         special = {"text": LINES}
     if kind is m.Hello:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import logging
 import threading
 from collections.abc import Callable
@@ -12,15 +11,14 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from loscar_core.averages import Answer, Values
 from loscar_core.errors import LoscarError
+from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.replica import Floats
 from loscar_core.worker.engine import WorkerEngine
 from loscar_core.worker.saved import export_worker
-from loscar_wire.averages import AverageCall, check_call
 from loscar_wire.saved import encode_worker
-from loscar_worker.averages import OneOffAverage
+from loscar_worker.allreduce import AllReduce
 from loscar_worker.connection import Connection, ConnectionOptions
 from loscar_worker.loop import shared_loop
 from loscar_worker.loop_half import LoopHalf
@@ -69,7 +67,7 @@ class Background:
             changed=changed,
         )
         self._running: concurrent.futures.Future[None] | None = None
-        self._averages: set[asyncio.Task[None]] = set()
+        self._all_reduce_calls = 0
 
     def start(self) -> None:
         self._running = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
@@ -121,35 +119,16 @@ class Background:
 
         return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_S)
 
-    # --- one-off averages -----------------------------------------------------------------------------------
-
-    def average(self, label: str, values: Values, wait_s: float, at_least: int) -> concurrent.futures.Future[Answer]:
-        """Begin a one-off average of a vector; returns its future answer."""
-        engine = self.half.engine
-        call = AverageCall(
-            engine.run_id,
-            engine.incarnation,
-            label,
-            values.size,
-            values.dtype.name,
-            wait_s,
-            at_least,
-            secret=engine.secret,
-        )
-        check_call(call)
-        averaging = OneOffAverage(call, values, lambda: self.connection.opened)
-        self._loop.call_soon_threadsafe(self._begin, averaging)
-        return averaging.answer
-
-    def _begin(self, averaging: OneOffAverage) -> None:
-        self._averages.add(task := self._loop.create_task(averaging.run(), name="average"))
-        task.add_done_callback(self._averages.discard)
-
-    async def _end_averages(self) -> None:
-        tasks = list(self._averages)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    def all_reduce(
+        self, label: str, values: NDArray[Any], timeout_s: float, at_least: int
+    ) -> concurrent.futures.Future[NDArray[Any]]:
+        """Start an all-reduce of a flat array and return the future mean. Raises MalformedError for bad arguments."""
+        self._all_reduce_calls += 1
+        request = AllReduceChunk(self._all_reduce_calls, label, values.size, values.dtype.name, timeout_s, at_least)
+        request.validate()
+        call = AllReduce(request, values)
+        self._post(lambda: self.connection.start_all_reduce(call))
+        return call.future
 
     # --- the end --------------------------------------------------------------------------------------------
 
@@ -162,8 +141,6 @@ class Background:
         """Leave, and wait until the connection is closed."""
         if self._running is None:
             return
-        with contextlib.suppress(TimeoutError):
-            asyncio.run_coroutine_threadsafe(self._end_averages(), self._loop).result(CLOSE_S)
         self._loop.call_soon_threadsafe(self.connection.leave, reason, detail)
         try:
             self._running.result(CLOSE_S)

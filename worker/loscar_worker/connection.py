@@ -33,6 +33,7 @@ from loscar_core.errors import (
     WrongRoundError,
     WrongRunError,
 )
+from loscar_core.protocol.allreduce import AllReduceResult
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
     COMEBACK,
@@ -56,6 +57,7 @@ from loscar_wire.mapping import decode_server_messages, encode_worker_message
 from loscar_wire.outbox import Later, Outbox, RateMeter
 from loscar_wire.pieces import position_from_pb
 from loscar_wire.transport import STATUS, TRAIN, ClientSecurity, Opened, connect, parse_address
+from loscar_worker.allreduce import AllReduce
 from loscar_worker.loop import note_server
 from loscar_worker.shares import Shares
 
@@ -105,7 +107,6 @@ class Connection:
     Attributes:
         servers: the addresses, tried in turn; any thread may replace them, for the next connection.
         target: the one that was tried last.
-        opened: the channel of the present stream; None without one.
         connected: a server has welcomed this worker on a stream that is still open.
         round_trip_s: of the last heartbeat that was answered; None before.
         shares: this worker's part of the data sets, told with the heartbeats.
@@ -115,7 +116,6 @@ class Connection:
         self.engine = engine
         self.servers = options.servers
         self.target = options.servers[0]
-        self.opened: Opened | None = None
         self.connected = False
         self.round_trip_s: float | None = None
         self.shares = Shares()
@@ -125,6 +125,7 @@ class Connection:
         self._outbox: Outbox | None = None
         self._leaving = asyncio.Event()
         self._welcomes = 0
+        self._all_reduce: AllReduce | None = None
         self._run_ended = False
         self._reported: type[LoscarError] | None = None  # why there is no server, as the log last said
 
@@ -150,6 +151,24 @@ class Connection:
         if self._outbox is not None:
             beat = self.engine.heartbeat(time.monotonic_ns(), self._figures())
             self._send(replace(beat, data=self.shares.report(beat.stamp_ns)))
+
+    def start_all_reduce(self, call: AllReduce) -> None:
+        """Start a call in place of any unfinished one. It is sent on every new stream until its reply has arrived."""
+        self._all_reduce = call
+        self._send_all_reduce_chunk()
+
+    def _send_all_reduce_chunk(self) -> None:
+        """Queue one chunk of the call if the stream is idle, so that a large tensor does not delay the rounds."""
+        if self._all_reduce is not None and self.connected and self.queued_bytes == 0:
+            chunk = self._all_reduce.next_chunk(self.engine.message_bytes)
+            if chunk is not None:
+                self._send(chunk)
+
+    def _on_all_reduce_result(self, result: AllReduceResult) -> None:
+        if self._all_reduce is not None:
+            self._all_reduce.on_result(result)
+            if self._all_reduce.future.done():
+                self._all_reduce = None
 
     def _figures(self) -> WorkerReport:
         return replace(self._report(), rtt_s=self.round_trip_s)
@@ -255,7 +274,7 @@ class Connection:
             await asyncio.to_thread(self.engine.anchor.checksums)
         for address in self.target.split(","):  # of a ticket there may be several
             await note_server(*parse_address(address, "server"))
-        opened, metadata = self.opened = await self._connect()
+        opened, metadata = await self._connect()
         call = opened.stream_stream(TRAIN)(metadata=metadata)
         outbox = self._outbox = Outbox()
         self._send(self.engine.hello())
@@ -273,9 +292,11 @@ class Connection:
                 await asyncio.wait(set(tasks[:2]), timeout=LEAVE_FLUSH_S)
             await self._raise_cause(call, tasks)
         finally:
-            self._outbox = self.opened = None
+            self._outbox = None
             self.connected = False
             self.engine.disconnected()
+            if self._all_reduce is not None:
+                self._all_reduce.restart()
             self.shares.lost()
             for task in (*tasks, leaving):
                 task.cancel()
@@ -360,10 +381,14 @@ class Connection:
     async def _take(self, call: Any, data: bytes) -> bool:
         """Process a message; returns whether the server has ended the membership."""
         for message in await self._accept(call, decode_server_messages, data):
+            if isinstance(message, AllReduceResult):
+                self._on_all_reduce_result(message)
+                continue
             effects = await self._accept(call, self.engine.received, message)
             if isinstance(message, Welcome) and not self.connected:  # after a recovery there is another one
                 self.connected, self._reported = True, None
                 self._welcomes += 1
+                self._send_all_reduce_chunk()
                 if self._welcomes > 1:
                     log.warning("connected again")  # whoever has read of the loss has to read this too
             if self._carry_out(effects):
@@ -426,11 +451,12 @@ class Connection:
             raise InterruptedRunError(f"the run was ended before it began: {goodbye.detail}")
 
     async def _write(self, call: Any, outbox: Outbox) -> None:
-        def adapt() -> None:
+        def on_drained() -> None:
             self.engine.message_bytes = outbox.rate.message_bytes(self.engine.sizes.message_bytes)
+            self._send_all_reduce_chunk()
 
         try:
-            await outbox.write_all(call.write, lambda _: None, adapt)
+            await outbox.write_all(call.write, lambda _: None, on_drained)
             await call.done_writing()
         except (grpc.RpcError, asyncio.InvalidStateError):
             return  # the reader learns why

@@ -22,10 +22,10 @@ from typing import Any, Self
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar_core.averages import Answer
 from loscar_core.errors import (
     ConfigError,
     InterruptedRunError,
@@ -65,7 +65,7 @@ from loscar_worker.waiting import WaitLog
 log = logging.getLogger("loscar.worker")
 
 WAIT_SLICE_S = 1.0
-AVERAGE_SLICE_S = 0.1
+ALL_REDUCE_POLL_S = 0.1
 PARTING_S = 60.0
 WELCOME_SLICE_S = 0.02
 
@@ -133,7 +133,7 @@ class Session(BaseSession):
         self._until = math.inf  # when `finish` or `part` gives up
         self._wait_log: WaitLog | None = None  # once the last wait has begun
         self.closed = False
-        self._averages = 0  # number of averages without a label
+        self._all_reduces = 0  # number of all-reduces without a label
         self._progress_log = ProgressLog(self)
         self._lent = False  # whether the model has the run's values for a while
         self._was_changed = False  # after the run's end
@@ -360,16 +360,17 @@ class Session(BaseSession):
             raise SessionFailedError("data are shared out in the process that has joined, before the session is closed")
         return Batches(self, self._backgrounds[0], self._shares.share(told, size), size)
 
-    # --- one-off averages ---------------------------------------------------------------------------------------
+    # --- all-reduce ---------------------------------------------------------------------------------------------
 
     def all_reduce(
         self, tensor: Tensor, label: str | None = None, *, timeout_s: float = 60.0, at_least: int = 1
     ) -> Tensor:
         """Average a tensor over the run's workers, which all have to call this; independent of rounds and model.
 
-        It waits for all workers, except those that leave. All get the same values, dense and not quantised, even if the
-        server dies meanwhile. A worker that calls too late gets the average of the others, if that is of half of the
-        workers at least.
+        The call blocks until all workers have called or left, or until the timeout. All callers receive the same dense,
+        unquantized values, also after a reconnection. A worker that calls too late receives the mean of the others if
+        at least half of the workers are in it. If the server is restarted, the waiting workers repeat the all-reduce
+        among themselves, so their result can differ from one that the old server had already delivered to others.
 
         Args:
             tensor: any floating dtype and device; float64 is averaged as such, others in float32. Not changed.
@@ -385,15 +386,15 @@ class Session(BaseSession):
         Raises:
             ConfigError: not a floating tensor, or an option that makes no sense.
             NonFiniteError: NaN or infinity in it, or in the mean.
-            RefusedError: fewer than `at_least` came in time, the average was over long ago, or the server has no room.
+            RefusedError: fewer than `at_least` came in time, the label was used before, or the server lacks memory.
             MalformedError: the others' tensors are of another size.
             LoscarError: as `step`.
         """
         if self.closed or os.getpid() != self._pid:
             raise SessionFailedError("all_reduce() after the session was closed, or in a forked process")
         if label is None:  # counted even if this call fails, as in the other workers
-            self._averages += 1
-            label = f"#{self._averages}"
+            self._all_reduces += 1
+            label = f"#{self._all_reduces}"
         if not tensor.is_floating_point():
             raise ConfigError(
                 f"all_reduce() of a tensor of {tensor.dtype}: only floating ones have a mean; cast it first"
@@ -407,28 +408,26 @@ class Session(BaseSession):
         if not np.isfinite(values).all():
             raise NonFiniteError("all_reduce() of a tensor with NaN or infinity")
         try:
-            coming = self._backgrounds[0].average(label, values, timeout_s, at_least)
+            future = self._backgrounds[0].all_reduce(label, values, timeout_s, at_least)
         except MalformedError as error:
             raise ConfigError(str(error)) from None
-        answer = self._answer(coming)
-        if self.engine.incarnation not in answer.offered:
-            log.warning("average %r: %d others were averaged before this worker came", label, len(answer.offered))
-        # Copied, since the answer may have to be sent to a new server.
-        return torch.from_numpy(answer.values).reshape(tensor.shape).to(tensor.device, tensor.dtype, copy=True)
+        return torch.from_numpy(self._wait_for_mean(future)).reshape(tensor.shape).to(tensor.device, tensor.dtype)
 
-    def _answer(self, coming: Future[Answer]) -> Answer:
-        """Wait for an average. If the session ends first, raises its error."""
+    def _wait_for_mean(self, future: Future[NDArray[Any]]) -> NDArray[Any]:
+        """Wait for the result of an all-reduce. If the session ends first, raise its error."""
         started = time.monotonic()
         try:
             while True:
-                wait({coming}, AVERAGE_SLICE_S)
-                if coming.done():
-                    return coming.result()
+                wait({future}, ALL_REDUCE_POLL_S)
+                if future.done():
+                    return future.result()
                 if self._interrupted:
-                    raise InterruptedRunError("interrupted while an average was waited for")
+                    raise InterruptedRunError("interrupted while waiting for an all-reduce")
                 self.halves[0].mailbox.raise_failure()
+                if self.closed:
+                    raise SessionFailedError("the session was closed during an all-reduce")
                 if self._backgrounds[0].ended:
-                    raise ServerLostError("the run is over, and no server is there any more to average at")
+                    raise ServerLostError("the run has finished, and no server is left for the all-reduce")
         finally:
             self.note_wait(time.monotonic() - started)
 
@@ -534,7 +533,7 @@ class Session(BaseSession):
             "live_statistics": torch.from_numpy(self._view.statistics()),
             "frozen": [list(segment.sketch) for segment in self._view.frozen()],
             "steps": self.steps,
-            "averages": self._averages,
+            "all_reduces": self._all_reduces,
         }
 
     @staticmethod
@@ -566,7 +565,7 @@ class Session(BaseSession):
             self._view.load_statistics(state["live_statistics"].numpy(), run=self.engine.anchor.statistics)
             self.name = self.engine.name
             self._training.steps = state["steps"]
-            self._averages = state["averages"]
+            self._all_reduces = state["all_reduces"]
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"state is not what Session.state_dict gives in this version: {error!r}") from None
 

@@ -86,8 +86,8 @@ def _print_details(console: Console, status: RunStatus) -> None:
     for name, reason in status.lost_progress.items():
         console.print(describe_lost_progress(name, reason), highlight=False, markup=False)
     for a in status.averages:
-        waiting = f"{a.missing} have not taken it yet" if a.answered else f"waiting for {a.missing} more"
-        console.print(f"average {a.label}: {a.offered} vectors, {waiting}", highlight=False, markup=False)
+        text = f"all-reduce {a.label}: {a.offered} tensors, waiting for {a.missing} more"
+        console.print(text, highlight=False, markup=False)
     here = {member.name for member in status.members}
     for d in {d.name: d for d in status.departures if d.name not in here}.values():  # the last of each one's
         why = REASONS.get(d.reason, d.reason)

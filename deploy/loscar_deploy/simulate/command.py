@@ -28,11 +28,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar_core.averages import Gathering, Gatherings
-from loscar_core.errors import ConfigError, RefusedError
+from loscar_core.errors import ConfigError
+from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
 from loscar_core.protocol.replica import Floats
 from loscar_core.server import effects as fx
+from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.limits import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.stage import Phase
@@ -135,8 +136,8 @@ class Simulation:
         self._evaluation_model = plan.task.make_model(plan.config.seed)
         self._evaluation_view = ModelView(self._evaluation_model)
         self._tick_at: float | None = None
-        self._gatherings = Gatherings(sys.maxsize)
-        self._offers: list[tuple[_Worker, Gathering, float]] = []  # with the time at which the wait began
+        self._all_reducer = AllReducer(self._server, sys.maxsize)
+        self._offers: list[tuple[_Worker, int, float]] = []  # with the stream, and the start of the wait
         self._shares = shares(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
         self._method = load_method(plan.config.method)
         self._workers: list[_Worker] = []
@@ -313,7 +314,7 @@ class Simulation:
                 case _:
                     pass
         self._schedule_tick()
-        if len(self._gatherings):
+        if self._offers:
             self._gather()  # an average may have waited for a worker that is gone
 
     def _send_down(self, worker: _Worker, peer: int, message: ServerMessage, size: int) -> None:
@@ -452,31 +453,29 @@ class Simulation:
         self._at(worker.up_order_s, lambda: self._offered(worker, label, vector, since_s))
 
     def _offered(self, worker: _Worker, label: str, vector: Tensor, since_s: float) -> None:
-        who, members = worker.session.engine.incarnation, self._server.members.workers()
-        giving = [m.incarnation for m in members if m.contributes or m.incarnation == who]
-        options: dict[str, Any] = {"present": giving, "told": (), "wait_s": AVERAGE_S, "at_least": 1, "now": self._now}
-        try:
-            gathering = self._gatherings.enter(label, who, vector.numel(), "float32", **options)
-        except RefusedError:  # too late: the average was made without this worker
+        incarnation = worker.session.engine.incarnation
+        member = next((m for m in self._server.members.workers() if m.incarnation == incarnation), None)
+        if member is None:
             self._averaged(worker, None, since_s)
             return
-        gathering.add(who, worker.index, vector.numpy())
-        self._offers.append((worker, gathering, since_s))
+        chunk = AllReduceChunk(0, label, vector.numel(), "float32", AVERAGE_S, values=vector.numpy().tobytes())
+        self._all_reducer.on_chunk(member, chunk, self._now)
+        self._offers.append((worker, member.peer, since_s))
         self._gather()
 
     def _gather(self) -> None:
         """Answer the workers whose averages are complete."""
-        for gathering in self._gatherings.look([m.incarnation for m in self._server.members.workers()], self._now):
-            gathering.conclude(gathering.average(), self._now)
+        self._all_reducer.poll(self._now)
         waiting, self._offers = self._offers, []
-        for worker, gathering, since_s in waiting:
-            if gathering.error is not None:
-                raise gathering.error
-            if gathering.answer is None:
-                self._offers.append((worker, gathering, since_s))
+        for worker, peer, since_s in waiting:
+            result = self._all_reducer.next_chunk(peer, sys.maxsize)
+            if result is None and peer in self._server.members.by_peer:
+                self._offers.append((worker, peer, since_s))
                 continue
-            gathering.take(worker.session.engine.incarnation)
-            mean = torch.from_numpy(gathering.answer.values)
+            if result is None or result.error:  # The worker was disconnected, or called too late.
+                self._at(self._now, partial(self._averaged, worker, None, since_s))
+                continue
+            mean = torch.frombuffer(bytearray(result.values), dtype=torch.float32)
             worker.wire_down += mean.nbytes + FRAME_BYTES
             worker.down_order_s = max(worker.down_order_s, worker.down.transit(self._now, mean.nbytes + FRAME_BYTES))
             self._at(worker.down_order_s, partial(self._averaged, worker, mean, since_s))

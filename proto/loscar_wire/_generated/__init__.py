@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "79201ae14fd83f5ebef6c6c612b1d06a1fd5423c1e1ba9d5dc2a7720fe76bd61"
+SHA256 = "4fb681a7c7bf09ea388f0f7807bdd182dd472204710fda6b75fac78c86f2b409"

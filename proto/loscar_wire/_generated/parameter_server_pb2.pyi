@@ -32,7 +32,7 @@ PURPOSE_CATCH_UP: Purpose
 PURPOSE_ANCHOR: Purpose
 
 class WorkerMessage(_message.Message):
-    __slots__ = ("contribution", "heartbeat", "hello", "vector", "ready", "refresh", "stop_run", "leave", "state_offer")
+    __slots__ = ("contribution", "heartbeat", "hello", "vector", "ready", "refresh", "stop_run", "leave", "state_offer", "all_reduce")
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -42,6 +42,7 @@ class WorkerMessage(_message.Message):
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     STATE_OFFER_FIELD_NUMBER: _ClassVar[int]
+    ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     contribution: Contribution
     heartbeat: Heartbeat
     hello: Hello
@@ -51,10 +52,11 @@ class WorkerMessage(_message.Message):
     stop_run: StopRun
     leave: Leave
     state_offer: StateOffer
-    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., state_offer: _Optional[_Union[StateOffer, _Mapping]] = ...) -> None: ...
+    all_reduce: AllReduceChunk
+    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., state_offer: _Optional[_Union[StateOffer, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("answer", "commit", "heartbeat_reply", "welcome", "vector", "catch_up", "open_round", "roster_change", "send_state", "goodbye", "stop_run", "log_message", "more")
+    __slots__ = ("answer", "commit", "heartbeat_reply", "welcome", "vector", "catch_up", "open_round", "roster_change", "send_state", "goodbye", "stop_run", "log_message", "all_reduce", "more")
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +69,7 @@ class ServerMessage(_message.Message):
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     answer: Answer
     commit: Commit
@@ -80,8 +83,9 @@ class ServerMessage(_message.Message):
     goodbye: Goodbye
     stop_run: StopRun
     log_message: LogMessage
+    all_reduce: AllReduceResult
     more: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., send_state: _Optional[_Union[SendState, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., more: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., send_state: _Optional[_Union[SendState, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., more: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class Segment(_message.Message):
     __slots__ = ("name", "shape", "dtype", "unsaved", "sketch")
@@ -631,63 +635,41 @@ class StopReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class AverageRequest(_message.Message):
-    __slots__ = ("call", "values", "taken")
-    CALL_FIELD_NUMBER: _ClassVar[int]
-    VALUES_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_FIELD_NUMBER: _ClassVar[int]
-    call: AverageCall
-    values: bytes
-    taken: bool
-    def __init__(self, call: _Optional[_Union[AverageCall, _Mapping]] = ..., values: _Optional[bytes] = ..., taken: bool = ...) -> None: ...
-
-class AverageReply(_message.Message):
-    __slots__ = ("accepted", "answer", "values")
-    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
-    ANSWER_FIELD_NUMBER: _ClassVar[int]
-    VALUES_FIELD_NUMBER: _ClassVar[int]
-    accepted: AverageAccepted
-    answer: AverageAnswer
-    values: bytes
-    def __init__(self, accepted: _Optional[_Union[AverageAccepted, _Mapping]] = ..., answer: _Optional[_Union[AverageAnswer, _Mapping]] = ..., values: _Optional[bytes] = ...) -> None: ...
-
-class AverageCall(_message.Message):
-    __slots__ = ("run_id", "incarnation", "label", "size", "dtype", "wait_s", "at_least", "awaited", "settled", "secret")
-    RUN_ID_FIELD_NUMBER: _ClassVar[int]
-    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+class AllReduceChunk(_message.Message):
+    __slots__ = ("call_id", "label", "size", "dtype", "timeout_s", "at_least", "offset", "values")
+    CALL_ID_FIELD_NUMBER: _ClassVar[int]
     LABEL_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
-    WAIT_S_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]
-    AWAITED_FIELD_NUMBER: _ClassVar[int]
-    SETTLED_FIELD_NUMBER: _ClassVar[int]
-    SECRET_FIELD_NUMBER: _ClassVar[int]
-    run_id: bytes
-    incarnation: bytes
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    call_id: int
     label: str
     size: int
     dtype: str
-    wait_s: float
+    timeout_s: float
     at_least: int
-    awaited: bytes
-    settled: bytes
-    secret: bytes
-    def __init__(self, run_id: _Optional[bytes] = ..., incarnation: _Optional[bytes] = ..., label: _Optional[str] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., wait_s: _Optional[float] = ..., at_least: _Optional[int] = ..., awaited: _Optional[bytes] = ..., settled: _Optional[bytes] = ..., secret: _Optional[bytes] = ...) -> None: ...
+    offset: int
+    values: bytes
+    def __init__(self, call_id: _Optional[int] = ..., label: _Optional[str] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., timeout_s: _Optional[float] = ..., at_least: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ...) -> None: ...
 
-class AverageAccepted(_message.Message):
-    __slots__ = ("wanted", "awaited")
-    WANTED_FIELD_NUMBER: _ClassVar[int]
-    AWAITED_FIELD_NUMBER: _ClassVar[int]
-    wanted: bool
-    awaited: bytes
-    def __init__(self, wanted: bool = ..., awaited: _Optional[bytes] = ...) -> None: ...
-
-class AverageAnswer(_message.Message):
-    __slots__ = ("offered",)
-    OFFERED_FIELD_NUMBER: _ClassVar[int]
-    offered: bytes
-    def __init__(self, offered: _Optional[bytes] = ...) -> None: ...
+class AllReduceResult(_message.Message):
+    __slots__ = ("call_id", "offset", "values", "num_workers", "included", "error")
+    CALL_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    NUM_WORKERS_FIELD_NUMBER: _ClassVar[int]
+    INCLUDED_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    call_id: int
+    offset: int
+    values: bytes
+    num_workers: int
+    included: bool
+    error: str
+    def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
     __slots__ = ("format", "run_id", "term", "layout", "state", "remainder_lost", "data", "lost_progress", "stop_requested")

@@ -1,11 +1,13 @@
-"""One-off averages between sessions, against real servers: what everybody gets, and what servers' deaths change."""
+"""Tests of `Session.all_reduce` against real servers, including broken connections and restarts."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import grpc
 import numpy as np
@@ -25,10 +27,9 @@ from loscar_core.errors import (
     RefusedError,
     SessionFailedError,
 )
+from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.history import incarnation_of
 from loscar_core.worker.engine import WorkerEngine
-from loscar_wire.averages import TAKEN, AverageCall, encode_call, encode_values
-from loscar_wire.transport import AVERAGE
 
 pytestmark = pytest.mark.timeout(120)
 NAMES = ("w0", "w1", "w2")
@@ -122,8 +123,8 @@ def test_who_does_not_come_in_time_gets_the_others_average(
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
     assert [float(x) for x in together(crew, pool, on_time, label="early", timeout_s=4.0)] == [1.5, 1.5]
     assert float(crew.sessions["w2"].all_reduce(torch.tensor(100.0), "early")) == 1.5
-    assert "average 'early': 2 others were averaged before this worker came" in caplog.text
-    with pytest.raises(RefusedError, match=r"'many': 1 of at least 3 vectors came in 0\.5 s"):
+    assert "all-reduce 'early': this worker called too late; using the mean of 2 others" in caplog.text
+    with pytest.raises(RefusedError, match=r"'many': only 1 of at least 3 workers called within 0\.5 s"):
         crew.sessions["w0"].all_reduce(torch.tensor(1.0), "many", timeout_s=0.5, at_least=3)
     # What one of three wants does not bind the others.
     assert float(crew.sessions["w1"].all_reduce(torch.tensor(5.0), "many", timeout_s=0.5)) == 5.0
@@ -145,20 +146,16 @@ def test_a_worker_that_joins_meanwhile_gets_the_others_average(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wish", [{"wait_s": 0.01}, {"at_least": 1 << 30}, {"size": 9}, {"size": 10**8}], ids=str)
+@pytest.mark.parametrize(("size", "options"), [(8, {"timeout_s": 0.01}), (8, {"at_least": 1 << 30}), (9, {})], ids=str)
 def test_the_first_call_does_not_decide_for_the_others(
-    processes: Processes, crew: Crew, pool: ThreadPoolExecutor, wish: dict[str, object]
+    processes: Processes, crew: Crew, pool: ThreadPoolExecutor, size: int, options: dict[str, Any]
 ) -> None:
     """A member with the token calls before the others, under the label that comes next."""
     server = joined(processes, crew, names=(*NAMES, "bad"))
-    engine = crew.sessions["bad"].engine
-    fields = {"label": "#1", "size": 8, "dtype": "float32", "wait_s": 5.0, "secret": engine.secret} | wish
-    about = AverageCall(engine.run_id, engine.incarnation, **fields)  # type: ignore[arg-type]
-    values = encode_values(np.full(min(100, about.size), 2.0, np.float32).tobytes())
-    bad = pool.submit(said, server, encode_call(about), values, TAKEN)
-    if "wait_s" in wish:
-        assert bad.result(DEADLINE_S) == ""
-    elif about.size < 100:
+    bad = pool.submit(crew.sessions["bad"].all_reduce, torch.full((size,), 2.0), **options)
+    if "timeout_s" in options:
+        bad.result(DEADLINE_S)
+    else:
         wait_until(offered(server, 1), "its vector is there")
     got = together(crew, pool, {name: torch.full((8,), float(i + 1)) for i, name in enumerate(NAMES)}, timeout_s=5.0)
     assert all(torch.equal(mean, torch.full((8,), 2.0)) for mean in got)
@@ -187,33 +184,30 @@ def test_a_server_that_ends_while_vectors_are_gathered_changes_nothing(
     assert "Traceback" not in second.err
 
 
-@pytest.mark.slow
-def test_who_missed_the_answer_of_a_server_that_died_gets_it_from_the_others(
+def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
     processes: Processes, crew: Crew, pool: ThreadPoolExecutor
 ) -> None:
-    """The third is cut off after it has offered, the others get the answer, and the server dies."""
-    first = processes.server(*crew.flags, "--min-workers", "3")
-    gate = Gate(first.address)
+    server = processes.server(*crew.flags, "--min-workers", "3")
+    gate = Gate(server.address)
     try:
-        crew.join({"w0": first.address, "w1": first.address, "w2": gate.address})
-        crew.train_until(lambda: status_of(first.address).round >= 2, "rounds go on")
-        values = {name: torch.randn(1000) for name in NAMES}
-        cut_off = pool.submit(crew.sessions["w2"].all_reduce, values["w2"])
-        wait_until(offered(first, 1), "its vector is there")
+        crew.join({"w0": server.address, "w1": server.address, "w2": gate.address})
+        values = {name: torch.randn(600_000) for name in NAMES}
+        calls = [pool.submit(crew.sessions["w2"].all_reduce, values["w2"])]
+        wait_until(offered(server, 1), "its vector is there")
         gate.shut()
-        got = together(crew, pool, {name: values[name] for name in ("w0", "w1")})
-        assert torch.equal(got[0], got[1])
-        torch.testing.assert_close(got[0], torch.stack(list(values.values())).mean(0))
-        got[1].mul_(2.0)  # the caller's own: what the others are told does not change with it
-        [left] = status_of(first.address).averages
-        assert (left.offered, left.missing, left.answered) == (3, 1, True)
-        assert not cut_off.done()
-        first.signal(signal.SIGKILL)
-        first.wait()
-        second = processes.server(*crew.flags, listen=first.address)
+        wait_until(lambda: not status_of(server.address).averages, "the call has ended with its stream")
         gate.open()
-        assert torch.equal(cut_off.result(DEADLINE_S), got[0])
-        wait_until(lambda: not status_of(second.address).averages, "the average is forgotten")
+        wait_until(offered(server, 1), "it has sent its vector again")
+        calls += [pool.submit(crew.sessions["w0"].all_reduce, values["w0"])]
+        wait_until(offered(server, 2), "two vectors are there")
+        gate.shut()
+        wait_until(offered(server, 1), "the connection has broken again")
+        calls += [pool.submit(crew.sessions["w1"].all_reduce, values["w1"])]
+        wait_until(offered(server, 2), "the others wait for it")
+        gate.open()
+        means = [call.result(DEADLINE_S) for call in calls]
+        torch.testing.assert_close(means[0], torch.stack(list(values.values())).mean(0))
+        assert all(torch.equal(mean, means[0]) for mean in means)
     finally:
         gate.close()
 
@@ -245,7 +239,7 @@ def test_another_size_is_refused_and_the_others_have_theirs(
     server = joined(processes, crew)
     calls = [pool.submit(crew.sessions[name].all_reduce, torch.ones(3)) for name in ("w0", "w1")]
     wait_until(offered(server, 2), "two vectors are there")
-    with pytest.raises(MalformedError, match="'#1' is of 3 values of float32, not 4 of float32"):
+    with pytest.raises(MalformedError, match="'#1': other workers sent 3 values of float32, this worker 4 values"):
         crew.sessions["w2"].all_reduce(torch.ones(4))
     assert torch.equal(crew.sessions["w2"].all_reduce(torch.full((3,), 4.0), "#1"), torch.full((3,), 2.0))
     assert all(torch.equal(call.result(DEADLINE_S), torch.full((3,), 2.0)) for call in calls)
@@ -255,7 +249,7 @@ def test_a_server_without_room_says_so(processes: Processes, crew: Crew) -> None
     joined(processes, crew, "--max-average-bytes", "1000", names=("w0",))
     session = crew.sessions["w0"]
     assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
-    with pytest.raises(RefusedError, match="no room for 504 more bytes, of 1000 for all averages"):
+    with pytest.raises(RefusedError, match="needs 1008 bytes, but its limit is 1000"):
         session.all_reduce(torch.ones(126))
 
 
@@ -299,82 +293,38 @@ def test_who_waits_is_freed_by_its_own_session(
 
 @pytest.mark.slow
 def test_a_label_is_not_used_twice(processes: Processes, crew: Crew, pool: ThreadPoolExecutor) -> None:
-    server = joined(processes, crew)
+    joined(processes, crew)
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
     together(crew, pool, on_time, label="epoch", timeout_s=4.0)
-    wait_until(lambda: [a.missing for a in status_of(server.address).averages] == [1], "two have taken it")
-    with pytest.raises(RefusedError, match="has had the average 'epoch' already"):
+    with pytest.raises(RefusedError, match="'epoch': this worker has used the label already"):
         crew.sessions["w0"].all_reduce(torch.tensor(5.0), "epoch")
 
 
-def test_a_vector_that_is_here_already_may_come_again_with_the_call(
-    processes: Processes, crew: Crew, pool: ThreadPoolExecutor
-) -> None:
-    """As after a broken connection: small vectors do not wait for the server's consent."""
-    server = joined(processes, crew, names=("w0", "w1"))
+def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, crew: Crew) -> None:
+    server = joined(processes, crew, names=("w0",))
     engine = crew.sessions["w0"].engine
-    about = AverageCall(engine.run_id, engine.incarnation, "x", 4, "float32", 30.0, secret=engine.secret)
-    messages = encode_call(about), encode_values(np.ones(4, np.float32).tobytes())
+    first = AllReduceChunk(1, "x", 4, "float32", 30.0, values=bytes(8))
+    cases = (
+        ([replace(first, label="")], "MalformedError: an all-reduce label must have"),
+        ([replace(first, size=0)], "MalformedError: all-reduce 'x': expected float32 or float64 values, got 0"),
+        ([replace(first, dtype="int8")], "MalformedError: all-reduce 'x': expected float32 or float64 values"),
+        ([replace(first, timeout_s=float("nan"))], "MalformedError: timeout_s of nan s"),
+        ([replace(first, values=bytes(7))], "MalformedError: all-reduce 'x': 7 bytes at offset 0 do not fit"),
+        ([replace(first, values=bytes(20))], "MalformedError: all-reduce 'x': 20 bytes at offset 0 do not fit"),
+        ([first, replace(first, offset=4)], "MalformedError: all-reduce 'x': expected the chunk at byte 8"),
+        ([first, replace(first, offset=8, size=9)], "MalformedError: all-reduce 'x': expected the chunk at byte 8"),
+        ([replace(first, values=np.float32("nan").tobytes())], "NonFiniteError: all-reduce 'x': the tensor contains"),
+    )
     with grpc.insecure_channel(server.address) as channel:
-        broken = channel.stream_stream(AVERAGE)(iter(messages))
-        wait_until(offered(server, 1), "its vector is there")
-        broken.cancel()
-    again = pool.submit(said, server, *messages, TAKEN)
-    assert torch.equal(crew.sessions["w1"].all_reduce(torch.full((4,), 3.0), "x"), torch.full((4,), 2.0))
-    assert again.result(DEADLINE_S) == ""
-
-
-# --- bad calls ----------------------------------------------------------------------------------------------
-
-
-def said(server: Server, *messages: bytes) -> str:
-    """How a call with these messages ends."""
-    with grpc.insecure_channel(server.address) as channel:
-        stream = channel.stream_stream(AVERAGE)(iter(messages), timeout=DEADLINE_S)
-        try:
-            for _ in stream:
-                pass
-        except grpc.RpcError:
-            pass
-        return str(stream.details())
-
-
-def test_calls_that_break_the_rules_are_refused_by_name_and_hold_nothing(processes: Processes, crew: Crew) -> None:
-    server = joined(processes, crew, "--max-average-bytes", "1e6")
-    engine = crew.sessions["w0"].engine
-
-    def call(**changes: object) -> bytes:
-        fields = {"label": "x", "size": 4, "dtype": "float32", "wait_s": 30.0, "secret": engine.secret}
-        return encode_call(AverageCall(engine.run_id, engine.incarnation, **(fields | changes)))  # type: ignore[arg-type]
-
-    values = encode_values(np.ones(4, np.float32).tobytes())
-    wrong_run = AverageCall(b"?" * 16, engine.incarnation, "x", 4, "float32", 30.0)
-    stranger = AverageCall(engine.run_id, b"?" * 16, "x", 4, "float32", 30.0)
-    for messages, reason in (
-        ((b"\xff",), "MalformedError: not an AverageRequest"),
-        ((), "MalformedError: a call for an average ended in the middle"),
-        ((values,), "MalformedError: a call for an average has to begin with its description"),
-        ((b"",), "MalformedError: an empty request for an average"),
-        ((encode_call(wrong_run),), "WrongRunError: this server does not hold run 3f3f"),
-        ((encode_call(stranger),), "ConnectError: this worker is not a member of the run yet"),
-        ((call(secret=b"x" * 16),), "MalformedError: an incarnation that is another worker's"),
-        ((call(label=""),), "MalformedError: a label of an average"),
-        ((call(size=0),), "MalformedError: an average of no values"),
-        ((call(size=1 << 60),), "RefusedError: the average 'x': no room"),
-        ((call(dtype="int8"),), "MalformedError: an average of 'int8'"),
-        ((call(wait_s=float("nan")),), "MalformedError: an average that waits nan s"),
-        ((call(awaited=(b"short",)),), "MalformedError: incarnations of 16 bytes each, and 5 bytes more"),
-        ((call(), call()), "MalformedError: the average 'x': 16 more bytes of values expected"),
-        ((call(), encode_values(b"")), "MalformedError: the average 'x': 16 more bytes of values expected"),
-        ((call(), encode_values(bytes(17))), "MalformedError: the average 'x': 16 more bytes of values expected"),
-        ((call(), encode_values(bytes(8))), "MalformedError: a call for an average ended in the middle"),
-        ((call(), encode_values(np.full(4, np.nan, np.float32).tobytes())), "NonFiniteError: the average 'x': NaN"),
-        ((call(settled=(b"?" * 16,)), encode_values(bytes(8))), "MalformedError: a call for an average ended"),
-    ):
-        assert said(server, *messages).startswith(reason), (messages, said(server, *messages))
-    assert status_of(server.address).rejection_counts["MalformedError"] == 15
-    assert [(a.offered, a.missing) for a in status_of(server.address).averages] == [(0, 3)]
-    crew.close()
-    server.end_run()
-    assert server.wait() == 0
+        with RawStream(channel) as stream:
+            stream.send(first)
+            assert "must be a hello" in stream.status()[1]
+        for number, (chunks, reason) in enumerate(cases):
+            vectors = engine.anchor.vector, engine.anchor.statistics
+            other = WorkerEngine(f"bad{number}", bytes([number + 1]) * 16, engine.layout, *vectors)
+            with RawStream(channel) as stream:
+                for message in (other.hello(), *chunks):
+                    stream.send(message)
+                assert stream.status()[1].startswith(reason)
+    wait_until(lambda: not status_of(server.address).averages, "the calls are dropped")
     assert "Traceback" not in server.err

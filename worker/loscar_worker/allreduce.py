@@ -1,0 +1,73 @@
+"""The worker's side of `Session.all_reduce`. The event loop owns a call; the training thread waits for its future."""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any
+
+import grpc
+import numpy as np
+from numpy.typing import NDArray
+
+from loscar_core.errors import MalformedError, RefusedError
+from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
+from loscar_wire.errors import from_status
+
+log = logging.getLogger("loscar.worker")
+
+
+class AllReduce:
+    """One call: uploads a tensor in chunks and assembles the mean.
+
+    Args:
+        request: The fields that all chunks of the call share.
+        values: The flat tensor, with the size and dtype of `request`.
+
+    Attributes:
+        future: The mean, or the error that the server replied with.
+    """
+
+    def __init__(self, request: AllReduceChunk, values: NDArray[Any]) -> None:
+        self.future: Future[NDArray[Any]] = Future()
+        self._request = request
+        self._values = values
+        self._sent = 0
+        self._mean = bytearray()
+
+    def restart(self) -> None:
+        """Start again from the first chunk, because the server drops a call when its stream ends."""
+        self._sent = 0
+        self._mean = bytearray()
+
+    def next_chunk(self, max_bytes: int) -> AllReduceChunk | None:
+        """Take the next chunk to upload, or return None if the whole tensor was sent."""
+        chunk = self._values[self._sent : self._sent + max(1, max_bytes // self._values.itemsize)]
+        if chunk.size == 0:
+            return None
+        offset = self._sent * chunk.itemsize
+        self._sent += chunk.size
+        return replace(self._request, offset=offset, values=chunk.tobytes())
+
+    def on_result(self, result: AllReduceResult) -> None:
+        """Store a chunk of the reply, and complete the future after the last one."""
+        request = self._request
+        name = f"all-reduce {request.label!r}"
+        if result.call_id != request.call_id:  # The reply belongs to a call that was interrupted.
+            return
+        if result.error:
+            self.future.set_exception(from_status(grpc.StatusCode.INVALID_ARGUMENT, result.error))
+        elif result.offset != len(self._mean) or result.offset + len(result.values) > request.total_bytes:
+            self.future.set_exception(MalformedError(f"{name}: the result does not have {request.size} values"))
+        elif result.num_workers < request.at_least:
+            count = f"{result.num_workers} of at least {request.at_least} workers"
+            self.future.set_exception(RefusedError(f"{name}: only {count} called within {request.timeout_s:g} s"))
+        else:
+            self._mean += result.values
+            if len(self._mean) == request.total_bytes:
+                if not result.included:
+                    log.warning(
+                        "%s: this worker called too late; using the mean of %d others", name, result.num_workers
+                    )
+                self.future.set_result(np.frombuffer(self._mean, request.dtype))
