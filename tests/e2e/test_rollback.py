@@ -209,9 +209,11 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
 
     wait_until(is_saved, "a checkpoint of the last round")
     assert main(["stop", "--server", run.address]) == 0
-    wait_until(lambda: read(max(run.folder.glob("state-*.safetensors"))).over, "a checkpoint of the run's end")
-    run.restart("--resume", ending=signal.SIGKILL)
-    assert status_of(run.address).phase == "finished"
+    wait_until(lambda: status_of(run.address).phase == "finished", "the run's end")
+    server = run.restart("--resume", ending=signal.SIGKILL)
+    server.says("so this server only serves its model")
+    # A server announces the end only after it has saved it.
+    wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server's status")
 
 
 def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported(
