@@ -69,7 +69,7 @@ SIGUSR1, SIGUSR2, SIGXCPU (as clusters announce the end) and SIGPWR as a first S
 | `loscar worker` | leaves after the current step; the run goes on without it; exit status 0 | ends at once; exit status 130, after SIGTERM 143 |
 | `loscar link` | closes the link | |
 | the others | end at once; exit status 130 | |
-"""  # noqa: E501
+"""
 
 OTHER_CODES = {
     0: ("done", "", ""),
