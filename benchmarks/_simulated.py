@@ -16,11 +16,11 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods import parse_method, settle
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
 from loscar_worker.model import ModelView

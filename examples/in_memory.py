@@ -16,10 +16,10 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.server import effects
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker import updates
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker import effects as updates
+from loscar_core.worker.machine import WorkerEngine
 
 LAYOUT = Layout((Segment("x", (20,), "float32"),))
 NONE = np.empty(0, np.float32)  # this model has no statistics

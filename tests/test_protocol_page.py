@@ -8,15 +8,15 @@ import numpy as np
 import torch
 from pages import ROOT
 
-from loscar_core.codec.indices import decode_indices, encode_indices
-from loscar_core.codec.values import ValueType, encode
+from loscar_core.compression.dtypes import ValueType, encode
+from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
 from loscar_core.protocol.history import incarnation_of
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import COMEBACK
-from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.protocol.replica import Replica, checksum_of
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
 from loscar_server.app import run_id_bytes
 from loscar_wire.tickets import fingerprint_of, token_of
 from loscar_worker.connection import may_retry

@@ -17,9 +17,9 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.links.spec import parse_links
 from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
 from loscar_worker.tasks import load_task

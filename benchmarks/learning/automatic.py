@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks import _bench, _simulated
 from benchmarks.learning.convergence import task_of
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
 from loscar_deploy.links.spec import parse_links
 from loscar_deploy.simulate.command import Simulation

@@ -24,7 +24,7 @@ from torch import nn
 from benchmarks import _bench, _simulated
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_deploy.lab import plots
 from loscar_worker.tasks import Task
 from loscar_worker.tasks.base import ArrayDataset

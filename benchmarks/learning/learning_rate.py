@@ -26,8 +26,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import loscar
 from benchmarks import _bench, _simulated
-from loscar_core.codec.values import RUN
-from loscar_core.server.aggregation import EXTRAPOLATION_EXPONENT
+from loscar_core.compression.dtypes import RUN
+from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 from loscar_worker.tasks import Task, load_task
 from loscar_worker.tasks.charlm import CharLm, WindowDataset
 from loscar_worker.tasks.models import Gpt

@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from benchmarks import _bench, _simulated
-from loscar_core.codec.values import ValueType, payload_size
+from loscar_core.compression.dtypes import ValueType, payload_size
 from loscar_worker.tasks.digits import Digits
 from loscar_worker.tasks.models import mlp
 

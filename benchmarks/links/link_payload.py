@@ -24,8 +24,8 @@ from typing import Any
 import uvloop
 
 from benchmarks import _bench
-from loscar_core.codec.values import ValueType, payload_size
-from loscar_core.selection.select import SelectionKind
+from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.selection.selectors import SelectionKind
 from loscar_deploy.lab.loadtest import LoadTest, SyntheticWorker
 from loscar_deploy.lab.options import LoadPlan
 from loscar_deploy.links.link import LinkFarm

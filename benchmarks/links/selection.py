@@ -16,7 +16,7 @@ from itertools import pairwise
 import numpy as np
 
 from benchmarks import _bench
-from loscar_core.selection.select import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind, select
 
 DIMENSION = 25_000_000
 COUNTS = (250_000, 1_250_000)

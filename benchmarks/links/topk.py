@@ -21,8 +21,8 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar_core.selection.select import count_for
-from loscar_core.selection.top_k import top_k
+from loscar_core.selection.selectors import count_for
+from loscar_core.selection.topk import top_k
 
 DENSITIES = (0.001, 0.01, 0.1)
 TARGET = 2.0

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks import _bench
-from loscar_core.codec.values import ValueType, decode, encode
-from loscar_core.server.sums import MAX_MAGNITUDE
+from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.server.aggregation.accumulator import MAX_MAGNITUDE
 
 MESSAGES, SECONDS = (1 << 14, 1 << 16, 1 << 20), 1.5
 TARGET = 200

@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks import _bench
-from loscar_core.codec.indices import decode_indices, encode_indices
-from loscar_core.selection.select import SelectionKind, count_for, select
+from loscar_core.compression.rice_coding import decode_indices, encode_indices
+from loscar_core.selection.selectors import SelectionKind, count_for, select
 
 DENSITIES = (1e-4, 1e-3, 1e-2, 1e-1)
 SPEED, SIZE = 40.0, 1.1

@@ -14,9 +14,9 @@ from __future__ import annotations
 import sys
 
 from benchmarks import _bench, _simulated
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
 from loscar_worker.tasks import Task

@@ -30,7 +30,7 @@ from torch.nn.utils import parameters_to_vector
 
 from benchmarks import _bench, _simulated
 from loscar_core.methods.merge import MergeKind, merge
-from loscar_core.selection.select import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind, select
 from loscar_worker.tasks.base import ArrayDataset
 from loscar_worker.tasks.partition import Batches, partition
 

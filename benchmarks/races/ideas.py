@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from benchmarks import _bench
 from benchmarks.races._racer import BATCH, CONTEXT, LEAST_RATE, SYMBOLS, WARM_UP, loss_of, split, windows_of
 from benchmarks.races.gain import WINDOWS, symbols
-from loscar_core.codec.values import ValueType, decode_into, encode, payload_size
+from loscar_core.compression.dtypes import ValueType, decode_into, encode, payload_size
 from loscar_worker.tasks.models import Gpt
 
 SECONDS, STEP_S, WORKERS = 150.0, 0.2, 4

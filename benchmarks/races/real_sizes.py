@@ -37,11 +37,11 @@ from benchmarks import _bench
 from benchmarks.races._racer import new_model
 from benchmarks.races.gain import reached_s
 from benchmarks.races.virtual_race import EVALUATED, Characters, Curve, simulated, steps_of
-from loscar_core.codec.values import ValueType, decode_into, encode
+from loscar_core.compression.dtypes import ValueType, decode_into, encode
 from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.lab import plots
 from loscar_deploy.links.spec import LinkSpec, parse_links
 from loscar_worker.tasks.partition import Batches, partition

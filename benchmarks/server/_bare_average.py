@@ -18,8 +18,8 @@ import grpc
 import numpy as np
 import uvloop
 
-from loscar_core.codec.checksum import crc32
-from loscar_core.codec.values import require_finite
+from loscar_core.compression.checksum import crc32
+from loscar_core.compression.dtypes import require_finite
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_deploy.lab.loadtest_echo import serve_streams
 from loscar_wire.memory import keep_freed_memory

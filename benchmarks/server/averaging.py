@@ -29,9 +29,9 @@ import numpy as np
 
 from benchmarks import _bench
 from benchmarks.server import _torchft, goodput
-from loscar_core.codec.values import ValueType, payload_size
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
+from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
 
 TARGET = 1.3
 SMALL = 1_000_000

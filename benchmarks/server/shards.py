@@ -29,9 +29,9 @@ import uvloop
 
 from benchmarks import _bench
 from loscar_core.protocol.layout import Layout, Segment, Shard
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_deploy.lab.loadtest import NOTHING, LoadTest, SyntheticWorker
 from loscar_deploy.lab.options import LoadPlan
 

@@ -21,10 +21,10 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
-from loscar_core.codec.values import ValueType
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker.updates import Settled
+from loscar_core.compression.dtypes import ValueType
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.effects import Settled
 from loscar_worker.mailbox import ReadyUpdate
 from loscar_worker.model import ModelView
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import Arrival, Method, having, parse_options, require_selection, settle
+from loscar_core.methods.baselines import Blend, Cocod, LocalSgd, OverlapLocalSgd, Sparta
 from loscar_core.methods.dppf import Dppf
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.methods.mixvr import MixVr
-from loscar_core.methods.neighbours import Blend, Cocod, LocalSgd, OverlapLocalSgd, Sparta
 
 METHODS: dict[str, type[Method]] = {
     kind.name: kind for kind in (LoscarSgd, Dppf, MixVr, LocalSgd, Cocod, OverlapLocalSgd, Blend, Sparta)

@@ -15,10 +15,10 @@ from types import MappingProxyType, NoneType, UnionType
 from typing import Any, ClassVar
 from urllib.parse import quote, unquote
 
-from loscar_core.codec.codings import Floats
+from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import Merge, MergeKind
-from loscar_core.selection.select import EXPLICIT, SelectionKind
+from loscar_core.selection.selectors import EXPLICIT, SelectionKind
 
 
 def having(**values: Any) -> Mapping[str, Any]:

@@ -29,7 +29,7 @@ from enum import StrEnum
 
 import numpy as np
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import Arrival, Method, having
 from loscar_core.methods.merge import Merge

@@ -21,7 +21,7 @@ from enum import StrEnum
 
 import numpy as np
 
-from loscar_core.codec.codings import Floats
+from loscar_core.compression.codecs import Floats
 
 
 @dataclass(frozen=True, slots=True)

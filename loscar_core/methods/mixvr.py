@@ -27,7 +27,7 @@ from typing import Any
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import Arrival, Method, having
 from loscar_core.methods.merge import Merge
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 
 LARGEST_BUDGET = 10**9
 

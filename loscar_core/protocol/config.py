@@ -13,12 +13,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from loscar_core import PROTOCOL_VERSION as PROTOCOL_VERSION
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
-from loscar_core.option import check_bounds, option
+from loscar_core.options import check_bounds, option
 from loscar_core.protocol.layout import Shard, parse_shard
-from loscar_core.selection.select import EXPLICIT, SelectionKind, count_for
+from loscar_core.selection.selectors import EXPLICIT, SelectionKind, count_for
 
 MAX_SEED = (1 << 63) - 1
 LONGEST_S = 1e9
@@ -49,7 +49,7 @@ class FinalRound(StrEnum):
 
 
 class Aggregation(StrEnum):
-    """How the server combines the contributions to a round; see `loscar_core.server.aggregation`."""
+    """How the server combines the contributions to a round; see `loscar_core.server.aggregation.update_rule`."""
 
     ADAPTIVE = "adaptive"
     """Weights follow the workers' recent steps, and the aggregate is longer where the updates disagree."""

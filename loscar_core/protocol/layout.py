@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 
-from loscar_core.codec.whole_numbers import DIGITS
+from loscar_core.compression.integers import DIGITS
 from loscar_core.errors import ConfigError, MalformedError, MetadataMismatchError, WrongModelError
 
 MAX_DIMENSION = 1 << 40

@@ -1,6 +1,6 @@
 """The messages between worker and server, as plain dataclasses.
 
-`loscar_wire` maps them to protobuf and back. Values are bytes, as encoded by `loscar_core.codec.values`: an answer is
+`loscar_wire` maps them to protobuf and back. Values are bytes, as encoded by `loscar_core.compression.dtypes`: an answer is
 encoded once for all members. `docs/protocol.md` explains the fields.
 """
 
@@ -12,16 +12,16 @@ from enum import IntEnum, StrEnum
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.codec.planes import pack, unpack
-from loscar_core.codec.values import Payload
+from loscar_core.compression.dtypes import Payload
+from loscar_core.compression.lossless import pack, unpack
+from loscar_core.data.ranges import DataShare
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
 from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Included, Lineage, Position
 from loscar_core.protocol.layout import Layout, Shard
-from loscar_core.protocol.plan import MOST_RANGES, HistoryEntry, RoundPlan
-from loscar_core.protocol.shares import DataShare
+from loscar_core.protocol.round_plan import MOST_RANGES, HistoryEntry, RoundPlan
 
 
 class Reason(StrEnum):
@@ -181,7 +181,7 @@ class Contribution:
         checksum: of the selection, see `RoundPlan.checksum`.
         local_steps: optimizer steps taken since the last snapshot; with the first slice of part 0 only.
         overlap_steps: steps between the previous snapshot and its merge; likewise.
-        indices, base, total: see `loscar_core.protocol.sparse`; not used with a seeded selection.
+        indices, base, total: see `loscar_core.protocol.topk_chunks`; not used with a seeded selection.
         total_steps: the worker's step count when the values were copied; with the first slice of part 0 only.
         update_steps: steps that the values contain, that is, since a round last included these coordinates; likewise.
     """
@@ -452,7 +452,7 @@ class Answer:
         round, part, offset: as in `Contribution`.
         values: encoded values; none for unchanged statistics, and for a part that a snapshot will cover.
         included: with the first slice: the slots in the sum, one bit each.
-        indices, base, total: see `loscar_core.protocol.sparse`; not used with a seeded selection.
+        indices, base, total: see `loscar_core.protocol.topk_chunks`; not used with a seeded selection.
     """
 
     round: int

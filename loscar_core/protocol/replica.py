@@ -14,12 +14,12 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.codec.checksum import crc32
+from loscar_core.compression.checksum import crc32
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import InclusionTable, Lineage, Position
 from loscar_core.protocol.messages import StateOffer
-from loscar_core.protocol.plan import HISTORY_ROUNDS, History, HistoryEntry, RoundPlan
-from loscar_core.selection.select import Indices, SelectionKind, Where, as_indices
+from loscar_core.protocol.round_plan import HISTORY_ROUNDS, History, HistoryEntry, RoundPlan
+from loscar_core.selection.selectors import Indices, SelectionKind, Where, as_indices
 
 Floats = NDArray[np.float32]
 

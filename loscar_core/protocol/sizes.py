@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.codec.checksum import crc32
-from loscar_core.codec.values import RUN
+from loscar_core.compression.checksum import crc32
+from loscar_core.compression.dtypes import RUN
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from loscar_core.errors import LoscarError, MalformedError, NonFiniteError, Refu
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_core.protocol.messages import COMEBACK
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.members import Departure, Member
+from loscar_core.server.membership.members import Departure, Member
 from loscar_core.server.status import AverageStatus
 
 MAX_MISSED_CALLS = 2

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Goodbye, ServerMessage
-from loscar_core.protocol.plan import RoundPlan
-from loscar_core.server.aggregation import BucketWeights
-from loscar_core.server.members import Caller, Departure
+from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.server.aggregation.update_rule import BucketWeights
+from loscar_core.server.membership.members import Caller, Departure
 
 
 @dataclass(frozen=True, slots=True)

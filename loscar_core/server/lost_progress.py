@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from loscar_core.protocol.history import worker_of
-from loscar_core.protocol.plan import MOST_RANGES
-from loscar_core.server.members import Member
-from loscar_core.server.rounds import Rounds
-from loscar_core.server.sums import ServerRound
+from loscar_core.protocol.round_plan import MOST_RANGES
+from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.membership.members import Member
+from loscar_core.server.rounds.sync_aggregator import Rounds
 
 
 def describe_lost_progress(name: str, reason: str) -> str:

@@ -18,6 +18,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from loscar_core.data.dispatcher import ShareBook
 from loscar_core.errors import (
     LoscarError,
     MalformedError,
@@ -28,6 +29,7 @@ from loscar_core.errors import (
     WrongRoundError,
     WrongRunError,
 )
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import require_same, require_same_metadata
@@ -47,17 +49,15 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
-from loscar_core.server.attendance import Attendance
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.members import Caller, Member
-from loscar_core.server.rounds import Rounds
-from loscar_core.server.search import Search
-from loscar_core.server.shares import ShareBook
-from loscar_core.server.stage import Phase, Server, Stage
-from loscar_core.server.sums import ServerRound
-from loscar_core.server.terms import Terms
+from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.members import Caller, Member
+from loscar_core.server.membership.quorum import Attendance
+from loscar_core.server.membership.terms import Terms
+from loscar_core.server.phases.handler import Phase, Server, Stage
+from loscar_core.server.phases.recovery import Search
+from loscar_core.server.rounds.sync_aggregator import Rounds
 
 STEPS_S = 32.0
 """With --max-steps, in how much time one worker's reports can take the run from its beginning to its end."""

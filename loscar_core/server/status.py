@@ -15,13 +15,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
-from loscar_core.option import options_of
+from loscar_core.options import options_of
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, time_left
 from loscar_core.protocol.messages import WorkerReport
+from loscar_core.server.aggregation.accumulator import ServerRound
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.members import Member
-from loscar_core.server.stage import Phase
-from loscar_core.server.sums import ServerRound
+from loscar_core.server.membership.members import Member
+from loscar_core.server.phases.handler import Phase
 
 T = TypeVar("T")
 QUARANTINED = "quarantined"

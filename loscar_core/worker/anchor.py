@@ -8,16 +8,16 @@ from enum import Enum
 
 import numpy as np
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.codec.checksum import crc32
+from loscar_core.array_pool import Buffers
+from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ReplicaDivergedError
 from loscar_core.protocol.history import InclusionTable, Position, worker_of
 from loscar_core.protocol.messages import Commit
 from loscar_core.protocol.replica import Floats, Replica, as_bytes, checksum_of, part_of, positions_within
-from loscar_core.selection.select import SelectionKind, Where, as_indices
-from loscar_core.worker.open_round import WorkerRound
+from loscar_core.selection.selectors import SelectionKind, Where, as_indices
+from loscar_core.worker.catch_up import ArrivingState
 from loscar_core.worker.roster import NOBODY, Roster
-from loscar_core.worker.transfer import ArrivingState
+from loscar_core.worker.round import WorkerRound
 
 PASS_VALUES = 1 << 20
 """Values that are copied at a time to compute the checksum of the previous state."""

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
-from loscar_core.codec.values import Payload
+from loscar_core.compression.dtypes import Payload
 from loscar_core.errors import LoscarError, MalformedError, ProtocolError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import PROTOCOL_VERSION

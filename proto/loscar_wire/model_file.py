@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.codec.values import ValueType, decode, encode
-from loscar_core.codec.whole_numbers import DIGITS, numbers_of
+from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.integers import DIGITS, numbers_of
 from loscar_core.protocol.layout import Layout, Segment, offsets
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_wire.files import replacing

@@ -7,16 +7,16 @@ from enum import IntEnum
 from functools import partial
 from typing import Any, TypeVar
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
+from loscar_core.data.ranges import DataShare, Range
 from loscar_core.errors import MalformedError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import INCARNATION_BYTES, Included, Lineage, Position
 from loscar_core.protocol.layout import MAX_DIMENSION, MAX_METADATA_ENTRIES, Layout, Segment, Shard
-from loscar_core.protocol.plan import HistoryEntry, RoundKind, RoundPlan
-from loscar_core.protocol.shares import DataShare, Range
+from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.permutation import MAX_DOMAIN
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.by_fields import MAX_ELAPSED_S, MAX_NUMBER, ByFields, at_most, time_of
 

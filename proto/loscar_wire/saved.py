@@ -14,13 +14,13 @@ from google.protobuf.message import DecodeError, Message
 from numpy.typing import NDArray
 
 from loscar_core.errors import MalformedError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Contribution, StateOffer
 from loscar_core.protocol.replica import Floats, Replica
-from loscar_core.protocol.saved import SavedState
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.worker.ledger import Early, Ledger, Record
-from loscar_core.worker.open_round import worker_round
-from loscar_core.worker.saved import SavedWorker
+from loscar_core.worker.checkpoint import SavedWorker
+from loscar_core.worker.contribution_log import Early, Ledger, Record
+from loscar_core.worker.round import worker_round
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.by_fields import at_most, time_of
 from loscar_wire.mapping import decode_worker_message, encode_worker_message

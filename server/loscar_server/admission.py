@@ -21,7 +21,7 @@ from loscar_core.errors import (
     MalformedError,
     RefusedError,
 )
-from loscar_core.server.members import Caller
+from loscar_core.server.membership.members import Caller
 from loscar_server.connections import Peer, connections, peer_of, shut_down
 from loscar_server.options import StreamLimits
 from loscar_server.refusals import Refusals

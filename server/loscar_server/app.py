@@ -26,14 +26,14 @@ from loscar_core.errors import (
     SystemRefusedError,
     WrongRunError,
 )
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_bytes
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.protocol.saved import SavedState
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import settings_of
 from loscar_server.checkpoint import Checkpoints
 from loscar_server.connections import room

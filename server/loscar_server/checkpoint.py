@@ -26,10 +26,10 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.codec.checksum import crc32
+from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.replica import Floats, as_bytes
-from loscar_core.protocol.saved import SavedState
 from loscar_wire.files import replacing, write_json
 from loscar_wire.memory import in_file
 from loscar_wire.model_file import header_of

@@ -32,13 +32,13 @@ from typing import Any
 
 import msgspec
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.history import bits
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.aggregation import BucketWeights
+from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_wire.bounded_files import previous_log, rotate_if_large
 from loscar_wire.files import Expendable, append, open_to_append
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.codec.whole_numbers import DIGITS, digits_of
+from loscar_core.compression.integers import DIGITS, digits_of
 from loscar_core.errors import ConfigError, LoscarError, WrongModelError
 from loscar_core.protocol.layout import Layout, Segment, offsets, require_same, whole_tensor
 from loscar_core.protocol.replica import Floats

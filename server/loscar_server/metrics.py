@@ -24,12 +24,12 @@ from loscar_core import errors
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.history import bits
 from loscar_core.protocol.messages import Reason
-from loscar_core.protocol.plan import RoundKind
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
-from loscar_core.server.members import MemberState
-from loscar_core.server.stage import Phase
+from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.membership.members import MemberState
+from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numbers
-from loscar_core.server.sums import ServerRound
 from loscar_server.service import ParameterService
 
 ROUND_SECONDS = (

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from loscar_core.option import option
+from loscar_core.options import option
 from loscar_core.protocol.config import RunConfig
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_wire.transport import ServerSecurity
 
 

@@ -18,15 +18,15 @@ import grpc
 
 from loscar_core.errors import LoscarError, MalformedError, NoModelError, StopDeniedError
 from loscar_core.protocol.allreduce import AllReduceChunk
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import HeartbeatReply, Hello, StopRun, VectorChunk
 from loscar_core.protocol.replica import Floats, Replica
-from loscar_core.protocol.saved import SavedState
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.members import Caller
-from loscar_core.server.stage import Phase
+from loscar_core.server.membership.members import Caller
+from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import RunStatus, status_of
 from loscar_server.admission import Context, Door, stalled
 from loscar_server.clock import Clock

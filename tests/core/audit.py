@@ -9,15 +9,15 @@ import numpy as np
 from book import Book, Node, is_newer
 from sim_worker import SimWorker, Stream
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound
-from loscar_core.protocol.plan import RoundKind, is_aside
+from loscar_core.protocol.round_plan import RoundKind, is_aside
 from loscar_core.server import effects as fx
+from loscar_core.server.aggregation.accumulator import ServerRound
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.members import MemberState
-from loscar_core.server.stage import Phase
-from loscar_core.server.sums import ServerRound
+from loscar_core.server.membership.members import MemberState
+from loscar_core.server.phases.handler import Phase
 from loscar_worker.model import ModelView
 
 

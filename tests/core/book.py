@@ -21,15 +21,15 @@ import numpy as np
 from chaos_run import accounting
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
 
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.history import Included, Lineage, Position, bits
-from loscar_core.protocol.plan import RoundPlan
 from loscar_core.protocol.replica import Floats, Replica
-from loscar_core.protocol.saved import SavedState
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.ledger import Record
+from loscar_core.worker.contribution_log import Record
+from loscar_core.worker.machine import WorkerEngine
 
 Key = tuple[Position, int, frozenset[tuple[bytes, Included]]]
 

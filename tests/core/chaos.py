@@ -14,19 +14,19 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from cluster import Cluster, SimWorker
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import RefusedError, SupersededError, WrongRoundError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Commit, Purpose, VectorChunk
-from loscar_core.protocol.plan import is_aside
+from loscar_core.protocol.round_plan import is_aside
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 from loscar_core.worker.anchor import Trust
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 
 
 @dataclass

@@ -22,17 +22,17 @@ from audit import Audit
 from book import Book, Taken
 from sim_worker import SimWorker, Stream, Vector
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import LoscarError, WrongRoundError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import incarnation_of
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
-from loscar_core.protocol.saved import SavedState
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_server.events import line_of
 from loscar_worker.model import ModelView
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from loscar_core.codec.values import ValueType, encode
+from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.history import Position
@@ -24,11 +24,11 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.replica import checksum_of
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.members import Member
+from loscar_core.server.membership.members import Member
 
 RUN = b"r" * 16
 M = TypeVar("M")

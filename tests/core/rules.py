@@ -12,26 +12,26 @@ from weather import DEATHS, Links
 
 from loscar_core.protocol.history import Included, Lineage
 from loscar_core.protocol.messages import Answer, Commit, Hello, ServerMessage
-from loscar_core.protocol.plan import RoundPlan
-from loscar_core.selection.select import as_indices
-from loscar_core.server import attendance as server_attendance
-from loscar_core.server import members as server_members
-from loscar_core.server import search as server_search
-from loscar_core.server.aside import Aside
-from loscar_core.server.attendance import Attendance
-from loscar_core.server.claims import Choice, Claim
-from loscar_core.server.members import Member, MemberTable
-from loscar_core.server.missing import MissingWorkers
-from loscar_core.server.rounds import Rounds
-from loscar_core.server.run import Run
-from loscar_core.server.search import Search
-from loscar_core.server.terms import Terms
-from loscar_core.server.tuning import Speed, Tuning
-from loscar_core.worker import settlement
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.ledger import Ledger, Record
-from loscar_core.worker.pace import Action, Cycle
-from loscar_core.worker.updates import Averaged, Moved, RoundOpen, Update, WorkerEffect
+from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.selection.selectors import as_indices
+from loscar_core.server.aggregation.autotune import Speed, Tuning
+from loscar_core.server.membership import members as server_members
+from loscar_core.server.membership import quorum as server_attendance
+from loscar_core.server.membership.disconnected import MissingWorkers
+from loscar_core.server.membership.members import Member, MemberTable
+from loscar_core.server.membership.quorum import Attendance
+from loscar_core.server.membership.terms import Terms
+from loscar_core.server.phases import recovery as server_search
+from loscar_core.server.phases.recovery import Search
+from loscar_core.server.phases.training import Run
+from loscar_core.server.recovery.election import Choice, Claim
+from loscar_core.server.rounds.straggler_aggregator import Aside
+from loscar_core.server.rounds.sync_aggregator import Rounds
+from loscar_core.worker import reconcile
+from loscar_core.worker.contribution_log import Ledger, Record
+from loscar_core.worker.effects import Averaged, Moved, RoundOpen, Update, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.sync_schedule import Action, Cycle
 from loscar_worker.loop_half import LoopHalf
 from loscar_worker.mailbox import ReadyUpdate
 
@@ -242,7 +242,7 @@ def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
 def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
     """Off: what was taken in from aside, and no round had carried, is given back if a server goes on without its
     remainder. It counts as included."""
-    patch.setattr(settlement, "_not_carried", lambda *_: None)
+    patch.setattr(reconcile, "_not_carried", lambda *_: None)
     return Links(("a thin link", "the server dies"))
 
 

@@ -18,9 +18,9 @@ from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.protocol.replica import Floats
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker import updates as we
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.ledger import Record
+from loscar_core.worker import effects as we
+from loscar_core.worker.contribution_log import Record
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker.model import ModelView
 from loscar_worker.simulated import SimulatedSession
 from loscar_worker.training_half import Hooks, TrainingHalf

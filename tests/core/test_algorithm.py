@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from cluster import Cluster, cluster_of
 
-from loscar_core.codec.values import ValueType, decode, encode
+from loscar_core.compression.dtypes import ValueType, decode, encode
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.selection.select import SelectionKind, select
-from loscar_core.worker.updates import Averaged
+from loscar_core.selection.selectors import SelectionKind, select
+from loscar_core.worker.effects import Averaged
 
 NARROW = [kind for kind in ValueType if kind is not ValueType.FLOAT32]
 

@@ -13,16 +13,16 @@ from records import Records
 from road import LEASE_S, QUICK_S, SLOW_S, Road, Steady
 from small import SMALL
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.history import worker_of
 from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
-from loscar_core.protocol.plan import RoundKind
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import Notice, TakenIn
-from loscar_core.server.members import MemberState
-from loscar_core.server.stage import Phase
+from loscar_core.server.membership.members import MemberState
+from loscar_core.server.phases.handler import Phase
 from loscar_wire.memory import in_file
 
 

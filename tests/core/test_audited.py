@@ -20,9 +20,9 @@ from weather import CHANGES, DEATHS, Links, Weather
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
-from loscar_core.server.rounds import Rounds
-from loscar_core.worker import settlement
-from loscar_core.worker.open_round import WorkerRound
+from loscar_core.server.rounds.sync_aggregator import Rounds
+from loscar_core.worker import reconcile
+from loscar_core.worker.round import WorkerRound
 
 CARRYING = [fx.TakenIn, fx.RoundCommitted]
 MINORITIES = Chaos(cut=0.004, kill=0.01, kills=6, barely=True, statistics=(0,), final=FinalRound.NONE)
@@ -127,7 +127,7 @@ def sent_again(patch: pytest.MonkeyPatch) -> None:
 
 def not_added_back(patch: pytest.MonkeyPatch) -> None:
     """A server has died with the remainder, and the worker does not take back what no round had carried."""
-    patch.setattr(settlement, "_add_back_not_carried", lambda *_: [])
+    patch.setattr(reconcile, "_add_back_not_carried", lambda *_: [])
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from desk import Desk
 
-from loscar_core.codec.values import ValueType, encode
+from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.protocol.config import Aggregation
-from loscar_core.server.aggregation import EXTRAPOLATION_EXPONENT
+from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 
 EAST, NORTH, NOWHERE = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
 DIFFERENT = 2 ** (EXTRAPOLATION_EXPONENT / 2)

@@ -28,8 +28,8 @@ from loscar_core.errors import (
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.messages import Commit, Purpose, Ready, Reason, VectorChunk
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.stage import Phase
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.phases.handler import Phase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),

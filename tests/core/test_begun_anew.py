@@ -11,9 +11,9 @@ from desk import Desk
 from loscar_core.errors import RefusedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import RECENT_SENT, Goodbye, Purpose, Reason, SendState
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import MemberGone
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 
 
 def claimed(desk: Desk) -> dict[str, Any]:

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from chaos import Chaos
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.codec.values import ValueType, encode_view
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker import engine as worker_engine
+from loscar_core.array_pool import Buffers
+from loscar_core.compression.dtypes import ValueType, encode_view
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker import machine as worker_engine
 
 HOLDERS: dict[str, Callable[[np.ndarray], Any]] = {
     "slice": lambda a: a[5:9],

@@ -11,18 +11,18 @@ from chaos import Chaos
 from cluster import Cluster, cluster_of
 from desk import Desk, incarnation
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Answer, CatchUp, Commit, Contribution, VectorChunk
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server import feeds as server_feeds
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Notice
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.members import MemberState
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Emit, Moved, RoundOpen
+from loscar_core.server.membership.members import MemberState
+from loscar_core.server.replication import catch_up as server_feeds
+from loscar_core.worker.effects import Emit, Moved, RoundOpen
+from loscar_core.worker.machine import WorkerEngine
 
 
 @pytest.mark.parametrize("full", [False, True])

@@ -7,8 +7,8 @@ import pytest
 from desk import Desk
 from small import SMALL
 
-from loscar_core.protocol.plan import RoundKind
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import RoundKind
+from loscar_core.selection.selectors import SelectionKind
 
 
 def closed(desk: Desk, rounds: int) -> list[RoundKind]:

@@ -9,11 +9,11 @@ from collections import Counter
 import pytest
 from desk import Desk, incarnation
 
+from loscar_core.data.cursor import Share
+from loscar_core.data.dispatcher import ShareBook
+from loscar_core.data.ranges import ENDLESS, DataShare, joined, samples, without
 from loscar_core.errors import ConfigError, MalformedError
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, Reason
-from loscar_core.protocol.shares import ENDLESS, DataShare, joined, samples, without
-from loscar_core.server.shares import ShareBook
-from loscar_core.worker.shares import Share
 from loscar_wire.pieces import share_from_pb, share_to_pb
 
 LEASE_S = 15.0

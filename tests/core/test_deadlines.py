@@ -12,8 +12,8 @@ from small import SMALL
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Commit, OpenRound
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.members import Member, MemberState
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.members import Member, MemberState
 
 
 def test_one_miss_suspends_and_ready_brings_back() -> None:

@@ -10,7 +10,7 @@ from cluster import Cluster, cluster_of
 from desk import RUN, Desk, layout
 from small import SMALL
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import WrongModelError, WrongRoundError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.history import Lineage, Position
@@ -25,13 +25,13 @@ from loscar_core.protocol.messages import (
     StopRun,
     WorkerReport,
 )
-from loscar_core.protocol.plan import RoundKind, plan_round
+from loscar_core.protocol.round_plan import RoundKind, plan_round
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.members import Member
-from loscar_core.server.stage import Phase
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.members import Member
+from loscar_core.server.phases.handler import Phase
 
 
 @pytest.mark.parametrize(

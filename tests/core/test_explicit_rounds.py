@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_begun_anew import after, claimed
 
-from loscar_core.codec.indices import encode_indices
-from loscar_core.codec.values import ValueType, decode, encode
+from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.errors import (
     ConfigError,
     DivergedError,
@@ -30,15 +30,15 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.history import Included, bits
 from loscar_core.protocol.messages import Answer, CatchUp, Commit, Contribution, Purpose, SendState, StateOffer
-from loscar_core.protocol.plan import Part, RoundKind, RoundPlan, missed_coordinates, plan_round
 from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.round_plan import Part, RoundKind, RoundPlan, missed_coordinates, plan_round
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.protocol.sparse import SparsePart
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.sums_explicit import ExplicitRound
-from loscar_core.worker.open_round import worker_round
-from loscar_core.worker.saved import export_worker
-from loscar_core.worker.updates import Averaged
+from loscar_core.protocol.topk_chunks import SparsePart
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.topk_accumulator import ExplicitRound
+from loscar_core.worker.checkpoint import export_worker
+from loscar_core.worker.effects import Averaged
+from loscar_core.worker.round import worker_round
 from loscar_wire.saved import decode_worker, encode_worker
 
 D, K = 40, 7

@@ -12,19 +12,19 @@ from cluster import Cluster
 from desk import Desk, incarnation
 from test_begun_anew import after, claimed
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import MalformedError, RefusedError, WrongRoundError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Included, Lineage, Position
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import Purpose, SendState, StateOffer, VectorChunk, Welcome
-from loscar_core.protocol.plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.replica import checksum_of
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SteppedDown
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.stage import Phase
-from loscar_core.server.terms import MAX_TERM_LEAD
+from loscar_core.server.membership.terms import MAX_TERM_LEAD
+from loscar_core.server.phases.handler import Phase
 
 
 def claim(position: Position, members: int) -> dict[str, Any]:

@@ -12,11 +12,11 @@ from loscar_core.errors import RefusedError, WrongModelError
 from loscar_core.protocol.history import Lineage, Position
 from loscar_core.protocol.layout import require_same
 from loscar_core.protocol.messages import CatchUp, Leave, Ready, Reason, Refresh, Welcome
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.claims import Claim
-from loscar_core.server.members import SPARE_SLOTS
-from loscar_core.server.stage import Phase
+from loscar_core.server.membership.members import SPARE_SLOTS
+from loscar_core.server.phases.handler import Phase
+from loscar_core.server.recovery.election import Claim
 
 
 def test_slots_of_names_that_never_come_back_are_given_to_others() -> None:
@@ -86,7 +86,7 @@ def test_a_model_that_does_not_fit_into_the_server_is_refused(monkeypatch: pytes
     def no_memory(*_: object) -> None:
         raise MemoryError
 
-    monkeypatch.setattr("loscar_core.server.transfer.np.empty", no_memory)
+    monkeypatch.setattr("loscar_core.server.replication.snapshot_receiver.np.empty", no_memory)
     desk.give_model(1)
     monkeypatch.undo()
     assert isinstance(desk.error(1), RefusedError)

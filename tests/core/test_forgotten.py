@@ -14,8 +14,8 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol import history as state_module
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.history import FORGOTTEN, Included, InclusionTable, bitmap
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 
 
 def name(number: int) -> bytes:

@@ -13,8 +13,8 @@ from benchmarks._fleet import Fleet
 from loscar_core.errors import DivergedError
 from loscar_core.protocol.config import Aggregation
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 
 LrFactor = Callable[[int, float], float]
 ALARM = "may be diverging"

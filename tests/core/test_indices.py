@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar_core.codec.indices import MAX_SPAN, decode_indices, encode_indices
+from loscar_core.compression.rice_coding import MAX_SPAN, decode_indices, encode_indices
 from loscar_core.errors import MalformedError
 
 

@@ -16,7 +16,7 @@ from loscar_core.methods import METHODS, Arrival, parse_method, settle
 from loscar_core.methods.dppf import Dppf, Schedule
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import RunConfig
-from loscar_core.selection.select import SelectionKind, count_for
+from loscar_core.selection.selectors import SelectionKind, count_for
 
 Vector = NDArray[np.float32]
 

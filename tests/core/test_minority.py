@@ -17,9 +17,9 @@ from loscar_core.errors import RefusedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Leave, Reason
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import MemberGone, Notice
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 
 LIMITS = ServerLimits(
     min_workers=5, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5

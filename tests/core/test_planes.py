@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from loscar_core.codec.planes import pack, unpack
+from loscar_core.compression.lossless import pack, unpack
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.messages import Purpose, VectorChunk
 

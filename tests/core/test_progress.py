@@ -10,10 +10,10 @@ from desk import Desk
 from test_begun_anew import claimed
 
 from loscar_core.protocol.messages import Purpose, SendState, VectorChunk
-from loscar_core.protocol.plan import RoundKind
 from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 
 
 def test_a_worker_does_not_claim_a_model_that_has_given_way() -> None:

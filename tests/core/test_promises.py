@@ -22,13 +22,13 @@ from weather import Weather
 from loscar_core.errors import LoscarError
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import MergeKind, merge
-from loscar_core.protocol import plan as plans
+from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.history import Position
-from loscar_core.server.lanes import Lanes
-from loscar_core.server.members import Member
-from loscar_core.worker import engine
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.pace import Cycle
+from loscar_core.server.membership.members import Member
+from loscar_core.server.rounds.straggler_table import Lanes
+from loscar_core.worker import machine
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.sync_schedule import Cycle
 from loscar_deploy.cli.commands.simulate import simulation_plan
 from loscar_deploy.cli.main import build_parser
 from loscar_deploy.common import options
@@ -185,7 +185,7 @@ def state_of_workers(patch: Patch) -> None:
 
 def final_round(patch: Patch) -> None:
     """Off: a run ends with a round that carries everything."""
-    for module in (plans, engine):
+    for module in (plans, machine):
         patch.setattr(module, "FinalRound", SimpleNamespace(DENSE=None))
 
 

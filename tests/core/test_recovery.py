@@ -11,7 +11,7 @@ from small import SMALL
 from weather import Links
 
 from loscar_core.errors import LoscarError
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 
 DEATHS = {
     "default settings": replace(DEFAULTS, kill=0.001, crash=0.0005, saves=0.003),

@@ -11,15 +11,15 @@ from desk import RUN, Desk
 from road import QUICK_S, Road, Steady
 from weather import Weather
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import RefusedError, WrongRoundError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
-from loscar_core.protocol.plan import RoundKind
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.members import Caller
+from loscar_core.server.membership.members import Caller
 from loscar_core.server.status import status_of
 
 

@@ -10,10 +10,10 @@ from chaos import DEFAULTS, Chaos
 from cluster import cluster_of
 from small import SMALL
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import WrongSelectionError
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_worker import loop_half
 
 SCHEDULES = {

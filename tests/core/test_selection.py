@@ -15,11 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError, MalformedError, NonFiniteError
-from loscar_core.protocol.plan import RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.permutation import derive_key, permute
-from loscar_core.selection.select import (
+from loscar_core.selection.selectors import (
     SelectionKind,
     as_indices,
     count_for,
@@ -31,7 +31,7 @@ from loscar_core.selection.select import (
     union,
 )
 from loscar_core.selection.sweep import one_of_each
-from loscar_core.selection.top_k import top_k
+from loscar_core.selection.topk import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "selection.md"
 SEEDED = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]

@@ -14,12 +14,12 @@ from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
-from loscar_core.server.attendance import Attendance
-from loscar_core.server.clock import RunClock
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.members import Member, MemberState, MemberTable, Stream
-from loscar_core.server.stage import LEADS_TO, Phase
-from loscar_core.server.terms import MAX_TERM_LEAD, Terms
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.members import Member, MemberState, MemberTable, Stream
+from loscar_core.server.membership.quorum import Attendance
+from loscar_core.server.membership.terms import MAX_TERM_LEAD, Terms
+from loscar_core.server.phases.handler import LEADS_TO, Phase
+from loscar_core.server.run_clock import RunClock
 
 LIMITS = ServerLimits(recovery_timeout_s=60.0, heartbeat_s=2.0, worker_timeout_s=15.0)
 

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from loscar_core.errors import ConfigError, MalformedError, WrongRunError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout, Segment, Shard, joined, parse_shard
 from loscar_core.protocol.messages import Welcome
 from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.saved import SavedState
 from loscar_core.server.effects import Refused
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.saved import decode_state, encode_state
 
 SIDES = st.integers(0, 7)

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from loscar_core.codec.indices import encode_indices
-from loscar_core.codec.values import ValueType, decode, encode
+from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.errors import DivergedError, LoscarError, MalformedError
 from loscar_core.protocol.messages import Answer
-from loscar_core.protocol.plan import Part
+from loscar_core.protocol.round_plan import Part
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.protocol.sparse import SparsePart, SparseSlice, sparse_slices
+from loscar_core.protocol.topk_chunks import SparsePart, SparseSlice, sparse_slices
 
 SPAN = Sizes().explicit_part
 PART = Part(1, SPAN, 2 * SPAN - 5)

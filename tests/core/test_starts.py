@@ -24,13 +24,13 @@ from loscar_core.protocol.messages import (
     Welcome,
     WorkerReport,
 )
-from loscar_core.protocol.plan import RoundKind
 from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Notice
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 
 
 def awaited(desk: Desk) -> int:

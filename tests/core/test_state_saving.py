@@ -16,16 +16,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError, LoscarError, MalformedError, ProtocolError, SupersededError, WrongModelError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import worker_of
 from loscar_core.protocol.layout import Layout, Segment
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.saved import export_worker, import_worker
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
+from loscar_core.worker.checkpoint import export_worker, import_worker
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.saved import (
     FORMAT,

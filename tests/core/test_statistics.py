@@ -10,12 +10,12 @@ from cluster import Cluster
 from desk import Desk
 
 from loscar_core.errors import NonFiniteError
+from loscar_core.protocol.buffers import mean_of, news_of
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Answer, CatchUp
-from loscar_core.protocol.plan import parts_of
+from loscar_core.protocol.round_plan import parts_of
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.protocol.statistics import mean_of, news_of
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 
 ODD = np.array([np.inf, -np.inf, np.nan, -0.0, 3.4e38, 1e-45, 0.1], np.float32)
 

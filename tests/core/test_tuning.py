@@ -10,12 +10,12 @@ from cluster import cluster_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from loscar_core.codec.values import ValueType, payload_size
+from loscar_core.compression.dtypes import ValueType, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.plan import RoundKind, fewest_rounds, plan_round
+from loscar_core.protocol.round_plan import RoundKind, fewest_rounds, plan_round
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.tuning import KINDS, MOST_ROUNDS, MOST_SERVICE, SHORTEST_S, Speed, Tuning
+from loscar_core.server.aggregation.autotune import KINDS, MOST_ROUNDS, MOST_SERVICE, SHORTEST_S, Speed, Tuning
 
 HEARTBEAT_S = 2.0
 

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar_core.codec.values import (
+from loscar_core.compression.dtypes import (
     RUN,
     ValueType,
     decode,

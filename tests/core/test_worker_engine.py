@@ -11,9 +11,9 @@ from cluster import Cluster, cluster_of
 from desk import incarnation, layout
 from small import SMALL
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import MalformedError, NonFiniteError, ProtocolError, WrongRoundError
-from loscar_core.protocol import plan as plan_module
+from loscar_core.protocol import round_plan as plan_module
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
     Answer,
@@ -26,11 +26,11 @@ from loscar_core.protocol.messages import (
     SlotTaken,
     VectorChunk,
 )
-from loscar_core.protocol.plan import HistoryEntry, RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.open_round import worker_round
-from loscar_core.worker.updates import Averaged, Moved
+from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.effects import Averaged, Moved
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.round import worker_round
 
 
 def joined() -> tuple[WorkerEngine, Cluster]:

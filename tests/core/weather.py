@@ -10,10 +10,10 @@ from records import Records
 from road import QUICK_S, Road
 
 from loscar_core.errors import RefusedError, WrongRoundError
-from loscar_core.protocol.saved import SavedState
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 
 
 class Weather(Road):

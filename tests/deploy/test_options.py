@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 import tomli_w
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
-from loscar_core.option import check_bounds, option, options_of
+from loscar_core.options import check_bounds, option, options_of
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Shard
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.cli.commands.run import run_plan
 from loscar_deploy.cli.main import build_parser, main
 from loscar_deploy.common import options as o

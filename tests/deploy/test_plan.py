@@ -14,16 +14,16 @@ import pytest
 
 from benchmarks import figures
 from benchmarks.races import speedup
-from loscar_core.codec.values import ValueType, encode
+from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
-from loscar_core.protocol.plan import RoundKind, RoundPlan, parts_of, slices
 from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, parts_of, slices
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.aggregation import BucketWeights
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.sums import ServerRound
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.aggregation.update_rule import BucketWeights
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.cli.commands.plan import question_of
 from loscar_deploy.cli.main import build_parser, main
 from loscar_deploy.common import options

@@ -13,7 +13,7 @@ import pytest
 from pages import ROOT
 from processes import Process, Processes, status_of, wait_until
 
-from loscar_core.protocol.shares import samples, without
+from loscar_core.data.ranges import samples, without
 from loscar_server.checkpoint import read
 
 pytestmark = pytest.mark.timeout(900)

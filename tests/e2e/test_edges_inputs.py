@@ -21,7 +21,7 @@ from processes import DEADLINE_S, Processes, Server, status_of
 import loscar
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
-from loscar_core.worker import engine as worker_engine
+from loscar_core.worker import machine as worker_engine
 from loscar_deploy.cli.main import build_parser, main
 from loscar_deploy.run.data import NO_RUN_FOLDER
 from loscar_deploy.run.folder import RunFolder

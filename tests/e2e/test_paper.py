@@ -23,7 +23,7 @@ from safetensors.numpy import load_file
 from tiny_task import Tiny
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from loscar_core.selection.select import SelectionKind, select
+from loscar_core.selection.selectors import SelectionKind, select
 from loscar_worker.tasks import load_task
 from loscar_worker.tasks.base import Task
 from loscar_worker.tasks.partition import Batches, partition

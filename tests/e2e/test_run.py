@@ -27,7 +27,7 @@ from safetensors.numpy import load_file
 import loscar
 import loscar_deploy
 from loscar_core.errors import ConfigError
-from loscar_core.selection.select import SelectionKind, count_for, selection_size
+from loscar_core.selection.selectors import SelectionKind, count_for, selection_size
 from loscar_deploy.cli.main import main
 from loscar_deploy.run.data import load_run
 from loscar_worker.tasks import load_task

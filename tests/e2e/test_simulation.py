@@ -13,12 +13,12 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.links.spec import parse_links
 from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult, summary_of
 from loscar_worker.round_record import RoundRecord

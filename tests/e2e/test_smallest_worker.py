@@ -15,9 +15,9 @@ import torch
 from processes import Processes, status_of, wait_until
 
 import loscar
-from loscar_core.codec.values import ValueType, decode, encode
-from loscar_core.selection.select import SelectionKind, select
-from loscar_core.server.tuning import KINDS
+from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.selection.selectors import SelectionKind, select
+from loscar_core.server.aggregation.autotune import KINDS
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
 RUN = ["--run-name", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]

@@ -37,7 +37,7 @@ from mutations import mutated, structured
 from progress import Progress
 
 from benchmarks import _bench
-from loscar_core.protocol import plan
+from loscar_core.protocol import round_plan
 
 HANG_S = 20.0
 """An input that takes longer hangs; most take a millisecond."""
@@ -155,7 +155,7 @@ def work(args: argparse.Namespace) -> int:
     """Run inputs, and note in the shared file how that goes."""
     faulthandler.enable()
     # Choosing coordinates is most of an input's time, and has no part in what is looked for here.
-    select = plan._last_selection = functools.lru_cache(maxsize=4096)(plan.where_of)
+    select = round_plan._last_selection = functools.lru_cache(maxsize=4096)(round_plan.where_of)
     progress, parent = Progress(args.child), os.getppid()
     seen: set[tuple[str, str, int]] = set()
 

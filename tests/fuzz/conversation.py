@@ -15,18 +15,18 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError, LoscarError, NonFiniteError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import WorkerMessage, WorkerReport
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker import updates as we
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.saved import export_worker
+from loscar_core.worker import effects as we
+from loscar_core.worker.checkpoint import export_worker
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.mapping import (
     decode_server_message,
     decode_worker_message,

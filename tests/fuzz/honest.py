@@ -8,8 +8,8 @@ import numpy as np
 from conversation import DRAINED, GONE, LISTENER, MESSAGE, RUN, SERVERS, STOP, TICK, Target
 
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
-from loscar_core.worker import updates as we
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker import effects as we
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.mapping import decode_server_message
 from loscar_wire.mapping import encode_worker_message as encode
 

@@ -19,9 +19,9 @@ from processes import Process, Processes, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
-from loscar_core.codec.values import ValueType
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
+from loscar_core.compression.dtypes import ValueType
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
 from loscar_worker import mailbox
 from loscar_worker.model import ModelView
 from loscar_worker.places import HostCopy

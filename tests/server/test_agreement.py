@@ -14,13 +14,13 @@ from cluster import Cluster, SimWorker
 from pages import ROOT
 
 from loscar_core import PROTOCOL_VERSION
-from loscar_core.codec.indices import encode_indices
-from loscar_core.codec.values import ValueType, decode, encode
+from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
-from loscar_core.selection.top_k import top_k
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.selection.topk import top_k
 from loscar_wire._generated import parameter_server_pb2 as pb
 
 RECORDED = {

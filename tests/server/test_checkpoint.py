@@ -33,18 +33,18 @@ from safetensors.numpy import save
 from small import SMALL
 
 import loscar
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError, LoscarError, SystemRefusedError, WrongRunError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig, run_id_bytes
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Answer
-from loscar_core.protocol.plan import RoundKind
-from loscar_core.protocol.saved import SavedState
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 from loscar_deploy.run.client import Client
 from loscar_server.app import ServerProcess
 from loscar_server.checkpoint import Checkpoints, Draft, read

@@ -20,8 +20,8 @@ from scraping import Scrape, check_conventions
 
 from loscar_core.errors import MalformedError, RefusedError
 from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
-from loscar_core.protocol.plan import RoundKind
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import RoundKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_server.metrics import KINDS, OUTCOMES, ServerMetrics
 from loscar_server.service import ParameterService

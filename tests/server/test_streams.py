@@ -11,7 +11,7 @@ import pytest
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Hello
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_server.service import ParameterService
 from loscar_wire.mapping import encode_worker_message

@@ -19,8 +19,8 @@ from processes import DEADLINE_S
 
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Answer, Commit, Heartbeat, Leave, Reason, ServerMessage, WorkerMessage
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, Emit, RoundOpen, WorkerEffect
+from loscar_core.worker.effects import Averaged, Emit, RoundOpen, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.mapping import decode_server_messages, encode_worker_message
 from loscar_wire.transport import TRAIN
 

@@ -17,7 +17,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Lineage, Position, bits
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 
 HERE = Path(__file__).parent

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from loscar_core.codec.checksum import fastest
+from loscar_core.compression.checksum import fastest
 from loscar_core.errors import LoscarError
 from loscar_core.protocol import messages as m
 from loscar_wire import bulk, mapping

@@ -17,22 +17,22 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from loscar_core.codec.values import ValueType, payload_size
+from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.data.ranges import DataShare
 from loscar_core.errors import MalformedError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.history import Included, InclusionTable, Lineage, Position
 from loscar_core.protocol.layout import Layout, Segment, Shard
-from loscar_core.protocol.plan import RoundPlan, parts_of
-from loscar_core.protocol.shares import DataShare
+from loscar_core.protocol.round_plan import RoundPlan, parts_of
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.stage import Phase
-from loscar_core.worker import updates as we
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.server.phases.handler import Phase
+from loscar_core.worker import effects as we
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.mapping import (
     decode_server_message,

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.codec.values import ValueType
+from loscar_core.array_pool import Buffers
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, Moved
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.effects import Averaged, Moved
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker import mailbox, model, places, training_half, untrained
 from loscar_worker.model import ModelView
 from loscar_worker.places import HostCopy

@@ -29,7 +29,7 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.history import incarnation_of
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 
 pytestmark = pytest.mark.timeout(120)
 NAMES = ("w0", "w1", "w2")

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.protocol.plan import MOST_RANGES
-from loscar_core.worker.updates import Settled
+from loscar_core.array_pool import Buffers
+from loscar_core.protocol.round_plan import MOST_RANGES
+from loscar_core.worker.effects import Settled
 from loscar_worker.mailbox import ReadyUpdate
 from loscar_worker.model import ModelView
 from loscar_worker.places import HostCopy, Selected, Swept

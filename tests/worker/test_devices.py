@@ -19,10 +19,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import loscar
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.layout import Shard
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.selection.sweep import one_of_each
 from loscar_worker.app import choose_device
 from loscar_worker.device_sweep import one_of_each_on

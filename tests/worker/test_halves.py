@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from small import SMALL
 from torch import nn
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.codec.values import ValueType
+from loscar_core.array_pool import Buffers
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods import Arrival
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
@@ -27,11 +27,11 @@ from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import StopRun, WorkerMessage
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Close, Send
-from loscar_core.server.limits import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.memory import in_workers_file
 from loscar_worker import loop_half
 from loscar_worker.model import ModelView

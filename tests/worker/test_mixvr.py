@@ -18,9 +18,9 @@ from loscar_core.methods import parse_method, settle
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Corrected, Moved
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.effects import Corrected, Moved
+from loscar_core.worker.machine import WorkerEngine
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import Simulation
 from loscar_deploy.simulate.simulation import SimulationPlan

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from loscar_core.codec.buffers import Buffers
+from loscar_core.array_pool import Buffers
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.sizes import Sizes
 from loscar_worker import model

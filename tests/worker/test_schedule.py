@@ -18,7 +18,7 @@ from torch import nn
 import loscar
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_deploy.links.spec import parse_links
 from loscar_deploy.simulate.command import Simulation, SimulationPlan
 from loscar_worker.model import ModelView

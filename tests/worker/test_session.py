@@ -35,8 +35,8 @@ from loscar_core.errors import (
     SessionFailedError,
     WrongRunError,
 )
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.effects import RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker import background
 from loscar_worker.connection import ConnectionOptions
 from loscar_worker.loop import shared_loop

@@ -11,13 +11,13 @@ import pytest
 import torch
 from torch import nn
 
-from loscar_core.codec.values import ValueType
-from loscar_core.protocol.plan import RoundKind, RoundPlan
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, Corrected, Moved, Update
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.effects import Averaged, Corrected, Moved, Update
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker.model import ModelView
 from loscar_worker.round_record import RoundRecord
 from loscar_worker.simulated import SimulatedSession

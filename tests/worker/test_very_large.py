@@ -17,13 +17,13 @@ from desk import RUN, Desk
 from safetensors.torch import load_file
 from torch import nn
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.codec.values import ValueType, encode
+from loscar_core.array_pool import Buffers
+from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import SelectionKind
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_server.checkpoint import Checkpoints, read
 from loscar_wire.memory import in_workers_file
 from loscar_wire.model_file import save_model, saved_bytes

@@ -9,15 +9,15 @@ import pytest
 import torch
 from torch import nn
 
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods.dppf import Dppf
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Shard
-from loscar_core.protocol.plan import RoundKind, RoundPlan
-from loscar_core.selection.select import SelectionKind
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, Reset
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.worker.effects import Averaged, Reset
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker.base_session import BaseSession
 from loscar_worker.model import ModelView
 from loscar_worker.simulated import SimulatedSession

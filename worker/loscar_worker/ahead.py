@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 
-from loscar_core.protocol.plan import MOST_COPIED, RoundKind, RoundPlan
-from loscar_core.selection.select import Where, sweep_length
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, RoundOpen, Settled, Update
+from loscar_core.protocol.round_plan import MOST_COPIED, RoundKind, RoundPlan
+from loscar_core.selection.selectors import Where, sweep_length
+from loscar_core.worker.effects import Averaged, RoundOpen, Settled, Update
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker.mailbox import Copies, Snapshot, WaitingRound
 from loscar_worker.model import ModelView
 from loscar_worker.places import Selected

@@ -15,8 +15,8 @@ from loscar_core.errors import LoscarError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.replica import Floats
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.saved import export_worker
+from loscar_core.worker.checkpoint import export_worker
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.saved import encode_worker
 from loscar_worker.allreduce import AllReduce
 from loscar_worker.connection import Connection, ConnectionOptions

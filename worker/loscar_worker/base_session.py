@@ -12,8 +12,8 @@ from loscar_core.methods import Method
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.pace import Action
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.sync_schedule import Action
 from loscar_worker.mailbox import Mailbox
 from loscar_worker.model import ModelView
 from loscar_worker.training_half import TrainingHalf

@@ -10,10 +10,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from loscar_core.data.cursor import Share
+from loscar_core.data.ranges import ENDLESS, DataShare, Range, samples
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.shares import ENDLESS, DataShare, Range, samples
 from loscar_core.selection.permutation import MAX_DOMAIN
-from loscar_core.worker.shares import Share
 from loscar_worker.background import Background
 from loscar_worker.base_session import BaseSession
 

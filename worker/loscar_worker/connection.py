@@ -49,8 +49,8 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.worker.anchor import PASS_VALUES
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, Dismissed, Emit, RoundTrip, RunEnded, Warn, WorkerEffect
+from loscar_core.worker.effects import Averaged, Dismissed, Emit, RoundTrip, RunEnded, Warn, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire._generated import parameter_server_pb2 as pb
 from loscar_wire.errors import from_status
 from loscar_wire.mapping import decode_server_messages, encode_worker_message

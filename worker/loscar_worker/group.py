@@ -21,10 +21,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from loscar_core.data.ranges import DataShare
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
 from loscar_core.protocol.layout import require_same
 from loscar_core.protocol.messages import Reason
-from loscar_core.protocol.shares import DataShare
 from loscar_worker.model import ModelView, unwrapped
 from loscar_worker.session import Session
 from loscar_worker.steps import after_steps

@@ -16,12 +16,12 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar_core.codec.buffers import Buffers
+from loscar_core.array_pool import Buffers
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_bytes
 from loscar_core.protocol.history import MAX_SLOTS, incarnation_of
 from loscar_core.protocol.layout import Shard
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.memory import in_workers_file, keep_freed_memory
 from loscar_wire.transport import ClientSecurity, check_secrecy, parse_servers
 from loscar_worker.connection import ConnectionOptions

@@ -22,10 +22,9 @@ from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerMessage
-from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.protocol.replica import Floats, lent, part_of
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import (
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.worker.effects import (
     Averaged,
     Corrected,
     Initialise,
@@ -38,6 +37,7 @@ from loscar_core.worker.updates import (
     Update,
     WorkerEffect,
 )
+from loscar_core.worker.machine import WorkerEngine
 from loscar_wire.own_code import load_method
 from loscar_worker.ahead import Ahead, suits, turn
 from loscar_worker.mailbox import Copies, Mailbox, ReadyUpdate, Snapshot, WaitingRound

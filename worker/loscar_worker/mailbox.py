@@ -14,9 +14,9 @@ from torch import Tensor
 
 from loscar_core.errors import LoscarError, SessionFailedError
 from loscar_core.protocol.messages import Contribution
-from loscar_core.protocol.plan import RoundPlan
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import RoundOpen, RunEnded, Update
+from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.worker.effects import RoundOpen, RunEnded, Update
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker.places import HostCopy, Selected, held, uploaded
 
 

@@ -21,13 +21,13 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from loscar_core.codec.buffers import Buffers
+from loscar_core.array_pool import Buffers
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.layout import Layout, Segment, Shard
-from loscar_core.protocol.plan import RoundPlan
 from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import Indices, SelectionKind, sweep_length
+from loscar_core.selection.selectors import Indices, SelectionKind, sweep_length
 from loscar_wire.memory import return_freed_memory
 from loscar_worker.constraints import WeightConstraints
 from loscar_worker.copies import OptimizerCopies

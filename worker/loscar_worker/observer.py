@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.ledger import Record
-from loscar_core.worker.updates import Update
+from loscar_core.worker.contribution_log import Record
+from loscar_core.worker.effects import Update
+from loscar_core.worker.machine import WorkerEngine
 
 
 class Observer(Protocol):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
-from loscar_core.option import option
+from loscar_core.options import option
 
 MOST_SLOTS = 1 << 32
 """The limit of the protocol; a server's own limit is --max-workers."""

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar_core.codec.buffers import Buffers
+from loscar_core.array_pool import Buffers
 from loscar_core.protocol.replica import Floats
-from loscar_core.worker.updates import Halves
+from loscar_core.worker.effects import Halves
 from loscar_worker.device_sweep import one_of_each_on
 
 HOST = torch.device("cpu")

@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 
+from loscar_core.data.ranges import DataShare
 from loscar_core.errors import (
     ConfigError,
     InterruptedRunError,
@@ -39,10 +40,9 @@ from loscar_core.errors import (
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.layout import require_same
 from loscar_core.protocol.messages import Reason
-from loscar_core.protocol.shares import DataShare
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.pace import Action
-from loscar_core.worker.saved import import_worker
+from loscar_core.worker.checkpoint import import_worker
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.sync_schedule import Action
 from loscar_wire.memory import return_freed_memory
 from loscar_wire.saved import decode_worker
 from loscar_wire.transport import parse_servers

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 
+from loscar_core.data.cursor import Share
+from loscar_core.data.ranges import DataShare
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.shares import DataShare
-from loscar_core.worker.shares import Share
 
 
 class Shares:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.pace import Action
-from loscar_core.worker.updates import Emit, WorkerEffect
+from loscar_core.worker.effects import Emit, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.sync_schedule import Action
 from loscar_worker.base_session import BaseSession
 from loscar_worker.loop_half import LoopHalf
 from loscar_worker.model import ModelView

@@ -20,12 +20,12 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
 from loscar_core.methods.merge import projection
 from loscar_core.protocol.config import INTERVAL_S
-from loscar_core.protocol.plan import RoundKind, RoundPlan
 from loscar_core.protocol.replica import Floats
-from loscar_core.selection.select import Where
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.pace import Action, Cycle
-from loscar_core.worker.updates import Averaged, Corrected, Moved, Reset, RunEnded, Settled
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import Where
+from loscar_core.worker.effects import Averaged, Corrected, Moved, Reset, RunEnded, Settled
+from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.sync_schedule import Action, Cycle
 from loscar_worker.loop_half import NOTHING, LoopHalf
 from loscar_worker.mailbox import Copies, ReadyUpdate, Snapshot, WaitingRound
 from loscar_worker.model import ModelView

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar_core.codec.buffers import Buffers
+from loscar_core.array_pool import Buffers
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_worker.places import HostCopy
 
 LOSSES_KEPT = 64

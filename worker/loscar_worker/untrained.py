@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from loscar_core.codec.whole_numbers import DIGITS, digits_of, numbers_of
+from loscar_core.compression.integers import DIGITS, digits_of, numbers_of
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.layout import SAMPLES, Segment, offsets
 from loscar_core.protocol.replica import Floats

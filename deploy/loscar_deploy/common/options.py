@@ -1,4 +1,4 @@
-"""Makes command-line options from the fields of the configuration's dataclasses (`loscar_core.option`).
+"""Makes command-line options from the fields of the configuration's dataclasses (`loscar_core.options`).
 
 `add` declares options, `read` parses their values, and `written` writes them into configuration files. Values are
 parsed here and not by argparse, so that a wrong one gives one readable line and a specific exit code instead of the
@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from loscar_core.errors import ConfigError
-from loscar_core.option import Option, options_of
+from loscar_core.options import Option, options_of
 from loscar_deploy.common.logs import FORMATS
 from loscar_deploy.common.units import read_count, read_duration, read_size, write_count, write_duration
 
 if TYPE_CHECKING:
     from loscar_core.protocol.config import RunConfig
-    from loscar_core.server.limits import ServerLimits
+    from loscar_core.server.config import ServerLimits
     from loscar_wire.transport import ClientSecurity, ServerSecurity
 
 E = TypeVar("E", bound=Enum)
@@ -275,7 +275,7 @@ def add_run(parser: ArgumentParser, *without: str) -> None:
 
 
 def add_timeouts(parser: ArgumentParser) -> None:
-    from loscar_core.server.limits import ServerLimits
+    from loscar_core.server.config import ServerLimits
 
     add(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUTS)
 
@@ -403,7 +403,7 @@ def member(kind: type[E], option: str, text: str) -> E:
 
 def server_limits(args: Namespace) -> ServerLimits:
     """The server's limits. Raises ConfigError for a wrong value."""
-    from loscar_core.server.limits import ServerLimits
+    from loscar_core.server.config import ServerLimits
 
     values = read(ServerLimits, args)
     if hasattr(args, "workers"):  # A command that starts its own workers waits for all of them.

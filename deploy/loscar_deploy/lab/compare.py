@@ -18,7 +18,7 @@ from statistics import fmean, median, stdev
 from typing import Any
 
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError, LoscarError
-from loscar_core.option import options_of
+from loscar_core.options import options_of
 from loscar_core.protocol.config import RunConfig
 from loscar_deploy.common import options as o
 from loscar_deploy.lab.speedup import measured_speedup

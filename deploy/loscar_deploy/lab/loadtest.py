@@ -24,16 +24,16 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from loscar_core.codec.buffers import Buffers
-from loscar_core.codec.values import encode_view
+from loscar_core.array_pool import Buffers
+from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Reason, WorkerReport
-from loscar_core.protocol.plan import parts_of, slices
 from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.round_plan import parts_of, slices
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.updates import Averaged, RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.effects import Averaged, RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
 from loscar_deploy.lab.loadtest_echo import echo_cost
 from loscar_deploy.lab.options import LoadPlan
 from loscar_deploy.links.spec import LinkSpec

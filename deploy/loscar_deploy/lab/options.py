@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_core.errors import ConfigError
-from loscar_core.option import option
-from loscar_core.selection.select import EXPLICIT, SelectionKind
+from loscar_core.options import option
+from loscar_core.selection.selectors import EXPLICIT, SelectionKind
 from loscar_deploy.links.spec import LinkSpec
 
 

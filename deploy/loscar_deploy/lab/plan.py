@@ -14,13 +14,13 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
-from loscar_core.codec.values import ValueType, payload_size
+from loscar_core.compression.dtypes import ValueType, payload_size
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.plan import RoundKind, usual_count
+from loscar_core.protocol.round_plan import RoundKind, usual_count
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import EXPLICIT, SelectionKind
-from loscar_core.server.limits import ServerLimits
+from loscar_core.selection.selectors import EXPLICIT, SelectionKind
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.lab.speedup import expected_speedup
 from loscar_deploy.links.spec import DirectionSpec, LinkSpec
 from loscar_deploy.simulate.command import Simulation

@@ -13,9 +13,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from loscar_core.protocol.plan import final_rounds, selection_of
+from loscar_core.protocol.round_plan import final_rounds, selection_of
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.common.options import flags, written
 from loscar_deploy.common.units import size, span, speed
 from loscar_deploy.lab.plan import DAY_S, Plan

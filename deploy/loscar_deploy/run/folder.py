@@ -14,7 +14,7 @@ from typing import Any
 import tomli_w
 
 from loscar_core.errors import ConfigError, SystemRefusedError
-from loscar_core.option import options_of
+from loscar_core.options import options_of
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.options import Default

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_core.errors import ConfigError
-from loscar_core.option import option
+from loscar_core.options import option
 from loscar_deploy.common import options as o
 
 HEAD = "node:__internal_head__"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.plan import final_rounds
+from loscar_core.protocol.round_plan import final_rounds
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_deploy.run.folder import RunFolder, distances_of, method_options, settings_of, valley_width

@@ -34,11 +34,11 @@ from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerM
 from loscar_core.protocol.replica import Floats
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.stage import Phase
+from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import RunStatus, status_of
-from loscar_core.worker.engine import WorkerEngine
+from loscar_core.worker.machine import WorkerEngine
 from loscar_deploy.links.model import DirectionModel
 from loscar_deploy.run.folder import RunFolder
 from loscar_deploy.simulate.recording import Recorder

@@ -8,11 +8,11 @@ from typing import Any
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.plan import final_rounds
 from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import final_rounds
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.limits import ServerLimits
-from loscar_core.server.tuning import Tuning
+from loscar_core.server.aggregation.autotune import Tuning
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.run.folder import method_options, settings_of, valley_width
 from loscar_worker.model import ModelView

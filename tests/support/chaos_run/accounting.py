@@ -17,13 +17,13 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.codec.values import ValueType, decode, encode_view
+from loscar_core.compression.dtypes import ValueType, decode, encode_view
 from loscar_core.protocol.history import worker_of
-from loscar_core.protocol.plan import Part, RoundPlan, slices
 from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import Part, RoundPlan, slices
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.select import Indices, as_indices
-from loscar_core.server.aggregation import BucketWeights, aggregate
+from loscar_core.selection.selectors import Indices, as_indices
+from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 
 Doubles = NDArray[np.float64]
 

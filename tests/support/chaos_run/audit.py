@@ -28,7 +28,7 @@ import numpy as np
 
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
 from chaos_run.audit_log import read_sent
-from loscar_core.codec.values import ValueType
+from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.sizes import Sizes
 from loscar_server.events import read_events, read_plan, read_weights

@@ -27,9 +27,9 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from chaos_run.accounting import Taken
-from loscar_core.worker.engine import WorkerEngine
-from loscar_core.worker.ledger import Record
-from loscar_core.worker.updates import Moved, Reset, Update
+from loscar_core.worker.contribution_log import Record
+from loscar_core.worker.effects import Moved, Reset, Update
+from loscar_core.worker.machine import WorkerEngine
 from loscar_server.events import read_plan, written_plan
 from loscar_wire.files import write_json
 from loscar_wire.saved import decode_worker

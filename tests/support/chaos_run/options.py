@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
-from loscar_core.option import option
+from loscar_core.options import option
 from loscar_core.protocol.config import RunConfig
 
 KINDS = {

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig, run_id_bytes
-from loscar_core.server.limits import ServerLimits
+from loscar_core.server.config import ServerLimits
 from loscar_deploy.cli.interrupts import ended_at_once
 from loscar_deploy.common import logs
 from loscar_deploy.common import options as o

@@ -1,0 +1,1 @@
+"""Dynamic assignment of a dataset's samples to workers."""

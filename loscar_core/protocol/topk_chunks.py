@@ -1,0 +1,150 @@
+"""One part of a round in which the sender chose the coordinates: coordinates and values in messages.
+
+With a seeded selection only values travel. With an explicit one (a worker's own choice, or the union of all choices in
+an answer) a part is a range of coordinates, and any number of them may be sent. Each message has the next values in the
+order of their coordinates, and these as Rice-coded gaps (`loscar_core.compression.rice_coding`) from its *base*: the coordinate
+after the last one of the message before, or the first of the part. So the coordinates of a part always increase. An
+empty part is one message without values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from loscar_core.compression.dtypes import Payload, ValueType, decode, encode_view, value_count
+from loscar_core.compression.rice_coding import decode_indices, encode_indices
+from loscar_core.errors import MalformedError
+from loscar_core.protocol.messages import Answer, Contribution
+from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import Part, slices
+from loscar_core.selection.selectors import Indices
+
+
+@dataclass(frozen=True, slots=True)
+class SparseSlice:
+    """The content of one message.
+
+    Attributes:
+        offset: number of values in the part's earlier messages.
+        count: number of values in this one.
+        base: the indices are relative to it.
+        total: number of values in all messages of the part.
+        values, indices: encoded.
+    """
+
+    offset: int
+    count: int
+    base: int
+    total: int
+    values: Payload
+    indices: bytes
+
+
+def sparse_slices(
+    part: Part, indices: Indices, values: Floats, kind: ValueType, message_bytes: int
+) -> Iterator[SparseSlice]:
+    """Cut a part into messages, in order.
+
+    Args:
+        indices: coordinates in [part.start, part.stop), strictly increasing, int64.
+        values: of these, float32, finite; float32 payloads are views of them.
+        message_bytes: approximate size of a message, values and indices together.
+
+    Raises:
+        MalformedError: the coordinates are out of range or order.
+    """
+    total = int(indices.size)
+    if not total:
+        yield SparseSlice(0, 0, part.start, 0, b"", b"")
+        return
+    # Rice coding needs at most three bits more than the logarithm of the mean gap.
+    index_bytes = (math.log2(part.size / total) + 3) / 8
+    base = part.start
+    sent = Part(part.index, 0, total, unit=part.unit)
+    for offset, count in slices(sent, int(message_bytes / (kind.itemsize + index_bytes))):
+        here = slice(offset, offset + count)
+        coded = encode_indices(indices[here] - base, part.stop - base)
+        yield SparseSlice(offset, count, base, total, encode_view(values[here], kind), coded)
+        base = int(indices[offset + count - 1]) + 1
+
+
+class SparsePart:
+    """A part while its messages arrive. It allocates memory only for what has arrived.
+
+    Args:
+        part: a range of coordinates.
+        kind: what a value is on the wire.
+        total: announced number of values.
+        largest: largest magnitude of a value, or None.
+
+    Raises:
+        MalformedError: more values than the part has coordinates.
+    """
+
+    def __init__(self, part: Part, kind: ValueType, total: int, largest: float | None = None) -> None:
+        if not 0 <= total <= part.size:
+            raise MalformedError(f"part {part.index}: {total} values of {part.size} coordinates")
+        self.total = total
+        self.filled = 0
+        self._part = part
+        self._kind = kind
+        self._largest = largest
+        self._begun = False
+        self._next = part.start
+        self._indices: list[Indices] = []
+        self._values: list[Floats] = []
+
+    @property
+    def whole(self) -> bool:
+        """Whether everything has arrived."""
+        return self._begun and self.filled == self.total
+
+    def add(self, message: Contribution | Answer) -> None:
+        """Add the next message.
+
+        Raises:
+            MalformedError, NonFiniteError: `sparse_slices` would not have written it next; nothing was changed.
+        """
+        number, left = self._part.index, self.total - self.filled
+        if message.total != self.total:
+            raise MalformedError(f"part {number}: a message of {message.total} values in all after one of {self.total}")
+        if message.offset != self.filled or self.whole:
+            raise MalformedError(f"part {number}: a message at {message.offset} where {self.filled} was next")
+        if message.base != self._next:
+            raise MalformedError(f"part {number}: indices from {message.base} on where {self._next} was next")
+        count = value_count(self._kind, len(message.values), left)
+        # Smaller messages are refused: their overhead would exceed their values.
+        least = min(left, self._part.unit) if self.total else 0
+        if not least <= count <= left:
+            raise MalformedError(f"part {number}: a message of {count} values where {left} are missing")
+        if not count:
+            if message.indices:
+                raise MalformedError(f"part {number}: indices without values")
+            self._begun = True
+            return
+        span = self._part.stop - self._next
+        found = decode_indices(message.indices, count, span)
+        if left - count > span - 1 - int(found[-1]):
+            raise MalformedError(f"part {number}: no room for {left - count} more coordinates")
+        values = decode(message.values, self._kind, count, self._largest)
+        found += self._next
+        self._indices.append(found)
+        # A view would keep the whole message in memory.
+        self._values.append(values if count == self.total else values.copy())
+        self._begun = True
+        self._next = int(found[-1]) + 1
+        self.filled += count
+
+    def joined(self) -> tuple[Indices, Floats]:
+        """All coordinates, ascending int64, and their values, float32. They may be views of the messages."""
+        match self._indices:
+            case []:
+                return np.empty(0, np.int64), np.empty(0, np.float32)
+            case [indices]:
+                return indices, self._values[0]
+            case several:
+                return np.concatenate(several), np.concatenate(self._values)

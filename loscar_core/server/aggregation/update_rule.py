@@ -1,0 +1,142 @@
+"""Adaptive aggregation: combines the workers' updates of one bucket into the update of the global model.
+
+The plain mean has two weaknesses. A slow worker dilutes the progress of a fast one, and the mean of k unrelated updates
+is shorter than each of them by a factor of √k. Let sᵢ be the speed of worker i relative to the fastest worker, and δᵢ
+its update. For each block of 512 values the server computes
+
+    S = Σ √sᵢ δᵢ                                   the direction
+    r = Σ √sᵢ ‖δᵢ‖ / ‖S‖                           the disagreement of the k updates that are not zero
+    L = max(Σ sᵢ³ ‖δᵢ‖ / Σ sᵢ⁴, Σ ‖δᵢ‖ / n)        the length of the fastest workers' updates
+    Δ = ρ L S / Σ √sᵢ ‖δᵢ‖                         with ρ = min(q^1.5, max(q, 3)) and q = max(1, min(r, k / r))
+
+The disagreement is 1 for equal updates and √k for unrelated ones. Above √k the updates oppose each other, as they do
+when workers hold different data. Extrapolating those makes training oscillate, so q falls back towards 1.
+
+The first term of L is a mean of ‖δᵢ‖ / sᵢ, the length that each update would have at full speed, with weights sᵢ⁴.
+With equal speeds and ρ = 1 the rule is the plain mean. The denominators of L also count workers whose updates will
+arrive later, so that their work is not applied twice. The second term of L is the mean length over the n working
+members. It bounds the harm of a false step count, and it lets a slow worker train embedding rows that no fast worker
+touches.
+
+The exponents were chosen by measurement (docs/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related rule for
+whole tensors. The server and the audits share this module, so both compute the same bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import numpy as np
+
+from loscar_core.compression.dtypes import RUN
+from loscar_core.protocol.replica import Floats
+
+LENGTH_EXPONENT = 4
+EXTRAPOLATION_EXPONENT = 1.5
+
+MAX_EXTRAPOLATION = 3.0
+"""Above this factor the aggregate is no longer than the workers' own updates. Larger factors diverge with many workers,
+because they also multiply the component on which all workers agree."""
+
+
+@dataclass(frozen=True, slots=True)
+class BucketWeights:
+    """Weights of the contributions to one bucket. The tuples have one entry per contribution, in slot order.
+
+    Attributes:
+        scales: Factor by which each contribution is multiplied first. It is 0 for a contribution that the divergence
+            guard excludes, below 1 after a long absence, and otherwise 1.
+        total_weight: Σ sᵢ⁴, including workers that did not contribute to this bucket; n for the plain mean.
+        speeds: sᵢ in [0, 1], or None for the plain mean.
+        min_weight: Factor of the second term of L: 1/n, or 0 for the stale update of a straggler.
+        extrapolates: Whether ρ may exceed 1.
+    """
+
+    scales: tuple[float, ...]
+    total_weight: float
+    speeds: tuple[float, ...] | None = None
+    min_weight: float = 0.0
+    extrapolates: bool = False
+
+    @property
+    def buffer_weights(self) -> tuple[float, ...]:
+        """Weight of each contribution in the mean of the buffers, which are never extrapolated."""
+        if self.speeds is None:
+            return self.scales
+        return tuple(speed * scale for speed, scale in zip(self.speeds, self.scales, strict=True))
+
+
+def block_norms(values: Floats) -> Floats:
+    """Return the Euclidean norm of each block of 512 values, as ⌈n/512⌉ float32. The last block may be shorter."""
+    norms = _block_norms(values)
+    if np.isinf(norms).any():  # The squares of values above 1e19 overflow in float32.
+        return _block_norms(values.astype(np.float64)).astype(np.float32)
+    return norms
+
+
+def _block_norms(values: np.ndarray) -> Floats:
+    blocks = values[: values.size // RUN * RUN].reshape(-1, RUN)
+    rest = values[blocks.size :]
+    with np.errstate(over="ignore"):
+        squares = np.einsum("ij,ij->i", blocks, blocks)
+        norms: Floats = np.sqrt(np.append(squares, rest.dot(rest)) if rest.size else squares)
+    return norms
+
+
+def aggregate(weights: BucketWeights, updates: Iterable[Floats], size: int) -> Floats:
+    """Combine the updates of one bucket by the rule in the module's docstring, or by the plain mean.
+
+    Args:
+        weights: Weights of the updates.
+        updates: One float32 array of shape (size,) per entry of `weights.scales`. The arrays are not changed.
+        size: Number of values in the bucket.
+
+    Returns:
+        The update of the global model, a new float32 array of shape (size,).
+
+    Example:
+        >>> weights = BucketWeights(scales=(1.0, 1.0), total_weight=2)
+        >>> aggregate(weights, [np.float32([2, 0]), np.float32([0, 4])], 2).tolist()
+        [1.0, 2.0]
+    """
+    total = np.zeros(size, np.float32)
+    if weights.speeds is None:
+        for scale, update in zip(weights.scales, updates, strict=True):
+            _accumulate(total, scale, update)
+        total /= np.float32(weights.total_weight)
+        return total
+
+    lengths, direction_weights, length_weights = [], [], []
+    for speed, scale, update in zip(weights.speeds, weights.scales, updates, strict=True):
+        if speed * scale > 0 and (norms := block_norms(update)).any():
+            _accumulate(total, scale * speed**0.5, update)
+            lengths.append(norms.astype(np.float64) * scale)
+            direction_weights.append([speed**0.5])
+            length_weights.append([speed ** (LENGTH_EXPONENT - 1) / weights.total_weight])
+    if not lengths:
+        return total
+
+    stacked = np.stack(lengths)
+    summed_length = (stacked * direction_weights).sum(axis=0)
+    target_length = np.maximum((stacked * length_weights).sum(axis=0), stacked.sum(axis=0) * weights.min_weight)
+    factors = _ratio(target_length, summed_length)
+    if weights.extrapolates and len(lengths) > 1:
+        disagreement = _ratio(summed_length, block_norms(total))
+        disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
+        factors *= np.minimum(disagreement**EXTRAPOLATION_EXPONENT, np.maximum(disagreement, MAX_EXTRAPOLATION))
+    total *= np.repeat(factors.astype(np.float32), RUN)[:size]
+    return total
+
+
+def _accumulate(total: Floats, weight: float, update: Floats) -> None:
+    if weight == 1:
+        total += update
+    elif weight:
+        total += np.float32(weight) * update
+
+
+def _ratio(numerators: np.ndarray, denominators: np.ndarray) -> np.ndarray:
+    """Divide elementwise; the result is 1 where the denominator is 0."""
+    ratios: np.ndarray = np.divide(numerators, denominators, out=np.ones_like(numerators), where=denominators > 0)
+    return ratios

@@ -1,0 +1,1 @@
+"""Chooses the replica from which a server without state recovers a run."""

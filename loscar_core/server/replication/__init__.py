@@ -1,0 +1,1 @@
+"""Transfers snapshots of the global model between the server and its members."""

@@ -1,0 +1,1 @@
+"""Opens, closes and commits the synchronous rounds and the stragglers' asynchronous rounds."""
