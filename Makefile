@@ -14,7 +14,7 @@ INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constra
 PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
-GENERATED := proto/loscar_wire/_generated
+GENERATED := proto/loscar_proto/_generated
 # Where it is set, each process compiles PyTorch anew, and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 # Compose v2, or else docker-compose 1.29; COMPOSE_FILE may add overlays: deploy/compose.yaml:deploy/…

@@ -19,7 +19,7 @@ import grpc
 import numpy as np
 import uvloop
 
-from loscar_wire.transport import CLIENT_OPTIONS, SERVER_OPTIONS
+from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
 
 METHOD = "/bare.Transfer/Down"
 MESSAGE_BYTES = 1 << 20

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 import grpc
 import numpy as np
 
-from loscar_wire._generated import parameter_server_pb2 as pb
+from loscar_proto._generated import parameter_server_pb2 as pb
 
 MOST = 1 << 18  # values in one message, and selected positions in one part
 COME_BACK = {"server-stopped", "stepped-down", "cut-off", "lease-expired", "stream-closed"}

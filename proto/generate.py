@@ -1,4 +1,4 @@
-"""Generate the protobuf stubs of loscar_wire into a folder: `python proto/generate.py FOLDER`.
+"""Generate the protobuf stubs of loscar_proto into a folder: `python proto/generate.py FOLDER`.
 
 Runs with the pinned tools of `make proto`; `make test-all` runs it again and compares. The folder also has the checksum
 of its source, which `make test` compares.

@@ -14,7 +14,7 @@ from loscar_worker.connection import COMEBACK
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "failures.md"
 CLI = ROOT / "docs" / "cli.md"
-PACKAGES = ("loscar_core", "proto/loscar_wire", "server/loscar_server", "worker/loscar_worker", "deploy/loscar_deploy")
+PACKAGES = ("loscar_core", "proto/loscar_proto", "server/loscar_server", "worker/loscar_worker", "deploy/loscar_deploy")
 CODE = re.compile(r"`([^`]+)`")
 
 

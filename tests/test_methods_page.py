@@ -15,7 +15,7 @@ import pytest
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, Arrival
 from loscar_deploy.cli.main import main
-from loscar_wire.own_code import load_method
+from loscar_proto.system.plugins import load_method
 
 Capture = pytest.CaptureFixture[str]
 PAGE = (Path(__file__).parent.parent / "docs" / "methods.md").read_text(encoding="utf-8")

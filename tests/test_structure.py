@@ -18,12 +18,12 @@ import pytest
 from processes import alive
 
 from loscar_core.errors import LoscarError, all_errors
-from loscar_wire import _generated
+from loscar_proto import _generated
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = {
     "loscar_core": ROOT / "loscar_core",
-    "loscar_wire": ROOT / "proto" / "loscar_wire",
+    "loscar_proto": ROOT / "proto" / "loscar_proto",
     "loscar_server": ROOT / "server" / "loscar_server",
     "loscar": ROOT / "worker" / "loscar",
     "loscar_worker": ROOT / "worker" / "loscar_worker",
@@ -81,7 +81,7 @@ def test_the_stubs_are_what_the_proto_file_says(tmp_path: Path) -> None:
     if not python.exists():
         pytest.skip("no .venv-proto: `make test-all` and `make proto` make it")
     subprocess.run([python, ROOT / "proto" / "generate.py", tmp_path], check=True, timeout=60)
-    committed = PACKAGES["loscar_wire"] / "_generated"
+    committed = PACKAGES["loscar_proto"] / "_generated"
     names = {p.name for p in tmp_path.iterdir()}
     assert names == {p.name for p in committed.iterdir() if p.is_file()}
     for name in names:

@@ -30,7 +30,7 @@ from loscar_deploy.lab.loadtest import LoadTest, SyntheticWorker
 from loscar_deploy.lab.options import LoadPlan
 from loscar_deploy.links.link import LinkFarm
 from loscar_deploy.links.spec import LinkSpec
-from loscar_wire.transport import format_address, parse_address
+from loscar_proto.rpc.channel import format_address, parse_address
 
 TARGET = 0.95
 WORKERS = 4

@@ -42,8 +42,8 @@ from benchmarks import _bench
 from benchmarks.memory.large_model import JOIN, SERVER, WORKER, OwnMemory, Processes, bare_transfer, memory, stop
 from loscar_core.errors import ConnectError
 from loscar_core.server.status import RunStatus
-from loscar_deploy.run.client import Client
-from loscar_wire.transport import ClientSecurity
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity
 
 ROUNDS_S, CUT_S, TOKENS, RATE = 120.0, 30.0, 16, 1e-4
 LORA = 0.05
@@ -66,7 +66,7 @@ def train(address: str, layers: int, lora: bool) -> None:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     import loscar
-    from loscar_wire.memory import keep_freed_memory
+    from loscar_proto.system.memory import keep_freed_memory
     from loscar_worker import joining  # noqa: F401  its libraries do not count
 
     torch.set_num_threads(1)

@@ -31,8 +31,8 @@ import time
 from typing import Any
 
 from benchmarks import _bare_transfer, _bench
-from loscar_deploy.run.client import Client
-from loscar_wire.transport import ClientSecurity
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity
 
 WORKER, SERVER, SERVER_JOINING, JOIN = 1.25, 1.1, 1.25, 1.1
 END_S = 3.0
@@ -78,7 +78,7 @@ def worker(address: str, parameters: int, dtype: str, step_s: float) -> None:
     from torch import nn
 
     import loscar
-    from loscar_wire.memory import return_freed_memory
+    from loscar_proto.system.memory import return_freed_memory
     from loscar_worker import joining  # noqa: F401  its libraries do not count
 
     torch.set_num_threads(1)

@@ -44,7 +44,7 @@ from benchmarks.races._racer import MARKS, SYMBOLS, Lane, loss_of, new_model, sp
 from loscar_deploy.common.units import read_duration
 from loscar_deploy.links.link import LinkFarm, LinkProxy
 from loscar_deploy.links.spec import LinkSpec, parse_links
-from loscar_wire.transport import format_address, parse_address
+from loscar_proto.rpc.channel import format_address, parse_address
 
 KEPT = 0.8
 """With --check: the least share of the recorded gain."""

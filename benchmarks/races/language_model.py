@@ -46,7 +46,7 @@ from benchmarks import _bench
 from loscar_core.methods import LoscarSgd
 from loscar_deploy.links.spec import LinkSpec, parse_links
 from loscar_deploy.run.model_file import load_model
-from loscar_wire.memory import keep_freed_memory
+from loscar_proto.system.memory import keep_freed_memory
 from loscar_worker.tasks import Task
 from loscar_worker.tasks.base import Batch, Evaluation
 from loscar_worker.tasks.charlm import CharLm, WindowDataset

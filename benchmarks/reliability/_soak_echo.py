@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from loscar_deploy.lab.loadtest_echo import METHOD
-from loscar_wire.transport import CLIENT_OPTIONS
+from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 MESSAGE = bytes(850)
 """About what a contribution of the soak takes."""

@@ -22,7 +22,7 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_deploy.lab.loadtest_echo import serve_streams
-from loscar_wire.memory import keep_freed_memory
+from loscar_proto.system.memory import keep_freed_memory
 
 CLIENTS = 4
 PART = 1 << 18

@@ -31,7 +31,7 @@ from benchmarks.server import _bare_average
 from benchmarks.server._bare_average import CLIENTS
 from loscar_deploy.lab import loadtest_echo
 from loscar_deploy.lab.loadtest_echo import METHOD, there_and_back
-from loscar_wire.transport import CLIENT_OPTIONS
+from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 TARGET = 0.85
 MESSAGE_BYTES = 1 << 20

@@ -107,7 +107,7 @@ def train(case: str, pairs: int, seconds: float) -> None:
     from torch import nn
 
     import loscar
-    from loscar_wire.memory import keep_freed_memory
+    from loscar_proto.system.memory import keep_freed_memory
     from loscar_worker.loop import shared_loop
 
     keep_freed_memory()  # as with join(tune_allocator=True); the first segments are to be as quick as the later ones

@@ -16,7 +16,7 @@ METHODS: dict[str, type[Method]] = {
 
 
 def parse_method(text: str) -> Method:
-    """A built-in method from NAME or NAME:KEY=VALUE,…; `loscar_wire.own_code.load_method` also knows people's own.
+    """A built-in method from NAME or NAME:KEY=VALUE,…; `loscar_proto.system.plugins.load_method` also knows people's own.
 
     Raises:
         ConfigError: naming the known methods, or the method's options.

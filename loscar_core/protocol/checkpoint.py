@@ -1,6 +1,6 @@
 """A run's state as it is saved and restored: everything that a new server process needs to go on.
 
-What it is as bytes is the affair of `loscar_wire.saved`.
+What it is as bytes is the affair of `loscar_proto.formats.checkpoint`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The messages between worker and server, as plain dataclasses.
 
-`loscar_wire` maps them to protobuf and back. Values are bytes, as encoded by `loscar_core.compression.dtypes`: an answer is
+`loscar_proto` maps them to protobuf and back. Values are bytes, as encoded by `loscar_core.compression.dtypes`: an answer is
 encoded once for all members. `docs/protocol.md` explains the fields.
 """
 

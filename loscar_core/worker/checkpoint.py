@@ -3,7 +3,7 @@
 It keeps name and secret, but gets a new incarnation. The inclusion table of the run's present state decides which of
 its contributions are in. The process that saved the state may have contributed more afterwards, and so may others that
 were resumed from the same state. The table reveals that, and `settlement` drops progress that may have been sent.
-`loscar_wire.saved` turns a saved worker into bytes.
+`loscar_proto.formats.checkpoint` turns a saved worker into bytes.
 """
 
 from __future__ import annotations

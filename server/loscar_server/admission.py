@@ -22,12 +22,12 @@ from loscar_core.errors import (
     RefusedError,
 )
 from loscar_core.server.membership.members import Caller
+from loscar_proto.rpc.channel import check_token
+from loscar_proto.rpc.errors import to_status
+from loscar_proto.rpc.join_url import Issuer, revoked_error
 from loscar_server.connections import Peer, connections, peer_of, shut_down
 from loscar_server.options import StreamLimits
 from loscar_server.refusals import Refusals
-from loscar_wire.errors import to_status
-from loscar_wire.tickets import Issuer, revoked_error
-from loscar_wire.transport import check_token
 
 log = logging.getLogger("loscar.server")
 

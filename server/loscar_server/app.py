@@ -35,16 +35,8 @@ from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import settings_of
-from loscar_server.checkpoint import Checkpoints
-from loscar_server.connections import room
-from loscar_server.events import EventLog
-from loscar_server.initial_model import InitialModelFile
-from loscar_server.options import ServerOptions
-from loscar_server.service import ParameterService
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.end_signals import EndSignals
-from loscar_wire.memory import in_temporary_file
-from loscar_wire.transport import (
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc.channel import (
     SERVER_OPTIONS,
     SERVICE,
     add_port,
@@ -53,6 +45,14 @@ from loscar_wire.transport import (
     format_address,
     parse_address,
 )
+from loscar_proto.system.memory import in_temporary_file
+from loscar_proto.system.signals import EndSignals
+from loscar_server.checkpoint import Checkpoints
+from loscar_server.connections import room
+from loscar_server.events import EventLog
+from loscar_server.initial_model import InitialModelFile
+from loscar_server.options import ServerOptions
+from loscar_server.service import ParameterService
 
 if TYPE_CHECKING:
     from loscar_server.metrics import ServerMetrics

@@ -1,6 +1,6 @@
 """Checkpoints: the run's state in one file, whole or not at all.
 
-A checkpoint is a safetensors file with the arrays of `loscar_wire.saved`, and a CRC of each in its metadata. It is
+A checkpoint is a safetensors file with the arrays of `loscar_proto.formats.checkpoint`, and a CRC of each in its metadata. It is
 written beside its final name, synced to disk and renamed, so that a crash leaves the previous ones untouched. A torn or
 corrupted file is noticed when it is read, and the one before it is used.
 
@@ -30,10 +30,10 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.replica import Floats, as_bytes
-from loscar_wire.files import replacing, write_json
-from loscar_wire.memory import in_file
-from loscar_wire.model_file import header_of
-from loscar_wire.saved import decode_state, encode_state
+from loscar_proto.formats.checkpoint import decode_state, encode_state
+from loscar_proto.formats.model_file import header_of
+from loscar_proto.system.atomic_files import replacing, write_json
+from loscar_proto.system.memory import in_file
 
 log = logging.getLogger("loscar.server")
 

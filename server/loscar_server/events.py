@@ -39,8 +39,8 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.update_rule import BucketWeights
-from loscar_wire.bounded_files import previous_log, rotate_if_large
-from loscar_wire.files import Expendable, append, open_to_append
+from loscar_proto.system.atomic_files import Expendable, append, open_to_append
+from loscar_proto.system.log_rotation import previous_log, rotate_if_large
 
 MAX_EVENT_BYTES = 64 << 20
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from loscar_core.options import option
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_wire.transport import ServerSecurity
+from loscar_proto.rpc.channel import ServerSecurity
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,18 +28,18 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import Caller
 from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import RunStatus, status_of
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import layout_to_pb, position_to_pb
+from loscar_proto.convert.messages import decode_worker_message, encode_server_message, join_server_messages
+from loscar_proto.convert.status_json import to_json
+from loscar_proto.rpc.channel import SERVICE
+from loscar_proto.rpc.errors import to_status
+from loscar_proto.rpc.join_url import Issuer, revoked_error
+from loscar_proto.rpc.outbox import Outbox
 from loscar_server.admission import Context, Door, stalled
 from loscar_server.clock import Clock
 from loscar_server.options import StreamLimits
 from loscar_server.refusals import Refusals
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.errors import to_status
-from loscar_wire.mapping import decode_worker_message, encode_server_message, join_server_messages
-from loscar_wire.outbox import Outbox
-from loscar_wire.pieces import layout_to_pb, position_to_pb
-from loscar_wire.status import to_json
-from loscar_wire.tickets import Issuer, revoked_error
-from loscar_wire.transport import SERVICE
 
 log = logging.getLogger("loscar.server")
 

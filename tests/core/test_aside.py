@@ -23,7 +23,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import Notice, TakenIn
 from loscar_core.server.membership.members import MemberState
 from loscar_core.server.phases.handler import Phase
-from loscar_wire.memory import in_file
+from loscar_proto.system.memory import in_file
 
 
 def test_rounds_go_on_without_a_slow_link_and_lose_nothing() -> None:

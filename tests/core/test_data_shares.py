@@ -14,7 +14,7 @@ from loscar_core.data.dispatcher import ShareBook
 from loscar_core.data.ranges import ENDLESS, DataShare, joined, samples, without
 from loscar_core.errors import ConfigError, MalformedError
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, Reason
-from loscar_wire.pieces import share_from_pb, share_to_pb
+from loscar_proto.convert.fields import share_from_pb, share_to_pb
 
 LEASE_S = 15.0
 

@@ -39,7 +39,7 @@ from loscar_core.server.aggregation.topk_accumulator import ExplicitRound
 from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.effects import Averaged
 from loscar_core.worker.round import worker_round
-from loscar_wire.saved import decode_worker, encode_worker
+from loscar_proto.formats.checkpoint import decode_worker, encode_worker
 
 D, K = 40, 7
 TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "coordinates": K}

@@ -16,7 +16,7 @@ from loscar_core.protocol.messages import Welcome
 from loscar_core.protocol.replica import Replica
 from loscar_core.server.effects import Refused
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.saved import decode_state, encode_state
+from loscar_proto.formats.checkpoint import decode_state, encode_state
 
 SIDES = st.integers(0, 7)
 SEGMENTS = st.lists(st.lists(SIDES, max_size=3).map(tuple), min_size=1, max_size=8)

@@ -26,8 +26,8 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.saved import (
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.formats.checkpoint import (
     FORMAT,
     HISTORY_SAVED,
     decode_state,

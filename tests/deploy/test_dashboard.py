@@ -29,9 +29,9 @@ from loscar_deploy.watch.dashboard import http as pages
 from loscar_deploy.watch.dashboard.app import Dashboard, dashboard_at
 from loscar_deploy.watch.dashboard.history import History
 from loscar_deploy.watch.dashboard.http import MOST_CONNECTIONS
+from loscar_proto.rpc.channel import ServerSecurity, parse_address
+from loscar_proto.rpc.join_url import Issuer, Ticket
 from loscar_server.app import ServerOptions, ServerProcess
-from loscar_wire.tickets import Issuer, Ticket
-from loscar_wire.transport import ServerSecurity, parse_address
 
 SUPPORT = Path(__file__).parents[1] / "support"
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]

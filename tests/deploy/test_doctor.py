@@ -21,7 +21,7 @@ from loscar_core.errors import ConfigError, all_errors
 from loscar_deploy.cli.commands import doctor
 from loscar_deploy.cli.commands.doctor import Doubt, certificate
 from loscar_deploy.cli.main import main
-from loscar_wire.errors import ADD_TLS
+from loscar_proto.rpc.errors import ADD_TLS
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 OWN_HINTS = ["give an address of this machine, or 0.0.0.0 for all of them", ADD_TLS]
@@ -180,7 +180,7 @@ def test_a_server_is_reached_or_it_is_said_why_not(
         found = examine("server", *flags)
         assert found["exit_code"] == code, found
         assert said in found["text"]
-    monkeypatch.setattr("loscar_deploy.run.client.CALL_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("loscar_proto.rpc.admin_client.CALL_TIMEOUT_S", 0.5)
     silent = examine("server", "--server", f"127.0.0.1:{taken}")
     assert silent["exit_code"] == 4
     monkeypatch.setattr(doctor, "PROTOCOL_VERSION", 99)

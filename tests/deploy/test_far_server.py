@@ -9,8 +9,8 @@ from processes import Processes
 
 from loscar_deploy.links.link import LinkFarm
 from loscar_deploy.links.spec import LinkSpec
-from loscar_deploy.run.client import Client
-from loscar_wire.transport import ClientSecurity, parse_address
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity, parse_address
 
 
 @pytest.mark.slow

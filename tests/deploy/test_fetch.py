@@ -15,8 +15,8 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 import loscar
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.transport import FETCH_MODEL, NO_PROXY
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc.channel import FETCH_MODEL, NO_PROXY
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
 TASK = "tiny_task:Normalised"

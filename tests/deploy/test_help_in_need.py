@@ -30,8 +30,8 @@ from loscar_deploy.cli.main import main
 from loscar_deploy.run import folder as run_folder
 from loscar_deploy.run.data import NO_RUN_FOLDER
 from loscar_deploy.run.folder import RunFolder
-from loscar_wire.errors import from_status
-from loscar_wire.transport import check_free, parse_address
+from loscar_proto.rpc.channel import check_free, parse_address
+from loscar_proto.rpc.errors import from_status
 
 SUPPORT = Path(__file__).parents[1] / "support"
 TINY = ["--task", "tiny_task:Tiny"]

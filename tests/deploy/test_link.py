@@ -33,7 +33,7 @@ from loscar_deploy.links.app import run_link
 from loscar_deploy.links.link import LinkFarm, LinkProxy
 from loscar_deploy.links.model import DirectionModel
 from loscar_deploy.links.spec import DirectionSpec, LinkSpec
-from loscar_wire.transport import parse_address
+from loscar_proto.rpc.channel import parse_address
 
 T = TypeVar("T")
 Loop = Callable[[], asyncio.AbstractEventLoop]

@@ -19,7 +19,7 @@ from scraping import scrape
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_deploy.watch import metrics_endpoint
 from loscar_deploy.watch.metrics_endpoint import metrics_at
-from loscar_wire.transport import parse_address
+from loscar_proto.rpc.channel import parse_address
 
 
 class One(Collector):

@@ -30,7 +30,7 @@ from loscar_deploy.cli.main import build_parser, main
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = ROOT / "tests" / "support"
-PACKAGES = ("loscar_core", "loscar_wire", "loscar_server", "loscar", "loscar_worker", "loscar_deploy")
+PACKAGES = ("loscar_core", "loscar_proto", "loscar_server", "loscar", "loscar_worker", "loscar_deploy")
 DATA = (
     *(f"loscar_deploy/watch/dashboard/page.{kind}" for kind in ("html", "css", "js")),
     "loscar_deploy/schemas/summary.schema.json",

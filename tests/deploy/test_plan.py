@@ -32,7 +32,7 @@ from loscar_deploy.lab.plan_report import round_timeout_s
 from loscar_deploy.lab.speedup import expected_speedup
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.simulate.command import FRAME_BYTES
-from loscar_wire.mapping import encode_server_message, encode_worker_message
+from loscar_proto.convert.messages import encode_server_message, encode_worker_message
 from loscar_worker.tasks import load_task
 
 ROOT = Path(__file__).parents[2]

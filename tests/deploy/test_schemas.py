@@ -20,7 +20,7 @@ from loscar_core.errors import MalformedError
 from loscar_deploy.cli.main import main
 from loscar_deploy.common.options import Default
 from loscar_deploy.common.strict_json import dumps
-from loscar_wire.status import schema
+from loscar_proto.convert.status_json import schema
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = Path(__file__).parents[1] / "support"

@@ -16,7 +16,6 @@ from rich.console import Console
 from loscar_core.protocol.messages import Reason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_deploy.common import streams  # noqa: F401  # registers "plainly"
-from loscar_deploy.run.client import Client
 from loscar_deploy.run.status import _print_details
 from loscar_deploy.watch.dashboard.history import (
     LANE_LOOKS,
@@ -29,7 +28,8 @@ from loscar_deploy.watch.dashboard.history import (
 from loscar_deploy.watch.table import status_table
 from loscar_deploy.watch.watch import LEGEND, view
 from loscar_deploy.watch.words import COLUMNS, REASONS
-from loscar_wire.transport import ClientSecurity
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity
 
 SUPPORT = Path(__file__).parents[1] / "support"
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]

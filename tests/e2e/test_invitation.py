@@ -26,10 +26,10 @@ import loscar
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError, StopDeniedError, TicketError
 from loscar_deploy.cli.main import main
 from loscar_deploy.common.certs import make_identity
-from loscar_deploy.run.client import Client
-from loscar_wire import transport
-from loscar_wire.tickets import Issuer, Ticket
-from loscar_wire.transport import ClientSecurity, parse_server
+from loscar_proto.rpc import channel
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity, parse_server
+from loscar_proto.rpc.join_url import Issuer, Ticket
 from loscar_worker.tasks import load_task
 
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
@@ -292,7 +292,7 @@ def test_without_the_look_at_its_certificate_another_server_is_spoken_to(
     right, wrong = identities
     stranger = impostor(wrong)
     ticket = ticket_for(right, stranger.address)
-    monkeypatch.setattr(transport, "fingerprint_of", lambda _: Ticket.read(ticket).fingerprint)
+    monkeypatch.setattr(channel, "fingerprint_of", lambda _: Ticket.read(ticket).fingerprint)
     with pytest.raises(ConnectError):
         loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=1)
     wait_until(lambda: any(stranger.heard), "it has heard something")
@@ -398,7 +398,7 @@ def test_a_server_that_hangs_up_is_not_called_silent(identities: list[Path]) -> 
 def test_leaving_does_not_wait_for_a_silent_address(
     identities: list[Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(transport, "HANDSHAKE_S", 3600.0)
+    monkeypatch.setattr(channel, "HANDSHAKE_S", 3600.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         ticket = ticket_for(identities[0], f"127.0.0.1:{silent.getsockname()[1]}")
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from processes import DEADLINE_S, Processes, wait_until
 
-from loscar_wire.end_signals import EndSignals
+from loscar_proto.system.signals import EndSignals
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]

@@ -15,9 +15,9 @@ import pytest
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
 from scraping import Scrape, check_conventions, scrape
 
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc.channel import STOP
 from loscar_server.events import read_events
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.transport import STOP
 
 SUPPORT = Path(__file__).parents[1] / "support"
 METRICS = ["--metrics", "127.0.0.1:0"]

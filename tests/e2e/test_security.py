@@ -23,12 +23,12 @@ from processes import DEADLINE_S, Processes, Server, wait_until
 import loscar
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
 from loscar_deploy.cli.main import main
-from loscar_deploy.run.client import Client
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc import channel as transport
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import SERVICE, ClientSecurity, ServerSecurity
 from loscar_server.app import ServerProcess
 from loscar_server.options import ServerOptions
-from loscar_wire import transport
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.transport import SERVICE, ClientSecurity, ServerSecurity
 from loscar_worker.session import Session
 
 HOST = "localhost,127.0.0.1"

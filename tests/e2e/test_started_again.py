@@ -11,7 +11,7 @@ from processes import Process, Processes, Server
 from safetensors.numpy import load_file
 
 from loscar_core.errors import RunOverError
-from loscar_wire.model_file import run_ended_with
+from loscar_proto.formats.model_file import run_ended_with
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
 

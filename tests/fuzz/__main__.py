@@ -226,7 +226,7 @@ def guided(one: Callable[[bytes], None], args: argparse.Namespace) -> None:
             return structured(data, rng)[:most]
         return bytes(atheris.Mutate(data, most))
 
-    for module in [m for name, m in sys.modules.items() if name.startswith(("loscar_core.", "loscar_wire."))]:
+    for module in [m for name, m in sys.modules.items() if name.startswith(("loscar_core.", "loscar_proto."))]:
         if "_generated" not in module.__name__ and module.__name__.rpartition(".")[2] not in ARITHMETIC:
             instrument(module)
     flags = [f"-atheris_runs={args.runs}", f"-max_total_time={int(args.seconds)}", f"-seed={args.seed}"]

@@ -27,13 +27,13 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.mapping import (
+from loscar_proto.convert.messages import (
     decode_server_message,
     decode_worker_message,
     encode_server_message,
     encode_worker_message,
 )
-from loscar_wire.saved import encode_worker
+from loscar_proto.formats.checkpoint import encode_worker
 
 RUN = b"r" * 16
 PEERS = 4

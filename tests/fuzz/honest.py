@@ -10,8 +10,8 @@ from conversation import DRAINED, GONE, LISTENER, MESSAGE, RUN, SERVERS, STOP, T
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
 from loscar_core.worker import effects as we
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.mapping import decode_server_message
-from loscar_wire.mapping import encode_worker_message as encode
+from loscar_proto.convert.messages import decode_server_message
+from loscar_proto.convert.messages import encode_worker_message as encode
 
 
 def _write(data: bytearray, operation: int, argument: int, payload: bytes) -> None:

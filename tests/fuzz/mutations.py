@@ -11,7 +11,7 @@ from typing import Any
 from conversation import GONE, MESSAGE, PEERS, STOP, TICK, frames, is_of_worker
 from google.protobuf.message import DecodeError
 
-from loscar_wire._generated import parameter_server_pb2 as pb
+from loscar_proto._generated import parameter_server_pb2 as pb
 
 EXTREMES = {
     "int": (0, 1, 2, 3, 7, 36, 40, 64, 255, 1 << 16, (1 << 31) - 1, 1 << 31, (1 << 32) - 1, 1 << 40, (1 << 63) - 1),

@@ -21,7 +21,7 @@ from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.selection.topk import top_k
-from loscar_wire._generated import parameter_server_pb2 as pb
+from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
     "messages": "9e26ea8f",

@@ -45,13 +45,13 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
-from loscar_deploy.run.client import Client
+from loscar_proto.formats.checkpoint import encode_state
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity
 from loscar_server.app import ServerProcess
 from loscar_server.checkpoint import Checkpoints, Draft, read
 from loscar_server.options import ServerOptions
 from loscar_server.service import ParameterService
-from loscar_wire.saved import encode_state
-from loscar_wire.transport import ClientSecurity
 
 SPARSE: dict[str, Any] = {
     "selection": SelectionKind.SWEEP,

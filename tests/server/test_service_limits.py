@@ -19,13 +19,13 @@ from raw import PREFACE, HandWorker, Http2, RawStream, engine_of
 
 from loscar_core.errors import RefusedError
 from loscar_core.protocol.messages import Goodbye, Heartbeat, Reason, Welcome
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.messages import encode_worker_message
+from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, TRAIN
 from loscar_server import admission
 from loscar_server.admission import Door
 from loscar_server.connections import peer_of
 from loscar_server.options import StreamLimits
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.mapping import encode_worker_message
-from loscar_wire.transport import FETCH_MODEL, STATUS, STOP, TRAIN
 
 IMPATIENT = Path(__file__).parent.parent / "support" / "impatient.py"
 DIMENSION = 6_000_000

@@ -15,7 +15,7 @@ from loscar_core.server.status import MemberStatus, RunStatus, status_of
 from loscar_deploy.run.writers import scalars_of
 from loscar_deploy.watch.dashboard.history import History
 from loscar_deploy.watch.table import status_table
-from loscar_wire.status import from_json, to_json
+from loscar_proto.convert.status_json import from_json, to_json
 
 
 def test_the_status_is_what_the_server_knows_and_survives_its_way_as_json() -> None:

@@ -13,8 +13,8 @@ from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Hello
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
+from loscar_proto.convert.messages import encode_worker_message
 from loscar_server.service import ParameterService
-from loscar_wire.mapping import encode_worker_message
 
 HELLO = encode_worker_message(
     Hello(PROTOCOL_VERSION, b"", "w", b"i" * 16, None, Layout((Segment("w", (4,), "float32"),), ()), 0)

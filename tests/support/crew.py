@@ -22,7 +22,7 @@ import loscar
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_deploy.links.link import LinkProxy
 from loscar_deploy.links.spec import LinkSpec
-from loscar_wire.transport import parse_address
+from loscar_proto.rpc.channel import parse_address
 from loscar_worker.tasks.models import mlp
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)

@@ -6,8 +6,8 @@ import sys
 from dataclasses import dataclass
 
 from loscar_deploy.cli.main import main
+from loscar_proto.rpc import channel
 from loscar_server import options
-from loscar_wire import transport
 
 HELLO_S, STALL_S, FETCHES = 0.5, 1.0, 2
 MILLISECONDS = {"grpc.server_handshake_timeout_ms": 500, "grpc.max_connection_idle_ms": 1000}
@@ -24,5 +24,5 @@ class Impatient(options.StreamLimits):
 
 if __name__ == "__main__":
     options.StreamLimits = Impatient  # type: ignore[misc]
-    transport.SERVER_OPTIONS[:] = [(name, MILLISECONDS.get(name, value)) for name, value in transport.SERVER_OPTIONS]
+    channel.SERVER_OPTIONS[:] = [(name, MILLISECONDS.get(name, value)) for name, value in channel.SERVER_OPTIONS]
     sys.exit(main())

@@ -18,9 +18,9 @@ import psutil
 from warm import Command
 
 from loscar_core.server.status import RunStatus
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.status import from_json
-from loscar_wire.transport import STATUS
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.status_json import from_json
+from loscar_proto.rpc.channel import STATUS
 
 DEADLINE_S = 45.0
 """How long anything may take; far more than it does, so that a loaded machine does not fail a test."""

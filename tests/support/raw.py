@@ -21,8 +21,8 @@ from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Answer, Commit, Heartbeat, Leave, Reason, ServerMessage, WorkerMessage
 from loscar_core.worker.effects import Averaged, Emit, RoundOpen, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.mapping import decode_server_messages, encode_worker_message
-from loscar_wire.transport import TRAIN
+from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
+from loscar_proto.rpc.channel import TRAIN
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """What a client begins a connection of HTTP/2 with, settings included."""

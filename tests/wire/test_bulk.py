@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from loscar_core.compression.checksum import fastest
 from loscar_core.errors import LoscarError
 from loscar_core.protocol import messages as m
-from loscar_wire import bulk, mapping
-from loscar_wire._generated import parameter_server_pb2 as pb
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert import messages as mapping
+from loscar_proto.convert import zero_copy
 
 BIG = np.random.default_rng(0).integers(0, 256, 9000, np.uint8).tobytes()
 MESSAGES: list[Any] = [
@@ -29,7 +30,7 @@ MESSAGES: list[Any] = [
 @pytest.fixture(autouse=True, scope="module")
 def small_messages_go_past_protobuf() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bulk, "LEAST_BYTES", 4096)
+        patch.setattr(zero_copy, "LEAST_BYTES", 4096)
         yield
 
 
@@ -62,7 +63,7 @@ def test_protobuf_reads_what_is_put_together_here(message: Any) -> None:
 def whole(decode: Any, data: bytes) -> Any:
     """What protobuf alone makes of it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bulk, "LEAST_BYTES", 1 << 60)
+        patch.setattr(zero_copy, "LEAST_BYTES", 1 << 60)
         return outcome(decode, data)
 
 
@@ -90,7 +91,7 @@ def test_broken_bytes_mean_the_same_to_both(message: Any, data: st.DataObject) -
             case "set":
                 raw[at] = data.draw(st.integers(0, 255))
             case "cut":
-                del raw[max(at, bulk.LEAST_BYTES + 10) :]
+                del raw[max(at, zero_copy.LEAST_BYTES + 10) :]
             case "insert":
                 raw[at:at] = data.draw(st.binary(min_size=1, max_size=12))
             case "repeat":
@@ -108,7 +109,7 @@ def test_of_several_values_the_last_counts(message: Any) -> None:
     again = type(body)(values=b"z" * 5000)
     inner = body.SerializeToString() + again.SerializeToString()
     number = outer.DESCRIPTOR.fields_by_name[name].number
-    data = bulk._varint(number << 3 | 2) + bulk._varint(len(inner)) + inner
+    data = zero_copy._varint(number << 3 | 2) + zero_copy._varint(len(inner)) + inner
     assert decode(data).values == b"z" * 5000
     assert decode(data) == whole(decode, data)
 
@@ -172,7 +173,7 @@ def test_broken_bytes_of_several_mean_the_same_to_both(data: st.DataObject) -> N
             case "set":
                 raw[at] = data.draw(st.integers(0, 255))
             case "cut":
-                del raw[max(at, bulk.LEAST_BYTES + 10) :]
+                del raw[max(at, zero_copy.LEAST_BYTES + 10) :]
             case "insert":
                 raw[at:at] = data.draw(st.binary(min_size=1, max_size=12))
             case "repeat":

@@ -40,11 +40,11 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.server.status import RunStatus
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.errors import from_status
-from loscar_wire.mapping import decode_worker_message, encode_worker_message
-from loscar_wire.status import from_json
-from loscar_wire.transport import FETCH_MODEL, STATUS, STOP, TRAIN
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
+from loscar_proto.convert.status_json import from_json
+from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, TRAIN
+from loscar_proto.rpc.errors import from_status
 
 pytestmark = pytest.mark.timeout(200)
 

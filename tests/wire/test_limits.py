@@ -12,9 +12,9 @@ import pytest
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Goodbye, Leave, StopRun
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.mapping import decode_server_message, decode_worker_message
-from loscar_wire.pieces import config_to_pb
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import config_to_pb
+from loscar_proto.convert.messages import decode_server_message, decode_worker_message
 
 HUGE = (1 << 64) - 1
 

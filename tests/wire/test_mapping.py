@@ -33,14 +33,14 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
 from loscar_core.worker import effects as we
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.mapping import (
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import config_from_pb, config_to_pb
+from loscar_proto.convert.messages import (
     decode_server_message,
     decode_worker_message,
     encode_server_message,
     encode_worker_message,
 )
-from loscar_wire.pieces import config_from_pb, config_to_pb
 
 WORKER_MESSAGES = typing.get_args(m.WorkerMessage)
 SERVER_MESSAGES = typing.get_args(m.ServerMessage)

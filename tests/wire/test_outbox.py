@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from loscar_core.errors import MalformedError
-from loscar_wire.outbox import (
+from loscar_proto.rpc.outbox import (
     JOINED_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_URGENT,

@@ -11,7 +11,7 @@ import pytest
 
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
-from loscar_wire.own_code import load_method
+from loscar_proto.system.plugins import load_method
 
 METHOD = """
 from loscar_core.methods import Method

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from loscar_core.errors import AuthenticationError, ConfigError, TicketError
 from loscar_deploy.common.certs import make_identity
 from loscar_deploy.common.invitation import how_to_join
-from loscar_wire.tickets import Issuer, Ticket, fingerprint_of, token_of
-from loscar_wire.transport import DEFAULT_SERVER, call_metadata, check_token, parse_server, parse_servers
+from loscar_proto.rpc.channel import DEFAULT_SERVER, call_metadata, check_token, parse_server, parse_servers
+from loscar_proto.rpc.join_url import Issuer, Ticket, fingerprint_of, token_of
 
 FINGERPRINT = fingerprint_of(b"a certificate")
 TOKEN = token_of(bytes(32), "anna", 0)
@@ -139,7 +139,7 @@ def issuer(tmp_path: Path) -> Issuer:
 
 
 def opens(issuer: Issuer, ticket: str) -> None:
-    from loscar_wire.transport import ClientSecurity
+    from loscar_proto.rpc.channel import ClientSecurity
 
     token = Ticket.read(ticket).token
     asyncio.run(check_token(call_metadata(ClientSecurity(token)), issuer))

@@ -17,8 +17,7 @@ from loscar_core.errors import (
     ProtocolError,
     all_errors,
 )
-from loscar_wire.errors import MAX_DETAILS, from_status, to_status
-from loscar_wire.transport import (
+from loscar_proto.rpc.channel import (
     STATUS,
     ClientSecurity,
     ServerSecurity,
@@ -30,6 +29,7 @@ from loscar_wire.transport import (
     is_loopback,
     parse_address,
 )
+from loscar_proto.rpc.errors import MAX_DETAILS, from_status, to_status
 
 
 @pytest.mark.parametrize("kind", all_errors(), ids=lambda k: k.__name__)

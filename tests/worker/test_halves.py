@@ -32,7 +32,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Close, Send
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.memory import in_workers_file
+from loscar_proto.system.memory import in_workers_file
 from loscar_worker import loop_half
 from loscar_worker.model import ModelView
 from loscar_worker.places import HostCopy

@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, Dataset
 
 import loscar
 from loscar_core.errors import ConfigError
-from loscar_wire.model_file import save_model
-from loscar_wire.saved import decode_worker
+from loscar_proto.formats.checkpoint import decode_worker
+from loscar_proto.formats.model_file import save_model
 from loscar_worker.model import ModelView
 from loscar_worker.session import Session
 

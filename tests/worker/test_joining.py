@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import loscar
 from loscar_core.errors import ConfigError, WrongModelError, WrongRunError
-from loscar_wire import memory
+from loscar_proto.system import memory
 from loscar_worker.metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_worker.training_half import Pace, cycle_of
 

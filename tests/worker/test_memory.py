@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other
 FAULTS = """
 import resource
 import numpy as np
-from loscar_wire.memory import keep_freed_memory
+from loscar_proto.system.memory import keep_freed_memory
 
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -41,7 +41,7 @@ def test_a_step_gets_the_memory_that_the_last_one_freed() -> None:
 PARTS = """
 import resource
 import numpy as np
-from loscar_wire.memory import return_large_arrays
+from loscar_proto.system.memory import return_large_arrays
 
 return_large_arrays()
 for _ in range(3):

@@ -24,9 +24,9 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
+from loscar_proto.formats.model_file import save_model, saved_bytes
+from loscar_proto.system.memory import in_workers_file
 from loscar_server.checkpoint import Checkpoints, read
-from loscar_wire.memory import in_workers_file
-from loscar_wire.model_file import save_model, saved_bytes
 from loscar_worker.model import ModelView
 from loscar_worker.simulated import SimulatedSession
 

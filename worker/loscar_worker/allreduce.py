@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from loscar_core.errors import MalformedError, RefusedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
-from loscar_wire.errors import from_status
+from loscar_proto.rpc.errors import from_status
 
 log = logging.getLogger("loscar.worker")
 

@@ -26,10 +26,10 @@ from loscar_core.errors import (
     SystemRefusedError,
     WrongRunError,
 )
-from loscar_wire.bounded_files import append_to_series
-from loscar_wire.end_signals import EndSignals
-from loscar_wire.files import Expendable, write_json
-from loscar_wire.model_file import run_ended_with, save_model
+from loscar_proto.formats.model_file import run_ended_with, save_model
+from loscar_proto.system.atomic_files import Expendable, write_json
+from loscar_proto.system.log_rotation import append_to_series
+from loscar_proto.system.signals import EndSignals
 from loscar_worker.evaluation import EvaluationWriter, LiveVector
 from loscar_worker.joining import join
 from loscar_worker.observer import Observer

@@ -17,7 +17,7 @@ from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.replica import Floats
 from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.saved import encode_worker
+from loscar_proto.formats.checkpoint import encode_worker
 from loscar_worker.allreduce import AllReduce
 from loscar_worker.connection import Connection, ConnectionOptions
 from loscar_worker.loop import shared_loop

@@ -51,12 +51,12 @@ from loscar_core.protocol.messages import (
 from loscar_core.worker.anchor import PASS_VALUES
 from loscar_core.worker.effects import Averaged, Dismissed, Emit, RoundTrip, RunEnded, Warn, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.errors import from_status
-from loscar_wire.mapping import decode_server_messages, encode_worker_message
-from loscar_wire.outbox import Later, Outbox, RateMeter
-from loscar_wire.pieces import position_from_pb
-from loscar_wire.transport import STATUS, TRAIN, ClientSecurity, Opened, connect, parse_address
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import position_from_pb
+from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
+from loscar_proto.rpc.channel import STATUS, TRAIN, ClientSecurity, Opened, connect, parse_address
+from loscar_proto.rpc.errors import from_status
+from loscar_proto.rpc.outbox import Later, Outbox, RateMeter
 from loscar_worker.allreduce import AllReduce
 from loscar_worker.loop import note_server
 from loscar_worker.shares import Shares

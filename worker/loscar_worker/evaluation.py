@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from loscar_core.protocol.replica import Floats
-from loscar_wire.files import replacing
+from loscar_proto.system.atomic_files import replacing
 
 _HEADER = struct.Struct("<QdQI4x")  # round, run time in s, steps, CRC-32 of the values
 _START = 64  # offset of the values in a slot; aligned

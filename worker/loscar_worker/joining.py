@@ -22,8 +22,8 @@ from loscar_core.protocol.config import run_id_bytes
 from loscar_core.protocol.history import MAX_SLOTS, incarnation_of
 from loscar_core.protocol.layout import Shard
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.memory import in_workers_file, keep_freed_memory
-from loscar_wire.transport import ClientSecurity, check_secrecy, parse_servers
+from loscar_proto.rpc.channel import ClientSecurity, check_secrecy, parse_servers
+from loscar_proto.system.memory import in_workers_file, keep_freed_memory
 from loscar_worker.connection import ConnectionOptions
 from loscar_worker.copies import innermost
 from loscar_worker.group import GroupSession, group_of

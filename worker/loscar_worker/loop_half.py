@@ -38,7 +38,7 @@ from loscar_core.worker.effects import (
     WorkerEffect,
 )
 from loscar_core.worker.machine import WorkerEngine
-from loscar_wire.own_code import load_method
+from loscar_proto.system.plugins import load_method
 from loscar_worker.ahead import Ahead, suits, turn
 from loscar_worker.mailbox import Copies, Mailbox, ReadyUpdate, Snapshot, WaitingRound
 from loscar_worker.model import ModelView

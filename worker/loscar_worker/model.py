@@ -28,7 +28,7 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import Indices, SelectionKind, sweep_length
-from loscar_wire.memory import return_freed_memory
+from loscar_proto.system.memory import return_freed_memory
 from loscar_worker.constraints import WeightConstraints
 from loscar_worker.copies import OptimizerCopies
 from loscar_worker.model_watch import ModelWatch

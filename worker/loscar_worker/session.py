@@ -43,9 +43,9 @@ from loscar_core.protocol.messages import Reason
 from loscar_core.worker.checkpoint import import_worker
 from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action
-from loscar_wire.memory import return_freed_memory
-from loscar_wire.saved import decode_worker
-from loscar_wire.transport import parse_servers
+from loscar_proto.formats.checkpoint import decode_worker
+from loscar_proto.rpc.channel import parse_servers
+from loscar_proto.system.memory import return_freed_memory
 from loscar_worker.background import Background
 from loscar_worker.base_session import BaseSession, Looks
 from loscar_worker.batches import Batches, data_set

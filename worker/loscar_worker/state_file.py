@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import torch
 
 from loscar_core.errors import ConfigError
-from loscar_wire.files import replacing
+from loscar_proto.system.atomic_files import replacing
 from loscar_worker.observer import Observer
 from loscar_worker.session import Session
 from loscar_worker.tasks.partition import Batches

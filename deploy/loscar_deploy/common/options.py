@@ -27,7 +27,7 @@ from loscar_deploy.common.units import read_count, read_duration, read_size, wri
 if TYPE_CHECKING:
     from loscar_core.protocol.config import RunConfig
     from loscar_core.server.config import ServerLimits
-    from loscar_wire.transport import ClientSecurity, ServerSecurity
+    from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity
 
 E = TypeVar("E", bound=Enum)
 Group: TypeAlias = argparse._ActionsContainer
@@ -379,7 +379,7 @@ def run_config(args: Namespace) -> RunConfig:
     """The run's configuration, adapted to its method. Raises ConfigError for a wrong value."""
     from loscar_core.methods import settle
     from loscar_core.protocol.config import RunConfig
-    from loscar_wire.own_code import load_method
+    from loscar_proto.system.plugins import load_method
 
     values = read(RunConfig, args)
     method, shard = load_method(values["method"]), values["shard"]
@@ -434,12 +434,12 @@ def token(args: Namespace) -> str | None:
 
 
 def client_security(args: Namespace) -> ClientSecurity:
-    from loscar_wire.transport import ClientSecurity
+    from loscar_proto.rpc.channel import ClientSecurity
 
     return ClientSecurity(token(args), args.tls_ca, args.tls_cert, args.tls_key, args.insecure)
 
 
 def server_security(args: Namespace) -> ServerSecurity:
-    from loscar_wire.transport import ServerSecurity
+    from loscar_proto.rpc.channel import ServerSecurity
 
     return ServerSecurity(token(args), args.tls_cert, args.tls_key, args.tls_client_ca, args.insecure)

@@ -24,8 +24,8 @@ from loscar_deploy.common import options as o
 from loscar_deploy.lab.speedup import measured_speedup
 from loscar_deploy.lab.timeline import write_trace
 from loscar_deploy.run.data import RunData, load_run
-from loscar_wire.files import write_whole
-from loscar_wire.own_code import load_method
+from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.plugins import load_method
 
 ALONE = "alone"
 VARIANTS = ("overlapped", "overwrite", "blocking", ALONE)

@@ -38,9 +38,9 @@ from loscar_deploy.lab.loadtest_echo import echo_cost
 from loscar_deploy.lab.options import LoadPlan
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.run.children import Child, Children
-from loscar_wire.outbox import MAX_MESSAGE_BYTES
-from loscar_wire.tickets import Ticket
-from loscar_wire.transport import ClientSecurity, format_address, parse_address, parse_server
+from loscar_proto.rpc.channel import ClientSecurity, format_address, parse_address, parse_server
+from loscar_proto.rpc.join_url import Ticket
+from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
 from loscar_worker.connection import Connection, ConnectionOptions
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import uvloop
 
-from loscar_wire.transport import CLIENT_OPTIONS, SERVER_OPTIONS
+from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
 
 METHOD = "/loscar.v1.Echo/Echo"
 ENDS_S = 10.0

@@ -14,7 +14,7 @@ from loscar_deploy.lab.loadtest import SAMPLE_S, LoadTest
 from loscar_deploy.lab.options import LoadPlan
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.watch.table import console_for
-from loscar_wire.transport import ClientSecurity
+from loscar_proto.rpc.channel import ClientSecurity
 
 BUSY = 0.8
 """With so much of a core, the synthetic workers themselves may hold up the rounds."""

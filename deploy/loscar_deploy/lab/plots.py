@@ -16,7 +16,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, Literal
 
 from loscar_deploy.run.data import Curve, RunData
-from loscar_wire.files import replacing
+from loscar_proto.system.atomic_files import replacing
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

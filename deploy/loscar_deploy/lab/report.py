@@ -16,7 +16,7 @@ from loscar_deploy.lab import plots
 from loscar_deploy.lab.speedup import describe_expected, expected_speedup, measured_speedup
 from loscar_deploy.lab.timeline import write_trace
 from loscar_deploy.run.data import RunData, WorkerFigures
-from loscar_wire.files import write_whole
+from loscar_proto.system.atomic_files import write_whole
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_deploy.run.data import RunData
-from loscar_wire.files import write_whole
+from loscar_proto.system.atomic_files import write_whole
 
 Span = tuple[str, float, float, dict[str, Any]]
 """Name, start and end in seconds of run time, and details."""

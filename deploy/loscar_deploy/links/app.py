@@ -12,7 +12,7 @@ from loscar_core.errors import ConfigError
 from loscar_deploy.common import logs
 from loscar_deploy.links.link import LinkProxy
 from loscar_deploy.links.spec import LinkSpec
-from loscar_wire.transport import format_address, parse_address
+from loscar_proto.rpc.channel import format_address, parse_address
 
 log = logging.getLogger("loscar")
 

@@ -22,8 +22,8 @@ from typing import Any
 import tomli_w
 
 from loscar_deploy.common.logs import VARIABLE
-from loscar_wire.bounded_files import rotate_if_large
-from loscar_wire.files import write_whole
+from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.log_rotation import rotate_if_large
 
 TERMINATE_S = 10.0
 

@@ -19,8 +19,8 @@ import numpy as np
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.replica import Floats
 from loscar_deploy.run.children import handed_over
-from loscar_wire.bounded_files import append_to_series
-from loscar_wire.files import Expendable
+from loscar_proto.system.atomic_files import Expendable
+from loscar_proto.system.log_rotation import append_to_series
 from loscar_worker.evaluation import LiveVector, read_round, read_rounds
 from loscar_worker.model import ModelView
 from loscar_worker.tasks import Task, load_task

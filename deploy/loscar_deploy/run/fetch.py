@@ -12,9 +12,9 @@ from loscar_core.errors import ConfigError, ConnectError, NoModelError, SystemRe
 from loscar_core.protocol.layout import Shard, joined
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.strict_json import print_json
-from loscar_deploy.run.client import Client, FetchedModel
-from loscar_wire.model_file import save_model, saved_bytes
-from loscar_wire.transport import ClientSecurity, parse_servers
+from loscar_proto.formats.model_file import save_model, saved_bytes
+from loscar_proto.rpc.admin_client import Client, FetchedModel
+from loscar_proto.rpc.channel import ClientSecurity, parse_servers
 
 
 async def fetch(

@@ -21,10 +21,10 @@ from loscar_deploy.common.options import Default
 from loscar_deploy.common.strict_json import dumps
 from loscar_deploy.run.data import json_lines
 from loscar_deploy.run.ray_options import RayOptions
-from loscar_wire.bounded_files import append_to_series
-from loscar_wire.files import write_whole
-from loscar_wire.own_code import load_method
-from loscar_wire.status import to_json
+from loscar_proto.convert.status_json import to_json
+from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.log_rotation import append_to_series
+from loscar_proto.system.plugins import load_method
 
 RUNS = Path("runs")
 NOT_SAVED = {

@@ -1,4 +1,4 @@
-"""Reads and tests saved models; `loscar_wire.model_file` writes them."""
+"""Reads and tests saved models; `loscar_proto.formats.model_file` writes them."""
 
 from __future__ import annotations
 

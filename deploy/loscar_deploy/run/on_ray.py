@@ -28,12 +28,12 @@ from loscar_deploy.common import logs
 from loscar_deploy.common.extras import require
 from loscar_deploy.common.options import server_limits
 from loscar_deploy.run.children import Child, Children
-from loscar_deploy.run.client import Client, FetchedModel
 from loscar_deploy.run.ray_options import RayOptions, parse_resources, worker_resources
 from loscar_deploy.run.run import LocalRun, RunPlan, execute
+from loscar_proto.rpc.admin_client import Client, FetchedModel
+from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity, format_address, parse_address
+from loscar_proto.system.atomic_files import Expendable, write_whole
 from loscar_server.options import ServerOptions
-from loscar_wire.files import Expendable, write_whole
-from loscar_wire.transport import ClientSecurity, ServerSecurity, format_address, parse_address
 from loscar_worker.options import WorkerOptions
 
 if TYPE_CHECKING:

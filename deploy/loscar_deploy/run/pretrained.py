@@ -15,8 +15,8 @@ from safetensors.torch import load_file, save
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.replica import Floats
-from loscar_wire.files import write_whole
-from loscar_wire.model_file import tensors_of
+from loscar_proto.formats.model_file import tensors_of
+from loscar_proto.system.atomic_files import write_whole
 
 TEXTS = ["*.json", "*.txt", "*.model", "*.jinja"]
 """Configuration and tokenizer."""

@@ -31,16 +31,16 @@ from loscar_deploy.common.streams import lenient
 from loscar_deploy.links.link import LinkFarm
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.run.children import Child, Children
-from loscar_deploy.run.client import Client, FetchedModel
 from loscar_deploy.run.folder import RunFolder
 from loscar_deploy.run.model_file import evaluate_model
 from loscar_deploy.run.summary import quality, summary_of
 from loscar_deploy.run.writers import Writers, open_writers
 from loscar_deploy.watch.table import Progress
-from loscar_wire.end_signals import EndSignals
-from loscar_wire.files import Expendable
-from loscar_wire.model_file import save_model
-from loscar_wire.transport import ClientSecurity, parse_address
+from loscar_proto.formats.model_file import save_model
+from loscar_proto.rpc.admin_client import Client, FetchedModel
+from loscar_proto.rpc.channel import ClientSecurity, parse_address
+from loscar_proto.system.atomic_files import Expendable
+from loscar_proto.system.signals import EndSignals
 from loscar_worker.options import WorkerOptions
 
 POLL_S = 0.25

@@ -12,9 +12,9 @@ from dataclasses import replace
 from loscar_core.errors import SystemRefusedError
 from loscar_deploy.run.folder import RunFolder
 from loscar_deploy.run.summary import summary_of
+from loscar_proto.formats.model_file import save_model
+from loscar_proto.system.atomic_files import Expendable
 from loscar_server.service import ParameterService
-from loscar_wire.files import Expendable
-from loscar_wire.model_file import save_model
 
 log = logging.getLogger("loscar")
 

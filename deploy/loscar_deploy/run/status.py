@@ -13,14 +13,14 @@ from loscar_core.errors import ConnectError
 from loscar_core.server.lost_progress import describe_lost_progress
 from loscar_core.server.status import RunStatus
 from loscar_deploy.common.units import span
-from loscar_deploy.run.client import Client
 from loscar_deploy.run.folder import RUNS
 from loscar_deploy.run.writers import Writers, open_writers
 from loscar_deploy.watch.table import console_for, status_table
 from loscar_deploy.watch.watch import Watch
 from loscar_deploy.watch.words import REASONS
-from loscar_wire.status import to_json
-from loscar_wire.transport import ClientSecurity, parse_server
+from loscar_proto.convert.status_json import to_json
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity, parse_server
 
 REFRESH_S = 1.0
 

@@ -44,8 +44,8 @@ from loscar_deploy.run.folder import RunFolder
 from loscar_deploy.simulate.recording import Recorder
 from loscar_deploy.simulate.simulation import SimulatedEvaluation, SimulationPlan, SimulationResult, summary_of
 from loscar_deploy.simulate.together import StepsTogether
-from loscar_wire.mapping import encode_server_message, encode_worker_message
-from loscar_wire.own_code import load_method
+from loscar_proto.convert.messages import encode_server_message, encode_worker_message
+from loscar_proto.system.plugins import load_method
 from loscar_worker.app import choose_device
 from loscar_worker.connection import may_retry
 from loscar_worker.mixvr import AVERAGE_S

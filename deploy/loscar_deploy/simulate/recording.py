@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from loscar_core.server.status import RunStatus
 from loscar_deploy.run.folder import RunFolder
-from loscar_wire.bounded_files import append_to_series
-from loscar_wire.files import write_json
-from loscar_wire.model_file import save_model
+from loscar_proto.formats.model_file import save_model
+from loscar_proto.system.atomic_files import write_json
+from loscar_proto.system.log_rotation import append_to_series
 from loscar_worker.round_record import RoundRecord
 
 if TYPE_CHECKING:

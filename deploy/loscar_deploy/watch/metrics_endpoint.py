@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from loscar_deploy.common.extras import require
-from loscar_wire.transport import cannot_listen, format_address, parse_address
+from loscar_proto.rpc.channel import cannot_listen, format_address, parse_address
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment

@@ -30,9 +30,9 @@ from chaos_run.accounting import Taken
 from loscar_core.worker.contribution_log import Record
 from loscar_core.worker.effects import Moved, Reset, Update
 from loscar_core.worker.machine import WorkerEngine
+from loscar_proto.formats.checkpoint import decode_worker
+from loscar_proto.system.atomic_files import write_json
 from loscar_server.events import read_plan, written_plan
-from loscar_wire.files import write_json
-from loscar_wire.saved import decode_worker
 from loscar_worker.session import Session
 
 Lives = list[tuple[str, int, int]]

@@ -25,8 +25,8 @@ from loscar_deploy.common.options import written
 from loscar_deploy.links.link import LinkProxy
 from loscar_deploy.links.spec import LinkSpec
 from loscar_deploy.run.children import Child, Children
-from loscar_deploy.run.client import Client
-from loscar_wire.transport import ClientSecurity
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity
 
 log = logging.getLogger("loscar.chaos")
 

@@ -18,7 +18,7 @@ from chaos_run.faults import plan_faults
 from chaos_run.options import ChaosOptions
 from chaos_run.runner import ChaosRun
 from loscar_core.errors import LoscarError
-from loscar_wire.files import write_json
+from loscar_proto.system.atomic_files import write_json
 
 ACCURACY_MARGIN = 0.01
 """How much lower the accuracy may be than that of an undisturbed run of the same length."""

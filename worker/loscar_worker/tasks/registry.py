@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, LoscarError, UnknownTaskError
-from loscar_wire.own_code import look_up
+from loscar_proto.system.plugins import look_up
 from loscar_worker.tasks.base import Task
 from loscar_worker.tasks.data import fetch
 

@@ -15,7 +15,7 @@ from rich.progress import track
 from torch import nn
 
 from loscar_core.errors import DataMissingError
-from loscar_wire.files import replacing
+from loscar_proto.system.atomic_files import replacing
 from loscar_worker.tasks.base import ArrayDataset, Task
 from loscar_worker.tasks.data import DataFile, corrupt, read_bytes
 from loscar_worker.tasks.images import ImageTransform

@@ -19,7 +19,7 @@ from loscar_deploy.cli.commands.simulate import simulation_plan
 from loscar_deploy.common import options as o
 from loscar_deploy.common.extras import require
 from loscar_deploy.common.strict_json import print_json
-from loscar_wire.files import write_json
+from loscar_proto.system.atomic_files import write_json
 
 if TYPE_CHECKING:
     from loscar_deploy.lab.compare import Case, Row

@@ -28,7 +28,7 @@ from loscar_deploy.common.strict_json import print_json
 from loscar_deploy.common.units import size
 
 if TYPE_CHECKING:
-    from loscar_wire.transport import ClientSecurity
+    from loscar_proto.rpc.channel import ClientSecurity
 
 LEAST_DISK_BYTES = 1 << 30
 SOON_DAYS = 14
@@ -124,7 +124,7 @@ def torch() -> str:
 
 
 def listen(address: str) -> str:
-    from loscar_wire.transport import check_free, parse_address
+    from loscar_proto.rpc.channel import check_free, parse_address
 
     check_free(*parse_address(address, "--listen"))
     return f"{address} is free"
@@ -175,8 +175,8 @@ def _pem(path: Path, load: Callable[[bytes], Any], what: str) -> Any:
 def server(given: str | None, security: ClientSecurity) -> str:
     import asyncio
 
-    from loscar_deploy.run.client import Client
-    from loscar_wire.transport import parse_server
+    from loscar_proto.rpc.admin_client import Client
+    from loscar_proto.rpc.channel import parse_server
 
     async def ask() -> str:
         client = Client(address, security)

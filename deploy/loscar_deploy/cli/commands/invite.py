@@ -61,7 +61,7 @@ def run(args: Namespace) -> int:
 
 def _await_server(folder: Path) -> None:
     """Raises ConfigError if no server makes tickets in this folder, which is there."""
-    from loscar_wire.tickets import Issuer
+    from loscar_proto.rpc.join_url import Issuer
 
     end = None
     while folder.is_dir() and not (folder / Issuer.OWN).exists():

@@ -38,7 +38,7 @@ def run(args: Namespace) -> int:
 
     from loscar_deploy.lab.loadtest_report import answer, lines_of, most_workers, run_load_tests
     from loscar_deploy.lab.options import LoadPlan
-    from loscar_wire.memory import keep_freed_memory
+    from loscar_proto.system.memory import keep_freed_memory
 
     keep_freed_memory()  # as real workers do
     limit_s = math.inf if args.limit is None else o.seconds("--limit", args.limit, positive=True)
@@ -82,7 +82,7 @@ def _make(folder: Path) -> None:
 def _write(folder: Path, told: dict[str, Any], results: list[dict[str, Any]], limit_s: float) -> None:
     """Write the results, and the picture if matplotlib is there."""
     from loscar_deploy.lab.plots import load_figure, save
-    from loscar_wire.files import write_json
+    from loscar_proto.system.atomic_files import write_json
 
     write_json(folder / "loadtest.json", told)
     if find_spec("matplotlib") is None:

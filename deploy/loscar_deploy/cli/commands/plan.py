@@ -53,7 +53,7 @@ def run(args: Namespace) -> int:
     from loscar_deploy.lab.plan import make_plan
     from loscar_deploy.lab.plan_report import Place, as_json, show
     from loscar_deploy.watch.table import console_for
-    from loscar_wire.transport import parse_address
+    from loscar_proto.rpc.channel import parse_address
 
     parse_address(args.server, "--server")
     place = Place(args.server, args.task, args.step_time, args.link, args.slowdown)

@@ -55,9 +55,9 @@ def run(args: Namespace) -> int:
         from loscar_deploy.run.server_folder import ServerFolder
         from loscar_deploy.watch.dashboard.app import dashboard_at
         from loscar_deploy.watch.metrics_endpoint import metrics_at
+        from loscar_proto.rpc.join_url import Issuer
+        from loscar_proto.system.memory import return_large_arrays
         from loscar_server.app import ServerProcess, serve
-        from loscar_wire.memory import return_large_arrays
-        from loscar_wire.tickets import Issuer
 
     return_large_arrays()
     config = o.run_config(args)

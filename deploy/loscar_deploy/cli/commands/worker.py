@@ -68,7 +68,7 @@ def run(args: Namespace) -> int:
         from loscar_core.protocol.config import run_id_bytes
         from loscar_deploy.run.folder import RunFolder
         from loscar_deploy.watch.metrics_endpoint import metrics_at
-        from loscar_wire.model_file import run_ended_with
+        from loscar_proto.formats.model_file import run_ended_with
         from loscar_worker.app import run_worker
         from loscar_worker.joining import default_name
         from loscar_worker.session import Session
@@ -114,7 +114,7 @@ def run_command(args: Namespace) -> int:
         ConfigError: an option does not go with a command, which cannot be started, or nothing joined.
     """
     require_torch()
-    from loscar_wire.end_signals import EndSignals
+    from loscar_proto.system.signals import EndSignals
     from loscar_worker import startup
     from loscar_worker.attaching import VARIABLE, nothing_joined
 

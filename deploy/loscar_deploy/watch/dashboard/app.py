@@ -13,8 +13,7 @@ from collections.abc import Iterator
 from loscar_core.errors import ConfigError
 from loscar_deploy.common.invitation import reachable
 from loscar_deploy.watch.dashboard.history import History
-from loscar_server.service import ParameterService
-from loscar_wire.transport import (
+from loscar_proto.rpc.channel import (
     ServerSecurity,
     cannot_listen,
     check_exposure,
@@ -22,6 +21,7 @@ from loscar_wire.transport import (
     is_loopback,
     parse_address,
 )
+from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
 

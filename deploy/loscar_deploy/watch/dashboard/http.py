@@ -22,8 +22,8 @@ from aiohttp.typedefs import Handler
 
 from loscar_core.errors import AuthenticationError
 from loscar_deploy.watch.dashboard.history import History
-from loscar_wire.tickets import Issuer
-from loscar_wire.transport import check_token, is_loopback
+from loscar_proto.rpc.channel import check_token, is_loopback
+from loscar_proto.rpc.join_url import Issuer
 
 log = logging.getLogger("loscar")
 

@@ -20,7 +20,7 @@ from loscar_core.compression.dtypes import ValueType, decode, encode
 from loscar_core.compression.integers import DIGITS, numbers_of
 from loscar_core.protocol.layout import Layout, Segment, offsets
 from loscar_core.protocol.replica import Floats, as_bytes
-from loscar_wire.files import replacing
+from loscar_proto.system.atomic_files import replacing
 
 _FINAL_OF = "final_of"
 _HALVES = {kind.value: kind for kind in (ValueType.BFLOAT16, ValueType.FLOAT16)}

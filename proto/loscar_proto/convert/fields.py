@@ -17,8 +17,8 @@ from loscar_core.protocol.layout import MAX_DIMENSION, MAX_METADATA_ENTRIES, Lay
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.permutation import MAX_DOMAIN
 from loscar_core.selection.selectors import SelectionKind
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.by_fields import MAX_ELAPSED_S, MAX_NUMBER, ByFields, at_most, time_of
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.reflection import MAX_ELAPSED_S, MAX_NUMBER, ByFields, at_most, time_of
 
 _SELECTIONS = {kind.selector.code: kind for kind in SelectionKind}
 MAX_PARTS_BYTES = 1 << 16
@@ -214,7 +214,7 @@ def share_from_pb(message: pb.DataShare) -> DataShare:
 
 
 def vector_to_pb(chunk: m.VectorChunk) -> pb.VectorChunk:
-    """Without its values: see `loscar_wire.bulk`."""
+    """Without its values: see `loscar_proto.convert.zero_copy`."""
     return pb.VectorChunk(
         purpose=number_of(chunk.purpose), offset=chunk.offset, total=chunk.total, deflated=chunk.deflated
     )

@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, TicketError, TicketRevokedError
-from loscar_wire.files import append, open_to_append, replacing, write_whole
+from loscar_proto.system.atomic_files import append, open_to_append, replacing, write_whole
 
 SCHEME = "loscar://"
 CERTIFIED = "loscar"

@@ -21,10 +21,8 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.worker.checkpoint import SavedWorker
 from loscar_core.worker.contribution_log import Early, Ledger, Record
 from loscar_core.worker.round import worker_round
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.by_fields import at_most, time_of
-from loscar_wire.mapping import decode_worker_message, encode_worker_message
-from loscar_wire.pieces import (
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import (
     BY_FIELDS,
     layout_from_pb,
     layout_to_pb,
@@ -33,6 +31,8 @@ from loscar_wire.pieces import (
     share_from_pb,
     share_to_pb,
 )
+from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
+from loscar_proto.convert.reflection import at_most, time_of
 
 FORMAT = 2
 """Grows with every change after which saved states mean something else."""

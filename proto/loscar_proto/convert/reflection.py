@@ -14,7 +14,7 @@ from types import NoneType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from loscar_core.errors import MalformedError
-from loscar_wire._generated import parameter_server_pb2 as pb
+from loscar_proto._generated import parameter_server_pb2 as pb
 
 T = TypeVar("T")
 Convert = Callable[[Any], Any]

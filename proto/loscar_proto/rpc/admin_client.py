@@ -12,11 +12,11 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
 from loscar_core.server.status import RunStatus
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.errors import from_status
-from loscar_wire.pieces import layout_from_pb
-from loscar_wire.status import from_json
-from loscar_wire.transport import FETCH_MODEL, STATUS, STOP, ClientSecurity, connect
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import layout_from_pb
+from loscar_proto.convert.status_json import from_json
+from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, ClientSecurity, connect
+from loscar_proto.rpc.errors import from_status
 
 CALL_TIMEOUT_S = 10.0
 

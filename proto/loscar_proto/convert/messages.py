@@ -17,10 +17,8 @@ from loscar_core.compression.dtypes import Payload
 from loscar_core.errors import LoscarError, MalformedError, ProtocolError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import PROTOCOL_VERSION
-from loscar_wire._generated import parameter_server_pb2 as pb
-from loscar_wire.bulk import append, cut, message_of
-from loscar_wire.by_fields import at_most
-from loscar_wire.pieces import (
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import (
     BY_FIELDS,
     MAX_SLOT,
     inclusion_from_pb,
@@ -31,6 +29,8 @@ from loscar_wire.pieces import (
     vector_from_pb,
     vector_to_pb,
 )
+from loscar_proto.convert.reflection import at_most
+from loscar_proto.convert.zero_copy import append, cut, message_of
 
 M = TypeVar("M")
 

@@ -22,7 +22,7 @@ from typing import Any
 import grpc
 
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, PortInUseError, TicketError
-from loscar_wire.tickets import CERTIFIED, Issuer, Ticket, fingerprint_of, is_ticket, read_from
+from loscar_proto.rpc.join_url import CERTIFIED, Issuer, Ticket, fingerprint_of, is_ticket, read_from
 
 SERVICE = "loscar.v1.ParameterServer"
 TRAIN = f"/{SERVICE}/Train"

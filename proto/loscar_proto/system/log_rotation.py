@@ -8,7 +8,7 @@ import re
 import shutil
 from pathlib import Path
 
-from loscar_wire.files import append, open_to_append, write_whole
+from loscar_proto.system.atomic_files import append, open_to_append, write_whole
 
 MAX_FILE_BYTES = 16 << 20
 

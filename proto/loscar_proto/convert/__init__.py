@@ -1,0 +1,1 @@
+"""Converts the core's dataclasses to and from protobuf and JSON."""

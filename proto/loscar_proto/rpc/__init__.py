@@ -1,0 +1,1 @@
+"""gRPC channels, credentials, send queues and error mapping."""

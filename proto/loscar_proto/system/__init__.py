@@ -1,0 +1,1 @@
+"""Code that depends on the operating system: files, signals, memory and plugins."""
