@@ -18,7 +18,7 @@ from loscar_core.protocol.replica import Replica, checksum_of
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import fingerprint_of, token_of
-from loscar_server.app import run_id_bytes
+from loscar_server.process import run_id_bytes
 from loscar_worker.connection import may_retry
 from loscar_worker.model import ModelView
 

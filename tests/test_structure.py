@@ -174,8 +174,8 @@ def test_the_server_runs_without_torch() -> None:
     code = """
 import asyncio
 from loscar_deploy.cli.main import build_parser
-from loscar_server.app import ServerProcess
-from loscar_server.options import ServerOptions
+from loscar_server.process import ServerProcess
+from loscar_server.config import ServerOptions
 build_parser().parse_args(["server"])
 async def go():
     process = ServerProcess(ServerOptions(listen="127.0.0.1:0"))

@@ -25,9 +25,9 @@ from loscar_core.server.membership.members import Caller
 from loscar_proto.rpc.channel import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import Issuer, revoked_error
-from loscar_server.connections import Peer, connections, peer_of, shut_down
-from loscar_server.options import StreamLimits
-from loscar_server.refusals import Refusals
+from loscar_server.config import StreamLimits
+from loscar_server.rejections import Refusals
+from loscar_server.sockets import Peer, connections, peer_of, shut_down
 
 log = logging.getLogger("loscar.server")
 

@@ -38,8 +38,8 @@ from loscar_proto.rpc.join_url import Issuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox
 from loscar_server.admission import Context, Door, stalled
 from loscar_server.clock import Clock
-from loscar_server.options import StreamLimits
-from loscar_server.refusals import Refusals
+from loscar_server.config import StreamLimits
+from loscar_server.rejections import Refusals
 
 log = logging.getLogger("loscar.server")
 

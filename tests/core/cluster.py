@@ -33,7 +33,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
-from loscar_server.events import line_of
+from loscar_server.event_log import line_of
 from loscar_worker.model import ModelView
 
 RUN = b"r" * 16

@@ -31,7 +31,7 @@ from loscar_deploy.watch.dashboard.history import History
 from loscar_deploy.watch.dashboard.http import MOST_CONNECTIONS
 from loscar_proto.rpc.channel import ServerSecurity, parse_address
 from loscar_proto.rpc.join_url import Issuer, Ticket
-from loscar_server.app import ServerOptions, ServerProcess
+from loscar_server.process import ServerOptions, ServerProcess
 
 SUPPORT = Path(__file__).parents[1] / "support"
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]

@@ -27,9 +27,9 @@ from loscar_deploy.run.folder import RunFolder
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.join_url import Issuer
 from loscar_proto.system.atomic_files import write_json
-from loscar_server.app import ServerProcess
-from loscar_server.events import EventLog, read_events
-from loscar_server.options import ServerOptions
+from loscar_server.config import ServerOptions
+from loscar_server.event_log import EventLog, read_events
+from loscar_server.process import ServerProcess
 from loscar_worker.evaluation import EvaluationWriter
 from loscar_worker.state_file import write_state
 from loscar_worker.tasks.tiny_imagenet import _pixels

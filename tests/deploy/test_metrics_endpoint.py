@@ -127,7 +127,7 @@ def test_the_command_line_does_not_load_it() -> None:
 import sys
 from loscar_deploy.cli.main import build_parser
 build_parser().parse_args(["server", "--metrics", "127.0.0.1:0"])
-import loscar_server.app, loscar_deploy.watch.metrics_endpoint
+import loscar_server.process, loscar_deploy.watch.metrics_endpoint
 assert "prometheus_client" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -24,7 +24,7 @@ from loscar_deploy.common import options as o
 from loscar_deploy.common.options import with_file
 from loscar_deploy.run.folder import RunFolder
 from loscar_deploy.run.ray_options import ray_options
-from loscar_server.options import ServerOptions, StreamLimits
+from loscar_server.config import ServerOptions, StreamLimits
 from loscar_worker.options import WorkerOptions
 
 CHANGED: dict[type, dict[str, Any]] = {

@@ -17,7 +17,7 @@ from scraping import Scrape, check_conventions, scrape
 
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import STOP
-from loscar_server.events import read_events
+from loscar_server.event_log import read_events
 
 SUPPORT = Path(__file__).parents[1] / "support"
 METRICS = ["--metrics", "127.0.0.1:0"]

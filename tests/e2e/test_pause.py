@@ -12,7 +12,7 @@ from crew import Crew, crew_in, free_address
 from processes import Processes, Server, status_of, wait_until
 
 from loscar_server.checkpoint import Checkpoints
-from loscar_server.events import read_events
+from loscar_server.event_log import read_events
 
 pytestmark = pytest.mark.timeout(180)
 

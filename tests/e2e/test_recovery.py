@@ -18,7 +18,7 @@ from torch import nn
 import loscar
 from loscar_core.errors import ReplicaDivergedError
 from loscar_server.checkpoint import Checkpoints
-from loscar_server.events import read_events
+from loscar_server.event_log import read_events
 
 SUPPORT = Path(__file__).parents[1] / "support"
 

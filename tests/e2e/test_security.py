@@ -27,8 +27,8 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc import channel as transport
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import SERVICE, ClientSecurity, ServerSecurity
-from loscar_server.app import ServerProcess
-from loscar_server.options import ServerOptions
+from loscar_server.config import ServerOptions
+from loscar_server.process import ServerProcess
 from loscar_worker.session import Session
 
 HOST = "localhost,127.0.0.1"

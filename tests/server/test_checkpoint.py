@@ -48,9 +48,9 @@ from loscar_core.server.phases.handler import Phase
 from loscar_proto.formats.checkpoint import encode_state
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity
-from loscar_server.app import ServerProcess
 from loscar_server.checkpoint import Checkpoints, Draft, read
-from loscar_server.options import ServerOptions
+from loscar_server.config import ServerOptions
+from loscar_server.process import ServerProcess
 from loscar_server.service import ParameterService
 
 SPARSE: dict[str, Any] = {

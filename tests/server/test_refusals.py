@@ -5,7 +5,7 @@ from __future__ import annotations
 import tracemalloc
 
 from loscar_core.errors import MalformedError, RefusedError, WrongModelError
-from loscar_server.refusals import MAX_DETAIL, MAX_ENTRIES, MAX_NAME, Refusals
+from loscar_server.rejections import MAX_DETAIL, MAX_ENTRIES, MAX_NAME, Refusals
 
 
 def test_refusals_are_counted_by_peer_and_kind() -> None:

@@ -24,8 +24,8 @@ from loscar_proto.convert.messages import encode_worker_message
 from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, TRAIN
 from loscar_server import admission
 from loscar_server.admission import Door
-from loscar_server.connections import peer_of
-from loscar_server.options import StreamLimits
+from loscar_server.config import StreamLimits
+from loscar_server.sockets import peer_of
 
 IMPATIENT = Path(__file__).parent.parent / "support" / "impatient.py"
 DIMENSION = 6_000_000

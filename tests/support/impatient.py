@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 from loscar_deploy.cli.main import main
 from loscar_proto.rpc import channel
-from loscar_server import options
+from loscar_server import config
 
 HELLO_S, STALL_S, FETCHES = 0.5, 1.0, 2
 MILLISECONDS = {"grpc.server_handshake_timeout_ms": 500, "grpc.max_connection_idle_ms": 1000}
 
 
 @dataclass(frozen=True, slots=True)
-class Impatient(options.StreamLimits):
+class Impatient(config.StreamLimits):
     """What is not among the options would not be shortened: then a test waits in vain."""
 
     fetches: int = FETCHES
@@ -23,6 +23,6 @@ class Impatient(options.StreamLimits):
 
 
 if __name__ == "__main__":
-    options.StreamLimits = Impatient  # type: ignore[misc]
+    config.StreamLimits = Impatient  # type: ignore[misc]
     channel.SERVER_OPTIONS[:] = [(name, MILLISECONDS.get(name, value)) for name, value in channel.SERVER_OPTIONS]
     sys.exit(main())

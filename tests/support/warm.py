@@ -26,7 +26,7 @@ from typing import Any, NoReturn
 
 MODULES = (
     *("loscar_worker.app", "loscar_worker.metrics", "loscar_worker.mixvr", "loscar_worker.tasks.registry"),
-    *("loscar_server.app", "loscar_server.metrics", "loscar_deploy.run.run", "loscar_deploy.run.status"),
+    *("loscar_server.process", "loscar_server.metrics", "loscar_deploy.run.run", "loscar_deploy.run.status"),
     *("loscar_deploy.watch.dashboard.app", "loscar_deploy.watch.metrics_endpoint", "torch.optim", "uvloop"),
 )
 

@@ -10,7 +10,7 @@ from loscar_core.server.status import RunStatus
 from loscar_deploy.run.folder import RunFolder
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, previous_log, rotate_if_large
-from loscar_server.events import EventLog, read_events
+from loscar_server.event_log import EventLog, read_events
 
 LIMIT = 8000
 

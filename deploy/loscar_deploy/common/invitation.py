@@ -12,7 +12,7 @@ from pathlib import Path
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.channel import ServerSecurity, format_address, is_loopback, parse_address
 from loscar_proto.rpc.join_url import Issuer
-from loscar_server.options import ServerOptions
+from loscar_server.config import ServerOptions
 
 _FAR = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
 """Addresses for documentation (RFC 5737, RFC 3849): the way to them is the way to any far machine."""

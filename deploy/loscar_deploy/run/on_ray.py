@@ -33,7 +33,7 @@ from loscar_deploy.run.run import LocalRun, RunPlan, execute
 from loscar_proto.rpc.admin_client import Client, FetchedModel
 from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity, format_address, parse_address
 from loscar_proto.system.atomic_files import Expendable, write_whole
-from loscar_server.options import ServerOptions
+from loscar_server.config import ServerOptions
 from loscar_worker.options import WorkerOptions
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class ServerActor(Actor):
     async def run(self, options: ServerOptions, dashboard: str | None) -> None:
         """Serve until this actor is killed."""
         from loscar_deploy.watch.dashboard.app import dashboard_at
-        from loscar_server.app import ServerProcess
+        from loscar_server.process import ServerProcess
 
         server = ServerProcess(replace(options, listen=format_address(self.where()[0], 0)))
         with dashboard_at(dashboard, options.security) as page:

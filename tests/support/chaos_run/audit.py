@@ -31,7 +31,7 @@ from chaos_run.audit_log import read_sent
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.sizes import Sizes
-from loscar_server.events import read_events, read_plan, read_weights
+from loscar_server.event_log import read_events, read_plan, read_weights
 
 Event = dict[str, Any]
 

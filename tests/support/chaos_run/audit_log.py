@@ -32,7 +32,7 @@ from loscar_core.worker.effects import Moved, Reset, Update
 from loscar_core.worker.machine import WorkerEngine
 from loscar_proto.formats.checkpoint import decode_worker
 from loscar_proto.system.atomic_files import write_json
-from loscar_server.events import read_plan, written_plan
+from loscar_server.event_log import read_plan, written_plan
 from loscar_worker.session import Session
 
 Lives = list[tuple[str, int, int]]

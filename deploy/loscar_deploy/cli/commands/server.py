@@ -18,8 +18,8 @@ from loscar_deploy.common import options as o
 from loscar_deploy.common.clock import wrong_clock
 from loscar_deploy.common.streams import lenient
 from loscar_deploy.common.strict_json import print_json
-from loscar_server import options
-from loscar_server.options import ServerOptions
+from loscar_server import config as options
+from loscar_server.config import ServerOptions
 
 log = logging.getLogger("loscar")
 
@@ -57,7 +57,7 @@ def run(args: Namespace) -> int:
         from loscar_deploy.watch.metrics_endpoint import metrics_at
         from loscar_proto.rpc.join_url import Issuer
         from loscar_proto.system.memory import return_large_arrays
-        from loscar_server.app import ServerProcess, serve
+        from loscar_server.process import ServerProcess, serve
 
     return_large_arrays()
     config = o.run_config(args)

@@ -48,11 +48,11 @@ from loscar_proto.rpc.channel import (
 from loscar_proto.system.memory import in_temporary_file
 from loscar_proto.system.signals import EndSignals
 from loscar_server.checkpoint import Checkpoints
-from loscar_server.connections import room
-from loscar_server.events import EventLog
+from loscar_server.config import ServerOptions
+from loscar_server.event_log import EventLog
 from loscar_server.initial_model import InitialModelFile
-from loscar_server.options import ServerOptions
 from loscar_server.service import ParameterService
+from loscar_server.sockets import room
 
 if TYPE_CHECKING:
     from loscar_server.metrics import ServerMetrics
