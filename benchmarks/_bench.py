@@ -49,7 +49,7 @@ def seeds_of(arguments: argparse.Namespace) -> list[int]:
 
 def loscar(arguments: Sequence[str]) -> list[str]:
     """The command that runs `loscar ARGUMENTS` with this interpreter."""
-    return [sys.executable, "-m", "loscar_deploy", *arguments]
+    return [sys.executable, "-m", "loscar_cli", *arguments]
 
 
 def run_summary(arguments: Sequence[str], folder: Path) -> dict[str, Any]:
@@ -210,7 +210,7 @@ def draw_losses(curves: Mapping[str, tuple[Sequence[float], Sequence[float]]], o
         curves: by label, the places on the axis and the losses there.
         over: the axis's label.
     """
-    from loscar_deploy.lab import plots
+    from loscar_lab.report import plots
 
     try:
         figure = plots.new_figure(2.8)

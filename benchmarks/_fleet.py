@@ -9,8 +9,8 @@ from typing import Any
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, Reason
 from loscar_core.server.effects import Notice, ServerEffect
-from loscar_deploy.links.spec import parse_links
-from loscar_deploy.simulate.command import Simulation, SimulationPlan
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan
+from loscar_netem.link_spec import parse_links
 from loscar_worker.tasks.base import Evaluation, Task
 from loscar_worker.tasks.partition import Batches, partition
 

@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from loscar_deploy.links.spec import LinkSpec
+from loscar_netem.link_spec import LinkSpec
 
 DEVICE, NAMES = "eth0", Path("/etc/netns")
 MTU = 9000

@@ -21,8 +21,8 @@ from loscar_core.methods import parse_method, settle
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
-from loscar_deploy.links.spec import LinkSpec
-from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
+from loscar_netem.link_spec import LinkSpec
 from loscar_worker.model import ModelView
 from loscar_worker.tasks import Task, load_task
 

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks import _bench, figures
 from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
+from loscar_cli.run_dir.reader import RunData, load_run
 from loscar_core.selection.selectors import SelectionKind, count_for, select, sweep_length
-from loscar_deploy.lab import plots
-from loscar_deploy.lab.timeline import in_flight, training
-from loscar_deploy.run.data import RunData, load_run
+from loscar_lab.report import plots
+from loscar_lab.report.timeline import in_flight, training
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -16,9 +16,9 @@ from collections.abc import Iterable
 from dataclasses import fields
 from pathlib import Path
 
+from loscar_cli.main import build_parser
 from loscar_core.errors import all_errors
 from loscar_core.server.status import AverageStatus, DepartureStatus, MemberStatus, RefusalStatus, RunStatus
-from loscar_deploy.cli.main import build_parser
 
 TARGET = Path(__file__).with_name("cli.md")
 

@@ -20,10 +20,10 @@ import pytest
 from pages import FENCE, PAGES, ROOT, fences, shown_commands
 
 from benchmarks import figures
+from loscar_cli import options
+from loscar_cli.main import build_parser
 from loscar_core.errors import ConfigError
-from loscar_deploy.cli.main import build_parser
-from loscar_deploy.common import options
-from loscar_deploy.links.spec import parse_links
+from loscar_netem.link_spec import parse_links
 
 
 def load(path: Path) -> ModuleType:
@@ -212,7 +212,7 @@ def test_the_example_of_ones_own_loop_runs(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(example, encoding="utf-8")
     environment = dict(os.environ, OMP_NUM_THREADS="1")
-    command = [sys.executable, "-m", "loscar_deploy", "server", "--listen", "127.0.0.1:0", "--json"]
+    command = [sys.executable, "-m", "loscar_cli", "server", "--listen", "127.0.0.1:0", "--json"]
     command += ["--min-workers", "2", "--rounds", "5", "--local-steps", "5", "--linger", "0s"]
     processes: list[subprocess.Popen[str]] = []
 

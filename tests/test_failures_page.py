@@ -14,7 +14,14 @@ from loscar_worker.connection import COMEBACK
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "failures.md"
 CLI = ROOT / "docs" / "cli.md"
-PACKAGES = ("loscar_core", "proto/loscar_proto", "server/loscar_server", "worker/loscar_worker", "deploy/loscar_deploy")
+PACKAGES = (
+    "loscar_core",
+    "proto/loscar_proto",
+    "server/loscar_server",
+    "worker/loscar_worker",
+    "deploy/loscar_cli",
+    "deploy/loscar_lab",
+)
 CODE = re.compile(r"`([^`]+)`")
 
 

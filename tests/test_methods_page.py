@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from loscar_cli.main import main
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, Arrival
-from loscar_deploy.cli.main import main
 from loscar_proto.system.plugins import load_method
 
 Capture = pytest.CaptureFixture[str]

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
+from loscar_cli.log_format import EXTRA, JsonLines
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numbers
-from loscar_deploy.common.logs import EXTRA, JsonLines
 from loscar_server.metrics import OUTCOMES, ServerMetrics, _unit
 from loscar_worker.metrics import WorkerMetrics
 

@@ -27,7 +27,9 @@ PACKAGES = {
     "loscar_server": ROOT / "server" / "loscar_server",
     "loscar": ROOT / "worker" / "loscar",
     "loscar_worker": ROOT / "worker" / "loscar_worker",
-    "loscar_deploy": ROOT / "deploy" / "loscar_deploy",
+    "loscar_cli": ROOT / "deploy" / "loscar_cli",
+    "loscar_lab": ROOT / "deploy" / "loscar_lab",
+    "loscar_netem": ROOT / "deploy" / "loscar_netem",
 }
 GRPC = {"grpc", "grpc_health", "grpc_reflection", "google"}
 TORCH = {"torch", "torchvision", "sklearn"}
@@ -117,7 +119,7 @@ def test_help_loads_nothing_heavy() -> None:
     code = """
 import json, sys
 sys.argv[0] = "loscar"
-from loscar_deploy.cli.main import main
+from loscar_cli.main import main
 try:
     main(["--help"])
 except SystemExit as done:
@@ -173,7 +175,7 @@ assert "asyncio" not in sys.modules
 def test_the_server_runs_without_torch() -> None:
     code = """
 import asyncio
-from loscar_deploy.cli.main import build_parser
+from loscar_cli.main import build_parser
 from loscar_server.process import ServerProcess
 from loscar_server.config import ServerOptions
 build_parser().parse_args(["server"])
@@ -195,7 +197,7 @@ sys.modules["torch"] = None
 from importlib import metadata
 find = metadata.distribution
 metadata.distribution = lambda name: find("no-" + name if name == "torch" else name)
-from loscar_deploy.cli.main import main
+from loscar_cli.main import main
 sys.stderr = sys.stdout
 print("status", main({arguments!r}))
 """

@@ -19,7 +19,7 @@ SECONDS = 0.4
 HEAVY = ("torch", "grpc", "numpy", "rich")
 PROBE = """
 import sys
-from loscar_deploy.cli.main import main
+from loscar_cli.main import main
 try:
     main(["--help"])
 except SystemExit:

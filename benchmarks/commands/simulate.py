@@ -20,8 +20,8 @@ from benchmarks import _bench
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.links.spec import parse_links
-from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
+from loscar_netem.link_spec import parse_links
 from loscar_worker.tasks import load_task
 
 RATIO = 20

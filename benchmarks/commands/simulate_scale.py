@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from benchmarks import _bench
-from loscar_deploy.cli.commands.simulate import declare, simulation_plan
-from loscar_deploy.simulate.command import Simulation
-from loscar_deploy.simulate.together import StepsTogether
+from loscar_lab.commands.simulate import declare, simulation_plan
+from loscar_lab.simulator.batched_steps import StepsTogether
+from loscar_lab.simulator.simulator import Simulation
 from loscar_worker.trainer import Trainer
 
 RATIO, MANY_S = 10, 120

@@ -17,9 +17,9 @@ from benchmarks import _bench, _simulated
 from benchmarks.learning.convergence import task_of
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
-from loscar_deploy.links.spec import parse_links
-from loscar_deploy.simulate.command import Simulation
-from loscar_deploy.simulate.simulation import SimulationPlan
+from loscar_lab.simulator.result import SimulationPlan
+from loscar_lab.simulator.simulator import Simulation
+from loscar_netem.link_spec import parse_links
 
 RACES = {"digits": (30.0, 0.01), "a9a": (30.0, 0.01), "cifar10": (60.0, 0.05)}
 """Virtual seconds of the run, and of a step."""

@@ -25,7 +25,7 @@ from benchmarks import _bench, _simulated
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.selection.selectors import SelectionKind
-from loscar_deploy.lab import plots
+from loscar_lab.report import plots
 from loscar_worker.tasks import Task
 from loscar_worker.tasks.base import ArrayDataset
 from loscar_worker.tasks.cifar10 import Cifar10

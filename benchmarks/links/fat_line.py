@@ -22,7 +22,7 @@ from typing import Any
 
 from benchmarks import _bare_transfer, _bench
 from benchmarks._race_network import Network
-from loscar_deploy.links.spec import parse_links
+from loscar_netem.link_spec import parse_links
 
 BARE = _bare_transfer.__file__
 SERVE = f"""

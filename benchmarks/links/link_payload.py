@@ -26,10 +26,10 @@ import uvloop
 from benchmarks import _bench
 from loscar_core.compression.dtypes import ValueType, payload_size
 from loscar_core.selection.selectors import SelectionKind
-from loscar_deploy.lab.loadtest import LoadTest, SyntheticWorker
-from loscar_deploy.lab.options import LoadPlan
-from loscar_deploy.links.link import LinkFarm
-from loscar_deploy.links.spec import LinkSpec
+from loscar_lab.loadtest.options import LoadPlan
+from loscar_lab.loadtest.runner import LoadTest, SyntheticWorker
+from loscar_netem.link_spec import LinkSpec
+from loscar_netem.proxy import LinkFarm
 from loscar_proto.rpc.channel import format_address, parse_address
 
 TARGET = 0.95

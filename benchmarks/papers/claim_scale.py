@@ -17,8 +17,8 @@ from benchmarks import _bench, _simulated
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.links.spec import LinkSpec
-from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
+from loscar_netem.link_spec import LinkSpec
 from loscar_worker.tasks import Task
 
 WORKERS = 1000

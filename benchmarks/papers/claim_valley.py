@@ -34,7 +34,7 @@ from scipy.stats import spearmanr
 from torch import Tensor, nn
 
 from benchmarks import _bench, _simulated
-from loscar_deploy.lab.valley import Landscape, Vector
+from loscar_lab.sharpness import Landscape, Vector
 from loscar_worker.model import ModelView
 from loscar_worker.tasks.base import ArrayDataset, Task
 from loscar_worker.tasks.models import ResNet, mlp

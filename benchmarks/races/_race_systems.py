@@ -301,7 +301,7 @@ class System:
 LIGHTHOUSE = f"{__file__} lighthouse {{listen}} {{least}}"
 BUCKET = f"{__file__} bucket {{listen}} {{folder}}"
 FORGATHER = f"{__file__} forgather {{listen}} {{machines}} {{seed}} {{folder}}"
-LOSCAR = "-m loscar_deploy server --listen {listen} --insecure --min-workers {machines} --log-level warning --json"
+LOSCAR = "-m loscar_cli server --listen {listen} --insecure --min-workers {machines} --log-level warning --json"
 SYSTEMS = {
     "loscar": System("LOSCAR", Loscar, server=LOSCAR),
     "alone": System("one machine alone", Alone),

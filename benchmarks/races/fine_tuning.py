@@ -37,8 +37,8 @@ from benchmarks.races._race_systems import LOSCAR
 from benchmarks.races._racer import loss_of, rate_at, split, windows_of
 from benchmarks.races.gain import reached_s
 from benchmarks.races.language_model import pretrained, write_text
-from loscar_deploy.lab import plots
-from loscar_deploy.links.spec import parse_links
+from loscar_lab.report import plots
+from loscar_netem.link_spec import parse_links
 
 KINDS = {
     "lora": {"what": "LoRA adapters", "lr": 4e-3, "step_s": 2.0, "seconds": 240},

@@ -41,9 +41,9 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks.races._racer import MARKS, SYMBOLS, Lane, loss_of, new_model, split, windows_of
-from loscar_deploy.common.units import read_duration
-from loscar_deploy.links.link import LinkFarm, LinkProxy
-from loscar_deploy.links.spec import LinkSpec, parse_links
+from loscar_core.units import read_duration
+from loscar_netem.link_spec import LinkSpec, parse_links
+from loscar_netem.proxy import LinkFarm, LinkProxy
 from loscar_proto.rpc.channel import format_address, parse_address
 
 KEPT = 0.8

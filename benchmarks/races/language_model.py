@@ -43,9 +43,9 @@ from tokenizers import ByteLevelBPETokenizer, Tokenizer
 from torch import Tensor, nn
 
 from benchmarks import _bench
+from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.methods import LoscarSgd
-from loscar_deploy.links.spec import LinkSpec, parse_links
-from loscar_deploy.run.model_file import load_model
+from loscar_netem.link_spec import LinkSpec, parse_links
 from loscar_proto.system.memory import keep_freed_memory
 from loscar_worker.tasks import Task
 from loscar_worker.tasks.base import Batch, Evaluation

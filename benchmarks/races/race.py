@@ -46,8 +46,8 @@ from benchmarks.races._race_machine import Lane
 from benchmarks.races._race_systems import SYSTEMS, Seat
 from benchmarks.races._racer import BATCH, loss_of, new_model, split, windows_of
 from benchmarks.races.gain import WINDOWS, reached_s, symbols
-from loscar_deploy.common.options import slowdowns
-from loscar_deploy.links.spec import LinkSpec, parse_links
+from loscar_cli.options import slowdowns
+from loscar_netem.link_spec import LinkSpec, parse_links
 
 STEP_S, LR, MARKS = 0.2, 1e-3, 10
 SLOWDOWN = "1,1,1,2"

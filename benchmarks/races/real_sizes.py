@@ -42,8 +42,8 @@ from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.lab import plots
-from loscar_deploy.links.spec import LinkSpec, parse_links
+from loscar_lab.report import plots
+from loscar_netem.link_spec import LinkSpec, parse_links
 from loscar_worker.tasks.partition import Batches, partition
 from loscar_worker.trainer import Trainer
 

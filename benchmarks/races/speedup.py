@@ -48,7 +48,7 @@ from benchmarks.races.real_sizes import sizes_of
 from benchmarks.races.virtual_race import Characters
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.lab import plots
+from loscar_lab.report import plots
 from loscar_worker.tasks.base import ArrayDataset, Task
 from loscar_worker.tasks.cifar10 import Cifar10
 from loscar_worker.tasks.models import ResNet

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from loscar_deploy.lab.loadtest_echo import METHOD
+from loscar_lab.loadtest.echo_baseline import METHOD
 from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 MESSAGE = bytes(850)
@@ -27,7 +27,7 @@ class Echo:
     def __init__(self, streams: int) -> None:
         self._streams = streams
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "loscar_deploy.lab.loadtest_echo"],
+            [sys.executable, "-m", "loscar_lab.loadtest.echo_baseline"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

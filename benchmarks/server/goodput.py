@@ -29,8 +29,8 @@ import uvloop
 from benchmarks import _bench
 from benchmarks.server import _bare_average
 from benchmarks.server._bare_average import CLIENTS
-from loscar_deploy.lab import loadtest_echo
-from loscar_deploy.lab.loadtest_echo import METHOD, there_and_back
+from loscar_lab.loadtest import echo_baseline
+from loscar_lab.loadtest.echo_baseline import METHOD, there_and_back
 from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 TARGET = 0.85
@@ -91,7 +91,7 @@ def ours(
 
 def echo(coordinates: int, rounds: int, average: str = "") -> dict[str, float]:
     """The same of the echo, from which what is sent comes back; or of one of the `AVERAGES`."""
-    program = [_bare_average.__file__, str(coordinates), average] if average else ["-m", loadtest_echo.__name__]
+    program = [_bare_average.__file__, str(coordinates), average] if average else ["-m", echo_baseline.__name__]
     server = subprocess.Popen(
         [sys.executable, *program],
         stdin=subprocess.PIPE,

@@ -32,8 +32,8 @@ from loscar_core.protocol.layout import Layout, Segment, Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.machine import WorkerEngine
-from loscar_deploy.lab.loadtest import NOTHING, LoadTest, SyntheticWorker
-from loscar_deploy.lab.options import LoadPlan
+from loscar_lab.loadtest.options import LoadPlan
+from loscar_lab.loadtest.runner import NOTHING, LoadTest, SyntheticWorker
 
 CLIENTS = 4
 # selection, density, rounds of a turn

@@ -113,7 +113,7 @@ def test_the_commands_of_the_page(machines: dict[str, Machine]) -> None:
                 hub.stack.is_healthy("server")
     server = hub.stack.container("server")
     model = hub.folder / "old.safetensors"
-    command = [sys.executable, "-m", "loscar_deploy", "worker", "--join", "@ticket", "--name", "old", "--threads", "1"]
+    command = [sys.executable, "-m", "loscar_cli", "worker", "--join", "@ticket", "--name", "old", "--threads", "1"]
     with subprocess.Popen([*command, "--save-model", str(model)], cwd=hub.folder, env={**os.environ, **OLD}) as old:
         try:
             hub.stack.status_when(

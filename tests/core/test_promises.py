@@ -19,6 +19,8 @@ from rules import no_inclusion
 from torch.nn.utils import parameters_to_vector
 from weather import Weather
 
+from loscar_cli import options
+from loscar_cli.main import build_parser
 from loscar_core.errors import LoscarError
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import MergeKind, merge
@@ -29,10 +31,8 @@ from loscar_core.server.rounds.straggler_table import Lanes
 from loscar_core.worker import machine
 from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Cycle
-from loscar_deploy.cli.commands.simulate import simulation_plan
-from loscar_deploy.cli.main import build_parser
-from loscar_deploy.common import options
-from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.commands.simulate import simulation_plan
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_worker import training_half
 from loscar_worker.loop_half import LoopHalf
 from loscar_worker.round_record import RoundRecord

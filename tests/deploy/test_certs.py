@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from loscar_cli.tls.certificates import make_identity
+from loscar_cli.tls.clock_check import require_clock, wrong_clock
 from loscar_core.errors import ConfigError
-from loscar_deploy.common.certs import make_identity
-from loscar_deploy.common.clock import require_clock, wrong_clock
 
 
 def test_identity_is_valid_from_1970_to_2200(tmp_path: Path) -> None:

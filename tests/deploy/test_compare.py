@@ -20,12 +20,12 @@ import torch
 from processes import Processes
 from rich.console import Console
 
+from loscar_cli.main import main
+from loscar_cli.run_dir.reader import RunData
 from loscar_core.errors import ConfigError, InterruptedRunError, NonFiniteError
-from loscar_deploy.cli.main import main
-from loscar_deploy.lab import compare as c
-from loscar_deploy.lab.compare_table import print_tables
-from loscar_deploy.lab.plots import figure_by_density
-from loscar_deploy.run.data import RunData
+from loscar_lab.compare import comparison as c
+from loscar_lab.compare.table import print_tables
+from loscar_lab.report.plots import figure_by_density
 
 SUPPORT = Path(__file__).parents[1] / "support"
 SLOW = "rtt=300ms,rate=100kbit"
@@ -354,7 +354,7 @@ def test_a_folder_that_cannot_be_made(tmp_path: Path, capsys: pytest.CaptureFixt
 
 def test_interrupted(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The runs that were done before are kept."""
-    from loscar_deploy.simulate import command as simulate
+    from loscar_lab.simulator import simulator as simulate
 
     whole, done = simulate.execute, []
 

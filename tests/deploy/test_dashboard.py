@@ -22,13 +22,13 @@ import pytest
 from certificates import make_certificates
 from processes import DEADLINE_S, Processes, wait_until
 
+from loscar_cli.monitor.dashboard import http as pages
+from loscar_cli.monitor.dashboard.app import Dashboard, dashboard_at
+from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.http import MOST_CONNECTIONS
+from loscar_cli.tls.certificates import make_identity
+from loscar_cli.tls.join_urls import how_to_reach
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_deploy.common.certs import make_identity
-from loscar_deploy.common.invitation import how_to_reach
-from loscar_deploy.watch.dashboard import http as pages
-from loscar_deploy.watch.dashboard.app import Dashboard, dashboard_at
-from loscar_deploy.watch.dashboard.history import History
-from loscar_deploy.watch.dashboard.http import MOST_CONNECTIONS
 from loscar_proto.rpc.channel import ServerSecurity, parse_address
 from loscar_proto.rpc.join_url import Issuer, Ticket
 from loscar_server.process import ServerOptions, ServerProcess

@@ -16,11 +16,11 @@ import pytest
 from certificates import make_certificates
 from processes import Processes
 
+from loscar_cli.commands import doctor
+from loscar_cli.commands.doctor import Doubt, certificate
+from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
-from loscar_deploy.cli.commands import doctor
-from loscar_deploy.cli.commands.doctor import Doubt, certificate
-from loscar_deploy.cli.main import main
 from loscar_proto.rpc.errors import ADD_TLS
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from loscar_deploy.run import evaluator
+from loscar_cli.launch import evaluator
 from loscar_worker.evaluation import EvaluationWriter, LiveVector
 from loscar_worker.tasks import load_task
 

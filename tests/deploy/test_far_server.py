@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from processes import Processes
 
-from loscar_deploy.links.link import LinkFarm
-from loscar_deploy.links.spec import LinkSpec
+from loscar_netem.link_spec import LinkSpec
+from loscar_netem.proxy import LinkFarm
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity, parse_address
 

@@ -18,12 +18,12 @@ from PIL import Image
 from processes import Processes
 from safetensors.numpy import load_file
 
+from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.tls.certificates import make_identity
 from loscar_core.errors import LoscarError, SystemRefusedError
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.server.status import RunStatus
-from loscar_deploy.common.certs import make_identity
-from loscar_deploy.lab import plots
-from loscar_deploy.run.folder import RunFolder
+from loscar_lab.report import plots
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.join_url import Issuer
 from loscar_proto.system.atomic_files import write_json

@@ -17,6 +17,10 @@ from processes import DEADLINE_S, Process, Processes, descendants
 from torch import nn
 
 import loscar
+from loscar_cli.main import main
+from loscar_cli.run_dir import writer as run_folder
+from loscar_cli.run_dir.reader import NO_RUN_FOLDER
+from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.errors import (
     AuthenticationError,
     ConfigError,
@@ -26,10 +30,6 @@ from loscar_core.errors import (
     all_errors,
 )
 from loscar_core.server.status import RunStatus
-from loscar_deploy.cli.main import main
-from loscar_deploy.run import folder as run_folder
-from loscar_deploy.run.data import NO_RUN_FOLDER
-from loscar_deploy.run.folder import RunFolder
 from loscar_proto.rpc.channel import check_free, parse_address
 from loscar_proto.rpc.errors import from_status
 
@@ -199,10 +199,10 @@ LOADING = """
 import _signal, sys
 class Interrupting:
     def find_spec(self, name, path=None, target=None):
-        if name == "loscar_deploy.cli.main":
+        if name == "loscar_cli.main":
             BEFORE
 sys.meta_path.insert(0, Interrupting())
-from loscar_deploy.cli.entry import main
+from loscar_cli.entry import main
 sys.exit(main())
 """
 
@@ -226,7 +226,7 @@ def test_loaded_it_treats_ctrl_c_as_before() -> None:
     assert done.returncode == 0
     assert "default_int_handler" in done.stdout
     with_nohup = subprocess.run(
-        ["sh", "-c", "trap '' INT; exec \"$0\" \"$@\"", sys.executable, "-m", "loscar_deploy", "--version"],
+        ["sh", "-c", "trap '' INT; exec \"$0\" \"$@\"", sys.executable, "-m", "loscar_cli", "--version"],
         capture_output=True, text=True, timeout=DEADLINE_S, check=True,
     )  # fmt: skip
     assert with_nohup.stdout.startswith("loscar ")
@@ -244,7 +244,7 @@ class Interrupting:
             print("MODULE", flush=True)
             Dying()
 sys.meta_path.insert(0, Interrupting())
-from loscar_deploy.cli.entry import main
+from loscar_cli.entry import main
 sys.exit(main())
 """
 """Ctrl+C comes while a module is looked for, in a destructor: an exception does not get out of that."""
@@ -254,7 +254,7 @@ sys.exit(main())
 @pytest.mark.parametrize(
     ("module", "command"),
     [
-        ("loscar_deploy.run.run", "run"),
+        ("loscar_cli.launch.local", "run"),
         ("uvloop", "run"),
         ("torch", "run --task tiny_task:Tiny"),
         ("torch", "simulate --task tiny_task:Tiny"),

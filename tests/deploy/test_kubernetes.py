@@ -21,8 +21,8 @@ import yaml
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from processes import DEADLINE_S, Process, Processes
 
-from loscar_deploy.cli.main import build_parser
-from loscar_deploy.common import options
+from loscar_cli import options
+from loscar_cli.main import build_parser
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 MANIFESTS = ROOT / "deploy" / "kubernetes"
@@ -310,7 +310,7 @@ class Node:
         self._folder = folder
         self._processes = processes
         self._manifests = rendered(MANIFESTS / "overlays" / "cpu")
-        self._path = programs(folder / "bin", f'exec {sys.executable} -m loscar_deploy "$@"')
+        self._path = programs(folder / "bin", f'exec {sys.executable} -m loscar_cli "$@"')
         for name in ("states", "models", "checkpoints", "data", "etc"):
             (folder / name).mkdir()
         (folder / "etc" / "token").write_text("a long random text\n", encoding="utf-8")

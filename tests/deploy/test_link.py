@@ -29,10 +29,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_deploy.links.app import run_link
-from loscar_deploy.links.link import LinkFarm, LinkProxy
-from loscar_deploy.links.model import DirectionModel
-from loscar_deploy.links.spec import DirectionSpec, LinkSpec
+from loscar_lab.link_process import run_link
+from loscar_netem.link_model import DirectionModel
+from loscar_netem.link_spec import DirectionSpec, LinkSpec
+from loscar_netem.proxy import LinkFarm, LinkProxy
 from loscar_proto.rpc.channel import parse_address
 
 T = TypeVar("T")
@@ -819,7 +819,7 @@ def test_run_link_says_where_it_listens_and_what_it_passed() -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_command_ends_on_signals(number: signal.Signals) -> None:
-    code = "from loscar_deploy.links.app import main; raise SystemExit(main('127.0.0.1:0', '127.0.0.1:9', 'lan', 0))"
+    code = "from loscar_lab.link_process import main; raise SystemExit(main('127.0.0.1:0', '127.0.0.1:9', 'lan', 0))"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 from processes import Process, Processes, status_of, wait_until
 
+from loscar_cli.main import build_parser, main
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.replica import checksum_of
-from loscar_deploy.cli.main import build_parser, main
-from loscar_deploy.lab.loadtest import LoadTest, check_near
-from loscar_deploy.lab.loadtest_report import answer, lines_of
-from loscar_deploy.lab.options import LoadPlan
-from loscar_deploy.links.spec import LinkSpec
+from loscar_lab.loadtest.options import LoadPlan
+from loscar_lab.loadtest.report import answer, lines_of
+from loscar_lab.loadtest.runner import LoadTest, check_near
+from loscar_netem.link_spec import LinkSpec
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -105,7 +105,7 @@ def test_automatic_is_text_on_a_terminal_and_json_elsewhere(processes: Processes
     master, slave = pty.openpty()
     try:
         on_terminal = subprocess.Popen(
-            [sys.executable, "-m", "loscar_deploy", "worker", *NOWHERE, "--log-format", "auto"],
+            [sys.executable, "-m", "loscar_cli", "worker", *NOWHERE, "--log-format", "auto"],
             cwd=SUPPORT,
             stdin=subprocess.DEVNULL,
             stderr=slave,
@@ -146,7 +146,7 @@ def test_text(processes: Processes) -> None:
 def test_warnings_and_uncaught_exceptions_are_lines_too(processes: Processes) -> None:
     script = """
 import logging, threading, warnings
-from loscar_deploy.common import logs
+from loscar_cli.common import logs
 logs.configure("info", "json")
 logs.know(role="test")
 warnings.warn("watch\\nout")

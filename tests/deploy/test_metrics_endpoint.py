@@ -16,9 +16,9 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 from scraping import scrape
 
+from loscar_cli.monitor import prometheus
+from loscar_cli.monitor.prometheus import metrics_at
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_deploy.watch import metrics_endpoint
-from loscar_deploy.watch.metrics_endpoint import metrics_at
 from loscar_proto.rpc.channel import parse_address
 
 
@@ -109,7 +109,7 @@ def test_a_collector_that_fails_is_503_and_one_line(
 
 
 def test_broken_clients_do_no_harm(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics_endpoint, "IDLE_S", 0.2)
+    monkeypatch.setattr(prometheus, "IDLE_S", 0.2)
     with metrics_at("127.0.0.1:0") as endpoint:
         assert endpoint is not None
         for said in (b"\x00\xff\r\n\r\n", b"GET " + b"x" * 100_000 + b"\r\n\r\n", b"GET / HTTP/1.1\r\nHost:", b""):
@@ -125,9 +125,9 @@ def test_broken_clients_do_no_harm(capfd: pytest.CaptureFixture[str], monkeypatc
 def test_the_command_line_does_not_load_it() -> None:
     code = """
 import sys
-from loscar_deploy.cli.main import build_parser
+from loscar_cli.main import build_parser
 build_parser().parse_args(["server", "--metrics", "127.0.0.1:0"])
-import loscar_server.process, loscar_deploy.watch.metrics_endpoint
+import loscar_server.process, loscar_cli.monitor.prometheus
 assert "prometheus_client" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

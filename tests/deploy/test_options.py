@@ -9,6 +9,12 @@ from typing import Any
 import pytest
 import tomli_w
 
+from loscar_cli import options as o
+from loscar_cli.commands.run import run_plan
+from loscar_cli.main import build_parser, main
+from loscar_cli.options import with_file
+from loscar_cli.ray_options import ray_options
+from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
@@ -18,12 +24,6 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.cli.commands.run import run_plan
-from loscar_deploy.cli.main import build_parser, main
-from loscar_deploy.common import options as o
-from loscar_deploy.common.options import with_file
-from loscar_deploy.run.folder import RunFolder
-from loscar_deploy.run.ray_options import ray_options
 from loscar_server.config import ServerOptions, StreamLimits
 from loscar_worker.options import WorkerOptions
 

@@ -23,17 +23,26 @@ import pytest
 from processes import DEADLINE_S
 
 import loscar
+from loscar_cli.completion import SHELLS
+from loscar_cli.main import build_parser, main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
-from loscar_deploy.cli.completion import SHELLS
-from loscar_deploy.cli.main import build_parser, main
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = ROOT / "tests" / "support"
-PACKAGES = ("loscar_core", "loscar_proto", "loscar_server", "loscar", "loscar_worker", "loscar_deploy")
+PACKAGES = (
+    "loscar_core",
+    "loscar_proto",
+    "loscar_server",
+    "loscar",
+    "loscar_worker",
+    "loscar_cli",
+    "loscar_lab",
+    "loscar_netem",
+)
 DATA = (
-    *(f"loscar_deploy/watch/dashboard/page.{kind}" for kind in ("html", "css", "js")),
-    "loscar_deploy/schemas/summary.schema.json",
+    *(f"loscar_cli/monitor/dashboard/page.{kind}" for kind in ("html", "css", "js")),
+    "loscar_cli/schemas/summary.schema.json",
 )
 ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError LoscarError ModelChangedError
 NonFiniteError DivergedError ProtocolError RefusedError ReplicaDivergedError RunOverError ServerLostError
@@ -292,9 +301,9 @@ def test_a_run_from_the_wheel(whole: Path, tmp_path: Path) -> None:
         "--output",
         "out",
     ]
-    summary = json.loads(run(whole / "python", "-m", "loscar_deploy", "run", *flags, cwd=tmp_path, deadline_s=120))
+    summary = json.loads(run(whole / "python", "-m", "loscar_cli", "run", *flags, cwd=tmp_path, deadline_s=120))
     assert summary["rounds"] == 3
-    where = "import loscar_deploy, loscar_worker; print(loscar_deploy.__file__, loscar_worker.__file__)"
+    where = "import loscar_cli, loscar_worker; print(loscar_cli.__file__, loscar_worker.__file__)"
     for path in run(whole / "python", "-c", where, cwd=tmp_path).split():
         assert Path(path).is_relative_to(whole.parent)
     assert run(whole / "loscar", "--version", cwd=tmp_path).startswith("loscar ")

@@ -14,6 +14,8 @@ import pytest
 
 from benchmarks import figures
 from benchmarks.races import speedup
+from loscar_cli import options
+from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
@@ -24,14 +26,12 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import ServerRound
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.cli.commands.plan import question_of
-from loscar_deploy.cli.main import build_parser, main
-from loscar_deploy.common import options
-from loscar_deploy.lab.plan import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
-from loscar_deploy.lab.plan_report import round_timeout_s
-from loscar_deploy.lab.speedup import expected_speedup
-from loscar_deploy.links.spec import LinkSpec
-from loscar_deploy.simulate.command import FRAME_BYTES
+from loscar_lab.commands.plan import question_of
+from loscar_lab.plan.planner import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
+from loscar_lab.plan.report import round_timeout_s
+from loscar_lab.simulator.simulator import FRAME_BYTES
+from loscar_lab.speedup import expected_speedup
+from loscar_netem.link_spec import LinkSpec
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
 from loscar_worker.tasks import load_task
 

@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 import torch
 
-from loscar_deploy.cli.main import main
-from loscar_deploy.common.units import size
-from loscar_deploy.lab import plots, report
-from loscar_deploy.lab.timeline import training
-from loscar_deploy.run.data import load_run, load_runs
+from loscar_cli.main import main
+from loscar_cli.run_dir.reader import load_run, load_runs
+from loscar_core.units import size
+from loscar_lab.report import html_report, plots
+from loscar_lab.report.timeline import training
 
 SIMULATE = ["simulate", "--task", "tiny_task:Tiny", "--json"]
 PICTURES = {"loss-seconds", "loss-steps", "loss-bytes", "staleness", "traffic"}
@@ -347,7 +347,7 @@ def legend(figure: Any) -> list[str]:
 def test_labels(runs: Path, tmp_path: Path) -> None:
     """Axes have units, and every run is in the legend, whatever it is called."""
     loaded = load_runs([runs / NAME, copy_of(runs / "blocking", tmp_path / "_hidden")])
-    drawn = report.draw(loaded)
+    drawn = html_report.draw(loaded)
     assert drawn.keys() == PICTURES
     labels = {name: [axes.get_xlabel() for axes in figure.axes][-1] for name, figure in drawn.items()}
     assert labels["loss-seconds"] == labels["staleness"] == labels["traffic"] == "run time / s (virtual)"
@@ -363,7 +363,7 @@ def test_labels(runs: Path, tmp_path: Path) -> None:
 def test_a_legend_is_as_wide_as_the_page(runs: Path, tmp_path: Path) -> None:
     names = [f"link1-density0.05-seed{seed}-overlapped" for seed in range(3)] + ["x" * 150]
     loaded = load_runs([copy_of(runs / "blocking", tmp_path / name) for name in names])
-    figure = report.draw(loaded)["loss-seconds"]
+    figure = html_report.draw(loaded)["loss-seconds"]
     plots.save(figure, tmp_path / "loss.png")
     box = figure.legends[0].get_window_extent()
     assert box.x1 <= figure.bbox.x1

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from loscar_cli.launch.local import LocalRun
+from loscar_cli.monitor.progress_table import Progress
+from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.errors import ConnectError, DataMissingError, DivergedError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
-from loscar_deploy.run.folder import RunFolder
-from loscar_deploy.run.run import LocalRun
-from loscar_deploy.watch.table import Progress
 
 
 def watch(folder: Path, replies: list[RunStatus], ends: dict[int, list[int]]) -> None:

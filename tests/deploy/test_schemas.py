@@ -16,10 +16,10 @@ import torch
 from jsonschema import Draft202012Validator
 from processes import Processes, descendants, wait_until
 
+from loscar_cli.main import main
+from loscar_cli.options import Default
+from loscar_cli.strict_json import dumps
 from loscar_core.errors import MalformedError
-from loscar_deploy.cli.main import main
-from loscar_deploy.common.options import Default
-from loscar_deploy.common.strict_json import dumps
 from loscar_proto.convert.status_json import schema
 
 ROOT = Path(__file__).parents[2]
@@ -39,7 +39,7 @@ SIMULATED = {
 
 
 def schema_of(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((files("loscar_deploy") / "schemas" / f"{name}.schema.json").read_text("utf-8"))
+    found: dict[str, Any] = json.loads((files("loscar_cli") / "schemas" / f"{name}.schema.json").read_text("utf-8"))
     return found
 
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import torch
 
+from loscar_cli.main import main
 from loscar_core.errors import ConfigError
-from loscar_deploy.cli.main import main
-from loscar_deploy.links.spec import parse_links
-from loscar_deploy.simulate.command import SimulationPlan
+from loscar_lab.simulator.simulator import SimulationPlan
+from loscar_netem.link_spec import parse_links
 from loscar_worker.tasks import load_task
 
 TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]

@@ -35,7 +35,7 @@ class Cluster:
         self._processes = processes
         programs = folder / "bin"
         programs.mkdir()
-        self._program(programs / "loscar", f'exec {sys.executable} -m loscar_deploy "$@"')
+        self._program(programs / "loscar", f'exec {sys.executable} -m loscar_cli "$@"')
         self._program(programs / "scontrol", f'echo "$@" >>{self._requeued}')
         self._environment = {
             "PATH": f"{programs}:{os.environ['PATH']}",

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
-from loscar_deploy.cli.main import build_parser
-from loscar_deploy.common import options
+from loscar_cli import options
+from loscar_cli.main import build_parser
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 STACK = ROOT / "deploy" / "stack.yaml"

@@ -17,10 +17,10 @@ import pytest
 from certificates import make_certificates
 from processes import Processes, wait_until
 
+from loscar_cli import options
+from loscar_cli.main import build_parser
 from loscar_core import errors
 from loscar_core.errors import LoscarError, all_errors
-from loscar_deploy.cli.main import build_parser
-from loscar_deploy.common import options
 
 UNITS = Path(__file__).resolve().parent.parent.parent / "deploy" / "systemd"
 SUPPORT = Path(__file__).resolve().parent.parent / "support"

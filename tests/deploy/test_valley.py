@@ -11,9 +11,9 @@ import torch
 from safetensors.numpy import save_file
 from torch import Tensor, nn
 
+from loscar_cli.main import main
 from loscar_core.errors import ConfigError, DataMissingError
-from loscar_deploy.cli.main import main
-from loscar_deploy.lab.valley import Landscape, draw
+from loscar_lab.sharpness import Landscape, draw
 from loscar_worker.tasks.base import ArrayDataset, Task
 
 

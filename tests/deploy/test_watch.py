@@ -13,11 +13,8 @@ from on_screen import Terminal
 from processes import Processes, status_of, wait_until
 from rich.console import Console
 
-from loscar_core.protocol.messages import Reason
-from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
-from loscar_deploy.common import streams  # noqa: F401  # registers "plainly"
-from loscar_deploy.run.status import _print_details
-from loscar_deploy.watch.dashboard.history import (
+from loscar_cli import stdio  # noqa: F401  # registers "plainly"
+from loscar_cli.monitor.dashboard.history import (
     LANE_LOOKS,
     MOST_EVENTS,
     MOST_MEMBERS,
@@ -25,9 +22,12 @@ from loscar_deploy.watch.dashboard.history import (
     MOST_TRACES,
     History,
 )
-from loscar_deploy.watch.table import status_table
-from loscar_deploy.watch.watch import LEGEND, view
-from loscar_deploy.watch.words import COLUMNS, REASONS
+from loscar_cli.monitor.progress_table import status_table
+from loscar_cli.monitor.status_printer import _print_details
+from loscar_cli.monitor.status_text import COLUMNS, REASONS
+from loscar_cli.monitor.terminal import LEGEND, view
+from loscar_core.protocol.messages import Reason
+from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity
 

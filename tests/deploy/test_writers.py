@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from processes import Processes
 
+from loscar_cli.main import main
+from loscar_cli.monitor.trackers import Writers, scalars_of
 from loscar_core.server.status import MemberStatus, RunStatus
-from loscar_deploy.cli.main import main
-from loscar_deploy.run.writers import Writers, scalars_of
 
 SUPPORT = Path(__file__).parents[1] / "support"
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]

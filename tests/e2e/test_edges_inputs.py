@@ -19,12 +19,12 @@ from certificates import make_certificates
 from processes import DEADLINE_S, Processes, Server, status_of
 
 import loscar
+from loscar_cli.main import build_parser, main
+from loscar_cli.run_dir.reader import NO_RUN_FOLDER
+from loscar_cli.run_dir.writer import RunFolder
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import machine as worker_engine
-from loscar_deploy.cli.main import build_parser, main
-from loscar_deploy.run.data import NO_RUN_FOLDER
-from loscar_deploy.run.folder import RunFolder
 from loscar_worker.tasks import load_task
 
 SUPPORT = Path(__file__).parents[1] / "support"
@@ -415,7 +415,7 @@ def test_certificates_that_do_not_fit(refused: Refused, processes: Processes, tm
 def test_standard_output_that_cannot_be_written(processes: Processes) -> None:
     """Closed from the start, full, or closed by its reader: never a traceback."""
     server = processes.server()
-    command = [sys.executable, "-m", "loscar_deploy", "status", "--server", server.address]
+    command = [sys.executable, "-m", "loscar_cli", "status", "--server", server.address]
 
     def status(redirection: str, *options: str) -> tuple[int, str]:
         shell = ["sh", "-c", f'exec "$@" {redirection}', "sh", *command, *options]

@@ -13,7 +13,7 @@ import torch
 from processes import Processes
 from torch import Tensor
 
-from loscar_deploy.cli.main import build_parser
+from loscar_cli.main import build_parser
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -23,9 +23,9 @@ from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
 
 import loscar
+from loscar_cli.main import main
+from loscar_cli.tls.certificates import make_identity
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError, StopDeniedError, TicketError
-from loscar_deploy.cli.main import main
-from loscar_deploy.common.certs import make_identity
 from loscar_proto.rpc import channel
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity, parse_server

@@ -62,7 +62,7 @@ def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_pa
     state, folder = tmp_path / "w.state", tmp_path / "run"
     server = processes.server("--min-workers", "1", "--density", "0.5")
     common = {"cwd": SUPPORT, "stdin": subprocess.DEVNULL, "stdout": unread, "stderr": unread}
-    loscar = [sys.executable, "-m", "loscar_deploy"]
+    loscar = [sys.executable, "-m", "loscar_cli"]
     worker = subprocess.Popen(
         [
             *loscar,

@@ -30,7 +30,7 @@ def test_both_workers_save_one_model(name: str, processes: Processes, tmp_path: 
     for worker in ("first", "second"):
         (tmp_path / worker).mkdir()
         command, join = [str(script), str(tmp_path / worker)], {"LOSCAR_JOIN": server.address}
-        attached = ("-m", "loscar_deploy", "worker", "--connect-timeout", "200s", "--", sys.executable)
+        attached = ("-m", "loscar_cli", "worker", "--connect-timeout", "200s", "--", sys.executable)
         started.append(processes.python(*(() if joins_itself else attached), *command, cwd=tmp_path / worker, **join))
     assert [worker.wait(WAIT_S) for worker in started] == [0, 0], started[0].err + started[1].err
     first, second = (re.findall("^saved .*", worker.out, re.MULTILINE) for worker in started)

@@ -20,7 +20,7 @@ PAUSED = 128 + signal.SIGTERM
 GATED = """
 import os, sys, time
 from pathlib import Path
-from loscar_deploy.cli.main import main
+from loscar_cli.main import main
 from loscar_server.checkpoint import Checkpoints
 
 gate, write = Path(os.environ["GATE"]), Checkpoints.write

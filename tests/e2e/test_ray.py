@@ -22,9 +22,9 @@ import psutil
 import pytest
 from processes import Process, Processes, alive, descendants, wait_until
 
+from loscar_cli.main import build_parser, main
+from loscar_cli.ray_options import ray_options, worker_resources
 from loscar_core.errors import UnknownTaskError
-from loscar_deploy.cli.main import build_parser, main
-from loscar_deploy.run.ray_options import ray_options, worker_resources
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
 SECRET = "a-token-that-is-found-nowhere"

@@ -17,8 +17,8 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import loscar
+from loscar_cli.main import main
 from loscar_core.errors import ConfigError, WrongModelError
-from loscar_deploy.cli.main import main
 from loscar_server.checkpoint import most_redundant, read
 
 pytestmark = pytest.mark.timeout(120)

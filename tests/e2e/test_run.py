@@ -25,15 +25,15 @@ from processes import DEADLINE_S, Process, Processes, alive, descendants, kill_t
 from safetensors.numpy import load_file
 
 import loscar
-import loscar_deploy
+import loscar_cli
+from loscar_cli.main import main
+from loscar_cli.run_dir.reader import load_run
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, count_for, selection_size
-from loscar_deploy.cli.main import main
-from loscar_deploy.run.data import load_run
 from loscar_worker.tasks import load_task
 
 SUPPORT = Path(__file__).parents[1] / "support"
-SCHEMA = Path(loscar_deploy.__file__).parent / "schemas" / "summary.schema.json"
+SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (
     "task method merge workers density selection overlap_steps local_steps wire_dtype seed term first_round rounds "
     "final steps wall_seconds loss accuracy target_loss seconds_to_target bytes_up bytes_down bytes_wire_up "
@@ -264,7 +264,7 @@ class Terminal:
         self._master, slave = pty.openpty()
         environment = dict(os.environ, TERM="xterm", COLUMNS="140", LINES="40", OMP_NUM_THREADS="1")
         self.popen = subprocess.Popen(
-            [sys.executable, str(SUPPORT / "on_terminal.py"), sys.executable, "-m", "loscar_deploy", *arguments],
+            [sys.executable, str(SUPPORT / "on_terminal.py"), sys.executable, "-m", "loscar_cli", *arguments],
             stdin=slave,
             stdout=slave,
             stderr=slave,

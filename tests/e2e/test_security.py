@@ -21,8 +21,8 @@ from pages import ROOT, shown_commands
 from processes import DEADLINE_S, Processes, Server, wait_until
 
 import loscar
+from loscar_cli.main import main
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
-from loscar_deploy.cli.main import main
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc import channel as transport
 from loscar_proto.rpc.admin_client import Client

@@ -19,8 +19,8 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_deploy.links.spec import parse_links
-from loscar_deploy.simulate.command import Simulation, SimulationPlan, SimulationResult, summary_of
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summary_of
+from loscar_netem.link_spec import parse_links
 from loscar_worker.round_record import RoundRecord
 from loscar_worker.tasks import ArrayDataset, load_task
 
@@ -54,7 +54,7 @@ def _consensus(result: SimulationResult) -> bytes:
 )
 def test_the_same_bits_as_real_processes(tmp_path: Path, dtype: ValueType, selection: SelectionKind) -> None:
     out = tmp_path / "run"
-    command = [sys.executable, "-m", "loscar_deploy", "run", "--output", str(out), "--json", "--workers", "3"]
+    command = [sys.executable, "-m", "loscar_cli", "run", "--output", str(out), "--json", "--workers", "3"]
     command += ["--rounds", "6", "--density", "0.1", "--local-steps", "3", "--overlap-steps", "2", "--link", "none"]
     command += ["--selection", selection.value]
     command += ["--wire-dtype", dtype.value, "--step-time", "5ms", "--slowdown", "1,1,2"]

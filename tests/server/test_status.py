@@ -9,12 +9,12 @@ import pytest
 from desk import Desk
 from rich.console import Console
 
+from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.progress_table import status_table
+from loscar_cli.monitor.trackers import scalars_of
 from loscar_core.errors import MalformedError
 from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
 from loscar_core.server.status import MemberStatus, RunStatus, status_of
-from loscar_deploy.run.writers import scalars_of
-from loscar_deploy.watch.dashboard.history import History
-from loscar_deploy.watch.table import status_table
 from loscar_proto.convert.status_json import from_json, to_json
 
 

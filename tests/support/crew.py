@@ -20,8 +20,8 @@ from processes import wait_until
 
 import loscar
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_deploy.links.link import LinkProxy
-from loscar_deploy.links.spec import LinkSpec
+from loscar_netem.link_spec import LinkSpec
+from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.channel import parse_address
 from loscar_worker.tasks.models import mlp
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass
 
-from loscar_deploy.cli.main import main
+from loscar_cli.main import main
 from loscar_proto.rpc import channel
 from loscar_server import config
 

@@ -41,7 +41,7 @@ class Terminal:
         fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", *self._size, 0, 0))
         environment = {k: v for k, v in os.environ.items() if k not in ("COLUMNS", "LINES", "NO_COLOR")}
         self._popen = subprocess.Popen(
-            [sys.executable, "-m", "loscar_deploy", *self._arguments],
+            [sys.executable, "-m", "loscar_cli", *self._arguments],
             stdin=slave,
             stdout=slave,
             stderr=slave,

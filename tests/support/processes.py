@@ -71,7 +71,7 @@ class Process:
         self._out, self._err = log.with_suffix(".out"), log.with_suffix(".err")
         self.arguments = list(arguments)
         self.popen: subprocess.Popen[bytes] | Command
-        if arguments[1:3] == ["-m", "loscar_deploy"]:
+        if arguments[1:3] == ["-m", "loscar_cli"]:
             self._out.touch()
             self._err.touch()
             self.popen = Command(arguments[3:], self._out, self._err, cwd, environment)
@@ -160,7 +160,7 @@ class Processes:
 
     def loscar(self, *arguments: str, cwd: Path | None = None, **environment: str) -> Process:
         """`loscar ARGUMENTS`."""
-        return self._start(Process, [sys.executable, "-m", "loscar_deploy", *arguments], cwd, environment)
+        return self._start(Process, [sys.executable, "-m", "loscar_cli", *arguments], cwd, environment)
 
     def line(self, text: str, cwd: Path | None = None, **environment: str) -> Process:
         """A command line, as people enter it; `loscar`, `python` and `make` are those of this environment."""
@@ -174,7 +174,7 @@ class Processes:
         *flags: str,
         listen: str = "127.0.0.1:0",
         wait: bool = True,
-        program: Sequence[str] = ("-m", "loscar_deploy"),
+        program: Sequence[str] = ("-m", "loscar_cli"),
     ) -> Server:
         """A `loscar server` on a free port; `program` is what runs the command line."""
         arguments = ["server", "--listen", listen, "--json", *flags]

@@ -26,8 +26,8 @@ from typing import Any, NoReturn
 
 MODULES = (
     *("loscar_worker.app", "loscar_worker.metrics", "loscar_worker.mixvr", "loscar_worker.tasks.registry"),
-    *("loscar_server.process", "loscar_server.metrics", "loscar_deploy.run.run", "loscar_deploy.run.status"),
-    *("loscar_deploy.watch.dashboard.app", "loscar_deploy.watch.metrics_endpoint", "torch.optim", "uvloop"),
+    *("loscar_server.process", "loscar_server.metrics", "loscar_cli.launch.local", "loscar_cli.monitor.status_printer"),
+    *("loscar_cli.monitor.dashboard.app", "loscar_cli.monitor.prometheus", "torch.optim", "uvloop"),
 )
 
 
@@ -91,7 +91,7 @@ def become(request: dict[str, Any]) -> NoReturn:
     os.chdir(request["cwd"])
     sys.path[0:1] = [request["cwd"], *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     sys.argv = ["loscar", *request["arguments"]]
-    from loscar_deploy.cli.entry import main
+    from loscar_cli.entry import main
 
     try:
         code = main()

@@ -6,8 +6,8 @@ import json
 from itertools import pairwise
 from pathlib import Path
 
+from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.server.status import RunStatus
-from loscar_deploy.run.folder import RunFolder
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, previous_log, rotate_if_large
 from loscar_server.event_log import EventLog, read_events

@@ -13,9 +13,9 @@ from cryptography import x509
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from loscar_cli.tls.certificates import make_identity
+from loscar_cli.tls.join_urls import how_to_join
 from loscar_core.errors import AuthenticationError, ConfigError, TicketError
-from loscar_deploy.common.certs import make_identity
-from loscar_deploy.common.invitation import how_to_join
 from loscar_proto.rpc.channel import DEFAULT_SERVER, call_metadata, check_token, parse_server, parse_servers
 from loscar_proto.rpc.join_url import Issuer, Ticket, fingerprint_of, token_of
 

@@ -21,9 +21,9 @@ from loscar_core.protocol.history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import Corrected, Moved
 from loscar_core.worker.machine import WorkerEngine
-from loscar_deploy.links.spec import LinkSpec
-from loscar_deploy.simulate.command import Simulation
-from loscar_deploy.simulate.simulation import SimulationPlan
+from loscar_lab.simulator.result import SimulationPlan
+from loscar_lab.simulator.simulator import Simulation
+from loscar_netem.link_spec import LinkSpec
 from loscar_worker.mixvr import MixVrOptimizer
 from loscar_worker.model import ModelView
 from loscar_worker.simulated import SimulatedSession

@@ -98,7 +98,7 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
 def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> None:
     import peft
 
-    from loscar_deploy.run.pretrained import save_pretrained
+    from loscar_cli.export.huggingface import save_pretrained
     from loscar_worker.integrations.peft import freeze_a
 
     adapter: Any
@@ -171,7 +171,7 @@ def test_adapters_within_a_sentence_transformer(tmp_path: Path) -> None:
     import peft
     from safetensors.torch import load_file, save_file
 
-    from loscar_deploy.run.pretrained import save_pretrained
+    from loscar_cli.export.huggingface import save_pretrained
 
     body = peft.inject_adapter_in_model(peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True), base())
     ours = {
@@ -193,7 +193,7 @@ def test_a_sentence_transformer_of_another_size_is_refused(tmp_path: Path) -> No
     """Its further layers would keep their old weights."""
     from safetensors.torch import load_file, save_file
 
-    from loscar_deploy.run.pretrained import save_pretrained
+    from loscar_cli.export.huggingface import save_pretrained
 
     body = base()
     view = ModelView(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))

@@ -19,8 +19,8 @@ import loscar
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.worker.machine import WorkerEngine
-from loscar_deploy.links.spec import parse_links
-from loscar_deploy.simulate.command import Simulation, SimulationPlan
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan
+from loscar_netem.link_spec import parse_links
 from loscar_worker.model import ModelView
 from loscar_worker.tasks import load_task
 from loscar_worker.training_log import TrainingLog

@@ -685,7 +685,7 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", ["loscar_worker", "loscar_deploy.cli.main"])
+@pytest.mark.parametrize("first", ["loscar_worker", "loscar_cli.main"])
 def test_grpc_is_told_about_forks_before_it_is_imported(processes: Processes, first: str) -> None:
     script = textwrap.dedent(
         f"""

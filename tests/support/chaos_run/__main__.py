@@ -9,11 +9,11 @@ import uvloop
 
 from chaos_run.options import ChaosOptions
 from chaos_run.verdict import execute, print_verdict
+from loscar_cli import log_format
+from loscar_cli import options as o
+from loscar_cli.strict_json import print_json
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import RunConfig
-from loscar_deploy.common import logs
-from loscar_deploy.common import options as o
-from loscar_deploy.common.strict_json import print_json
 
 SETTINGS = ("density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
 """Fields of `RunConfig` that the command line can set. The others keep their defaults."""
@@ -27,12 +27,12 @@ def main() -> int:
     o.add_json(parser)
     o.add(parser.add_argument_group("the run"), RunConfig, *SETTINGS)
     args = parser.parse_args()
-    logs.configure(args.log_level, "text")
+    log_format.configure(args.log_level, "text")
     try:
         config = RunConfig(**o.read(RunConfig, args, *SETTINGS))
         verdict = uvloop.run(execute(ChaosOptions(**o.read(ChaosOptions, args), config=config)))
     except LoscarError as error:
-        logs.say(error)
+        log_format.say(error)
         return error.exit_code
     if args.json:
         print_json(verdict)

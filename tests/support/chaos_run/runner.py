@@ -19,12 +19,12 @@ import psutil
 
 from chaos_run.faults import LEASE_S, Fault, killable_workers
 from chaos_run.options import ChaosOptions
+from loscar_cli.launch.processes import Child, Children
+from loscar_cli.options import written
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
-from loscar_deploy.common.options import written
-from loscar_deploy.links.link import LinkProxy
-from loscar_deploy.links.spec import LinkSpec
-from loscar_deploy.run.children import Child, Children
+from loscar_netem.link_spec import LinkSpec
+from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity
 
@@ -177,7 +177,7 @@ class ChaosRun:
             }
             if process.starts % 2 == 0:
                 settings |= {"checkpoint_dir": str(folder / "checkpoints"), "checkpoint_every": "1s", "resume": True}
-            return "loscar_deploy server", settings
+            return "loscar_cli server", settings
         slot = self.workers.index(process)
         host, port = self._links[slot].address
         settings = {

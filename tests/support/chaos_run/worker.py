@@ -11,11 +11,11 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from chaos_run.audit_log import AuditLog
+from loscar_cli import log_format
+from loscar_cli import options as o
+from loscar_cli.launch.processes import exit_with_parent
+from loscar_cli.options import with_file
 from loscar_core.errors import LoscarError
-from loscar_deploy.common import logs
-from loscar_deploy.common import options as o
-from loscar_deploy.common.options import with_file
-from loscar_deploy.run.children import exit_with_parent
 from loscar_worker.app import run_worker
 from loscar_worker.options import WorkerOptions
 from loscar_worker.session import Session
@@ -44,14 +44,14 @@ def main() -> int:
     o.add(parser, WorkerOptions)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--exit-with-parent", action="store_true")
-    logs.configure("info", logs.wanted())
+    log_format.configure("info", log_format.wanted())
     try:
         args = parser.parse_args(with_file(["worker", *sys.argv[1:]])[1:])
         if args.exit_with_parent:
             exit_with_parent()
         return run(WorkerOptions(**o.read(WorkerOptions, args)), args.folder)
     except LoscarError as error:
-        logs.say(error)
+        log_format.say(error)
         return error.exit_code
 
 

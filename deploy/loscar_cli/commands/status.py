@@ -1,0 +1,40 @@
+"""`loscar status`: shows the status of a run, once or until it is over."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+
+from loscar_cli import options as o
+from loscar_cli.commands import quiet_grpc
+from loscar_core.errors import ConfigError
+
+
+def declare(parser: ArgumentParser) -> None:
+    parser.add_argument("--server", metavar="HOST:PORT", help=f"which one (default: LOSCAR_JOIN, else {o.SERVER})")
+    parser.add_argument("--watch", action="store_true", help="keep showing it")
+    o.add_json(parser)
+    o.add_writers(parser)
+    parser.add_argument(
+        "--output", metavar="DIR", type=Path, help="where the writers write (default: runs/ and the run's id)"
+    )
+    o.add_client(parser)
+
+
+def run(args: Namespace) -> int:
+    quiet_grpc()
+    import uvloop
+
+    from loscar_cli.monitor.status_printer import show_status
+    from loscar_cli.monitor.trackers import check as check_writers
+
+    if not args.watch and (args.report_to or args.output is not None):
+        raise ConfigError("--report-to and --output need --watch: a single look makes no curve")
+    if args.output is not None and not args.report_to:
+        raise ConfigError("--output is for the files of --report-to: give one")
+    writers = args.report_to or ()
+    check_writers(writers)
+    security = o.client_security(args)
+    return uvloop.run(
+        show_status(args.server, security, as_json=args.json, watch=args.watch, writers=writers, out=args.output)
+    )

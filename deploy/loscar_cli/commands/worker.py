@@ -1,0 +1,158 @@
+"""`loscar worker`: runs one worker, with a built-in task, your own, or a command that trains."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from pathlib import Path
+from typing import Any
+
+from loscar_cli import log_format
+from loscar_cli import options as o
+from loscar_cli.commands import download, quiet_grpc
+from loscar_cli.extras import require_torch
+from loscar_cli.interrupts import ended_at_once
+from loscar_cli.stdio import lenient
+from loscar_core.errors import ConfigError
+from loscar_worker.options import WorkerOptions, parse_metadata
+
+log = logging.getLogger("loscar")
+
+
+OF_COMMANDS = (
+    *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
+    *("connect_timeout", "server_timeout", "server", "metadata"),
+)
+"""Options that concern a command's worker, too."""
+
+
+def declare(parser: ArgumentParser) -> None:
+    text = "what to run instead of a task: whatever its PyTorch optimizer trains joins the run"
+    parser.add_argument("command", nargs="*", default=[], type=_word, metavar="-- COMMAND", help=text)
+    o.add(parser, WorkerOptions, without=(*o.TASK, "batch_size"))
+    parser.add_argument("--run-name", metavar="NAME", help="insist on this run")
+    text = "all machines have the same data, and each trains its share of what COMMAND's DataLoader shuffles"
+    parser.add_argument("--split-data", action="store_true", help=text)
+    text = "end COMMAND when the run is over: for training that reads no DataLoader, and would go on in vain"
+    parser.add_argument("--exit-on-finish", action="store_true", help=text)
+    text = "write --result and --rounds-log into this run folder, for `loscar report`"
+    parser.add_argument("--output", metavar="DIR", type=Path, help=text)
+    o.add_metrics(parser)
+    o.add_task(parser)
+    o.add_client(parser)
+
+
+def _word(text: str) -> str:
+    if text.startswith("loscar://"):
+        raise ArgumentTypeError("a ticket comes after --join")
+    return text
+
+
+def run(args: Namespace) -> int:
+    if args.command:
+        return run_command(args)
+    for name in ("split_data", "exit_on_finish"):
+        if getattr(args, name):
+            raise ConfigError(f"--{name.replace('_', '-')} concerns a command, not LOSCAR's own tasks")
+    log_format.know(role="worker")
+    sys.stdout = lenient(sys.stdout)
+    with ended_at_once():
+        require_torch()
+        quiet_grpc()
+        from loscar_cli.monitor.prometheus import metrics_at
+        from loscar_cli.run_dir.writer import RunFolder
+        from loscar_core.protocol.config import run_id_bytes
+        from loscar_proto.formats.model_file import run_ended_with
+        from loscar_worker.app import run_worker
+        from loscar_worker.joining import default_name
+        from loscar_worker.session import Session
+
+    if args.download:
+        download(args)
+    values = o.read(WorkerOptions, args)
+    values["name"] = values["name"] or default_name()
+    # Started again after the run's end, it has nothing to add to a folder that is complete.
+    ended = values["save_model"] is not None and run_ended_with(values["save_model"])
+    if args.output is not None and not (ended and RunFolder.is_complete(args.output)):
+        folder = RunFolder(args.output, goes_on=True)
+        if not folder.config.exists():  # the server's, on the same machine
+            folder.write_options(args)
+        values["result"] = values["result"] or folder.worker_result(values["name"])
+        values["rounds_log"] = values["rounds_log"] or folder.worker_rounds(values["name"])
+    security = {name: getattr(args, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
+    run_id = run_id_bytes(args.run_name) if o.given("--run-name", args.run_name) else b""
+    worker = WorkerOptions(**values, **security, token=o.token(args), run_id=run_id)
+    if worker.name is not None:
+        log_format.know(worker=worker.name)
+    if run_id:
+        log_format.know(run=args.run_name, run_id=run_id.hex())
+
+    def joined(session: Session) -> None:
+        log_format.know(worker=session.name, run=session.run_name, run_id=session.run_id)
+
+    with metrics_at(o.given("--metrics", args.metrics)) as endpoint:
+        metrics = None
+        if endpoint is not None:
+            from loscar_worker.metrics import WorkerMetrics
+
+            metrics = WorkerMetrics()
+            endpoint.serve(metrics)
+            log.info("metrics at http://%s/metrics", endpoint.address)
+        return run_worker(worker, metrics, joined)
+
+
+def run_command(args: Namespace) -> int:
+    """Run a command whose training joins; returns its exit status.
+
+    Raises:
+        ConfigError: an option does not go with a command, which cannot be started, or nothing joined.
+    """
+    require_torch()
+    from loscar_proto.system.signals import EndSignals
+    from loscar_worker import startup
+    from loscar_worker.attaching import VARIABLE, nothing_joined
+
+    others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
+    if only := sorted((o.chosen(WorkerOptions, args).keys() | others) - {*OF_COMMANDS}):
+        raise ConfigError(f"--{only[0].replace('_', '-')} concerns LOSCAR's own tasks, not a command")
+    options: dict[str, Any] = o.read(WorkerOptions, args, *OF_COMMANDS)
+    servers = options.pop("servers")
+    options["metadata"] = parse_metadata(options["metadata"])
+    options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
+    with tempfile.TemporaryDirectory(prefix="loscar-") as folder:
+        joined = Path(folder) / "joined"
+        told = {
+            "options": {**options, "insecure": args.insecure, "run_name": o.given("--run-name", args.run_name)},
+            "split_data": args.split_data,
+            "exit_on_finish": args.exit_on_finish,
+            "joined": str(joined),
+            "log_level": args.log_level,
+        }
+        places = [*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]
+        environment = {**os.environ, VARIABLE: json.dumps(told), "PYTHONPATH": os.pathsep.join(places)}
+        environment |= {
+            "GRPC_ENABLE_FORK_SUPPORT": "0",
+            "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", o.SERVER),
+        }
+        if (token := o.token(args)) is not None:
+            environment["LOSCAR_TOKEN"] = token
+        try:
+            process = subprocess.Popen(args.command, env=environment)
+        except OSError as error:
+            raise ConfigError(f"{args.command[0]}: {error.strerror}") from None
+
+        def pass_on(number: signal.Signals, _: bool) -> None:
+            if number != signal.SIGINT:  # a terminal sends that to both
+                process.send_signal(number)
+
+        with EndSignals(pass_on):
+            status = process.wait()
+        if status == 0 and not joined.exists():
+            raise nothing_joined()
+    return 128 - status if status < 0 else status

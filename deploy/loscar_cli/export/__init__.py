@@ -1,0 +1,1 @@
+"""Downloads a server's global model and saves it in other libraries' formats."""

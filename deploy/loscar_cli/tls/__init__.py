@@ -1,0 +1,1 @@
+"""The server's own certificate and the join URLs that refer to it."""

@@ -1,1 +1,0 @@
-"""What the other rooms need: units, options, logs, certificates and tickets."""

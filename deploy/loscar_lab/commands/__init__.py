@@ -1,0 +1,1 @@
+"""The lab's subcommands of `loscar`."""

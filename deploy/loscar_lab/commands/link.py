@@ -1,0 +1,21 @@
+"""`loscar link`: runs a link emulator."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+
+from loscar_cli import options as o
+
+
+def declare(parser: ArgumentParser) -> None:
+    parser.add_argument("spec", metavar="SPEC", nargs="?", default="wan", help="a preset or rtt=…,jitter=…,rate=…")
+    parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="where it takes connections")
+    parser.add_argument("--to", metavar="HOST:PORT", required=True, help="where it passes them on to")
+    parser.set_defaults(log_format=None)
+    parser.add_argument("--seed", metavar="N", default="0", help="seeds jitter and losses")
+
+
+def run(args: Namespace) -> int:
+    from loscar_lab.link_process import main
+
+    return main(args.listen, args.to, args.spec, o.whole("--seed", args.seed))

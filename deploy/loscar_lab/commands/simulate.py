@@ -1,0 +1,96 @@
+"""`loscar simulate`: simulates a run under a virtual clock, in one process."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from loscar_cli import options as o
+from loscar_cli.commands import download
+from loscar_cli.emulated_machines import machines_of
+from loscar_cli.extras import require_torch
+from loscar_cli.interrupts import ended_at_once
+from loscar_cli.strict_json import print_json
+
+if TYPE_CHECKING:
+    from loscar_lab.simulator.result import SimulationPlan
+    from loscar_worker.tasks import Task
+
+
+def declare(parser: ArgumentParser) -> None:
+    parser.add_argument("--churn", metavar="P", default="0", help="share of the workers that die at once, now and then")
+    parser.add_argument("--churn-every", metavar="TIME", default="10s", help="how often")
+    parser.add_argument("--downtime", metavar="TIME", default="5s", help="they come back after so long, as new ones")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder")
+    o.add_json(parser, "print the summary as JSON")
+    o.add_machines(parser)
+    o.add_task(parser, many=True)
+    o.add_run(parser, "shard")
+
+
+def run(args: Namespace) -> int:
+    with ended_at_once():
+        require_torch()
+        from loscar_cli.run_dir.summary import quality
+        from loscar_lab.simulator.simulator import execute
+
+    plan = simulation_plan(args)
+    summary = execute(plan, args)
+    if args.json:
+        print_json(summary)
+        return 0
+    for e in summary["evaluations"]:
+        print(f"{e['time']:8.1f} s  round {e['round']}  {quality(e)}")
+    print(
+        f"consensus {quality(summary)}\n"
+        f"after {summary['rounds']} rounds in {summary['virtual_seconds']:.1f} virtual seconds; "
+        f"no worker waited more than {max(summary['idle_fraction']):.1%} of that time"
+    )
+    if summary["steps_together"]:
+        print("the workers' steps were computed together: other bits than with real processes, by rounding only")
+    if plan.target_loss is not None and summary["seconds_to_target"] is None:
+        print(f"target loss {plan.target_loss:g} NOT reached")
+    if args.output is not None:
+        print(f"the run folder is {args.output}")
+    return 0
+
+
+def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan:
+    """What to simulate, with its task loaded unless it is given; one thread from here on.
+
+    Raises:
+        ConfigError: a wrong value, an unknown task, or data that are not there.
+    """
+    from loscar_worker.options import WorkerOptions
+
+    machines = machines_of(args)
+    config = o.run_config(args)
+    target_loss = o.target_loss(args)
+    worker = o.read(WorkerOptions, args, *o.TASK, "step_time")
+
+    import torch
+
+    from loscar_lab.simulator.result import SimulationPlan
+    from loscar_worker.tasks import load_task
+
+    torch.set_num_threads(1)
+    sizes = machines.batch_sizes
+    if task is None:
+        if args.download:
+            download(args)
+        task = load_task(args.task, args.data_dir, batch_size=None if sizes is None else sizes[0], lr=worker["lr"])
+    return SimulationPlan(
+        task,
+        config,
+        machines.count,
+        machines.links,
+        tuple(worker["step_time_s"] * factor for factor in machines.slowdown),
+        partition=args.partition,
+        target_loss=target_loss,
+        churn=o.number("--churn", args.churn),
+        churn_every_s=o.seconds("--churn-every", args.churn_every, positive=True),
+        downtime_s=o.seconds("--downtime", args.downtime),
+        batch_sizes=sizes,
+        devices=None if set(machines.devices) == {"cpu"} else machines.devices,
+    )

@@ -1,0 +1,1 @@
+"""`loscar compare`: runs several methods side by side."""

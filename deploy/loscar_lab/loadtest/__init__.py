@@ -1,0 +1,1 @@
+"""`loscar loadtest`: measures a server under many synthetic workers."""

@@ -1,0 +1,1 @@
+"""`loscar plan`: predicts the settings and the cost of a run."""

@@ -1,0 +1,1 @@
+"""`loscar report`: plots and HTML reports of finished runs."""

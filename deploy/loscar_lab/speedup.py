@@ -1,0 +1,84 @@
+"""Speedup over the fastest machine alone: measured from two runs, or expected from the benchmark."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from loscar_cli.run_dir.reader import Curve, RunData
+
+BENCHMARK_RANGES = (
+    (1.0, 1.0, 1.0),
+    (1.01, 0.95, 1.09),
+    (1.08, 0.65, 1.25),
+    (1.1, 0.65, 1.3),
+    (1.25, 0.85, 1.5),
+    (2.0, 1.3, 1.9),
+    (4.0, 1.8, 2.6),
+    (8.0, 2.0, 3.3),
+)
+"""Sum of a fleet's squared relative speeds, with bounds of the speedups that benchmarks/races/speedup.py has measured
+near it. The squares predict the speedup better than the total speed does. A test compares the bounds with the results.
+"""
+
+BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 350.0
+"""Steps between two averages of a coordinate: up to the first number the ranges apply, and at the second number
+benchmarks/races/real_sizes.py found no gain."""
+
+MIN_USEFUL_SPEEDUP = 1.1
+
+
+def expected_speedup(speeds: Sequence[float], sync_steps: float = 0.0) -> tuple[float, float]:
+    """Return the lowest and the highest speedup that the benchmark suggests for a fleet with equal data.
+
+    Args:
+        speeds: Steps per second of each machine, or any multiple of them.
+        sync_steps: Steps of the fastest machine between two averages of a coordinate.
+
+    Example:
+        >>> expected_speedup([5.0])
+        (1.0, 1.0)
+    """
+    totals, lows, highs = zip(*BENCHMARK_RANGES, strict=True)
+    total = sum(speed**2 for speed in speeds) / max(speeds) ** 2
+    # The gain falls linearly with the logarithm of the time between averages.
+    limits = np.log([BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS])
+    kept = np.interp(np.log(max(1.0, sync_steps)), limits, [1.0, 0.0])
+    low, high = (float(1 + kept * (np.interp(total, totals, ends) - 1)) for ends in (lows, highs))
+    return low, high
+
+
+def describe_expected(low: float, high: float) -> str:
+    """Return an expected speedup as a phrase for the user."""
+    if high < MIN_USEFUL_SPEEDUP:
+        return "none: the fastest machine alone would be about as fast"
+    return f"{low:.1f}× to {high:.1f}× over the fastest machine alone"
+
+
+def measured_speedup(run: RunData, alone: RunData, target_loss: float | None = None) -> float | None:
+    """Return the time that `alone` needs to reach a loss, divided by the time that `run` needs.
+
+    The loss is `target_loss` if both runs reach it, and otherwise the lowest loss that both reach.
+
+    Returns:
+        None if the runs have no comparable loss curves.
+    """
+    curve, baseline = run.curve(), alone.curve()
+    if curve is None or baseline is None or curve.what != baseline.what:
+        return None
+    level = max(min(curve.loss), min(baseline.loss))
+    if target_loss is not None:
+        level = max(level, target_loss)
+    run_s, alone_s = _seconds_to(curve, level), _seconds_to(baseline, level)
+    return alone_s / run_s if run_s > 0 else None
+
+
+def _seconds_to(curve: Curve, level: float) -> float:
+    """Return when the curve first falls to `level`, interpolated linearly. The curve must reach it."""
+    index = next(i for i, loss in enumerate(curve.loss) if loss <= level)
+    if index == 0:
+        return curve.seconds[0]
+    return float(
+        np.interp(level, [curve.loss[index], curve.loss[index - 1]], [curve.seconds[index], curve.seconds[index - 1]])
+    )
