@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from loscar.tasks.base import Evaluation, Task
+from loscar.tasks.partition import Batches, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, Reason
 from loscar_core.server.effects import Notice, ServerEffect
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
-from loscar_worker.tasks.base import Evaluation, Task
-from loscar_worker.tasks.partition import Batches, partition
 
 
 @dataclass(frozen=True, slots=True)

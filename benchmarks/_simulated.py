@@ -16,6 +16,8 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
+from loscar._torch.flat_model import ModelView
+from loscar.tasks import Task, load_task
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods import parse_method, settle
 from loscar_core.methods.merge import MergeKind
@@ -23,8 +25,6 @@ from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_netem.link_spec import LinkSpec
-from loscar_worker.model import ModelView
-from loscar_worker.tasks import Task, load_task
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 import loscar
-from loscar_worker.tasks import load_task
+from loscar.tasks import load_task
 
 ACCUMULATE = 2  # batches for one optimizer step
 

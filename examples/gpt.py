@@ -13,7 +13,7 @@ import torch
 from torch.nn import functional
 
 import loscar
-from loscar_worker.tasks.models import Gpt
+from loscar.tasks.models import Gpt
 
 BATCH = 16
 

@@ -17,8 +17,8 @@ from transformers import (
     TrainingArguments,
 )
 
-from loscar_worker.integrations.huggingface import LoscarCallback
-from loscar_worker.integrations.peft import freeze_a
+from loscar.integrations.huggingface import LoscarCallback
+from loscar.integrations.peft import freeze_a
 
 CONTEXT = 64
 

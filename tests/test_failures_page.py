@@ -7,9 +7,9 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from loscar._sync.connection import COMEBACK
 from loscar_core.errors import all_errors
 from loscar_core.protocol.messages import Reason
-from loscar_worker.connection import COMEBACK
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "failures.md"
@@ -18,7 +18,7 @@ PACKAGES = (
     "loscar_core",
     "proto/loscar_proto",
     "server/loscar_server",
-    "worker/loscar_worker",
+    "worker/loscar",
     "deploy/loscar_cli",
     "deploy/loscar_lab",
 )

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
+from loscar.metrics import WorkerMetrics
 from loscar_cli.log_format import EXTRA, JsonLines
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numbers
 from loscar_server.metrics import OUTCOMES, ServerMetrics, _unit
-from loscar_worker.metrics import WorkerMetrics
 
 PAGE = (Path(__file__).parent.parent / "docs" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \|(.*?)\|(.+)\|$", re.MULTILINE)

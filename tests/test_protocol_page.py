@@ -8,6 +8,8 @@ import numpy as np
 import torch
 from pages import ROOT
 
+from loscar._sync.connection import may_retry
+from loscar._torch.flat_model import ModelView
 from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
@@ -19,8 +21,6 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import fingerprint_of, token_of
 from loscar_server.process import run_id_bytes
-from loscar_worker.connection import may_retry
-from loscar_worker.model import ModelView
 
 PAGE = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
 

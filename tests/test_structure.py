@@ -26,7 +26,6 @@ PACKAGES = {
     "loscar_proto": ROOT / "proto" / "loscar_proto",
     "loscar_server": ROOT / "server" / "loscar_server",
     "loscar": ROOT / "worker" / "loscar",
-    "loscar_worker": ROOT / "worker" / "loscar_worker",
     "loscar_cli": ROOT / "deploy" / "loscar_cli",
     "loscar_lab": ROOT / "deploy" / "loscar_lab",
     "loscar_netem": ROOT / "deploy" / "loscar_netem",

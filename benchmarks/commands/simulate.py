@@ -17,12 +17,12 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
+from loscar.tasks import load_task
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_netem.link_spec import parse_links
-from loscar_worker.tasks import load_task
 
 RATIO = 20
 CLOSE = 1e-4

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from benchmarks import _bench
+from loscar._runner.trainer import Trainer
 from loscar_lab.commands.simulate import declare, simulation_plan
 from loscar_lab.simulator.batched_steps import StepsTogether
 from loscar_lab.simulator.simulator import Simulation
-from loscar_worker.trainer import Trainer
 
 RATIO, MANY_S = 10, 120
 

@@ -20,8 +20,8 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
+from loscar.tasks.digits import Digits
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_worker.tasks.digits import Digits
 
 STEP_S, STEPS = 0.1, 300
 PACES: dict[str, tuple[str, dict[str, Any]]] = {

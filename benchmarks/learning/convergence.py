@@ -22,13 +22,13 @@ from typing import Any
 from torch import nn
 
 from benchmarks import _bench, _simulated
+from loscar.tasks import Task
+from loscar.tasks.base import ArrayDataset
+from loscar.tasks.cifar10 import Cifar10
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.report import plots
-from loscar_worker.tasks import Task
-from loscar_worker.tasks.base import ArrayDataset
-from loscar_worker.tasks.cifar10 import Cifar10
 
 WORKERS, LOCAL, OVERLAP, BATCH, DENSITY, PARTITION = 4, 1, 1, 32, 0.05, "dirichlet:0.3"
 POINTS = 25

@@ -26,11 +26,11 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import loscar
 from benchmarks import _bench, _simulated
+from loscar.tasks import Task, load_task
+from loscar.tasks.charlm import CharLm, WindowDataset
+from loscar.tasks.models import Gpt
 from loscar_core.compression.dtypes import RUN
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
-from loscar_worker.tasks import Task, load_task
-from loscar_worker.tasks.charlm import CharLm, WindowDataset
-from loscar_worker.tasks.models import Gpt
 
 WORKERS = [(1, 4), (2, 4), (4, 4), (8, 4), (8, 32)]
 """How many there are, and every how many steps each coordinate is averaged."""

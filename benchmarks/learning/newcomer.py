@@ -18,7 +18,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks import _bench, _simulated
 from benchmarks.learning.learning_rate import Text, gradients_of
-from loscar_worker.tasks import Task, load_task
+from loscar.tasks import Task, load_task
 
 HALF = 200
 EVERY = 4

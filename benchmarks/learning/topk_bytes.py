@@ -16,9 +16,9 @@ from typing import Any
 from torch import nn
 
 from benchmarks import _bench, _simulated
+from loscar.tasks.digits import Digits
+from loscar.tasks.models import mlp
 from loscar_core.compression.dtypes import ValueType, payload_size
-from loscar_worker.tasks.digits import Digits
-from loscar_worker.tasks.models import mlp
 
 WORKERS, ROUNDS, DENSITIES, TYPES = 4, 100, (0.01, 0.05), ("float32", "int4", "int2")
 HEADINGS = ["selection", "density", "values", "kB up a round", "kB down a round", "test loss", "test accuracy"]

@@ -42,7 +42,7 @@ while stream.recv_into(buffer):
 print(time.perf_counter() - started)
 """
 JOIN = """
-import sys, time, torch, loscar, loscar_worker.joining
+import sys, time, torch, loscar, loscar._join
 torch.set_num_threads(1)
 model = torch.nn.ParameterList([torch.randn(int(sys.argv[2]) // 4)])
 started = time.perf_counter()

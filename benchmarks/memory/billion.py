@@ -66,8 +66,8 @@ def train(address: str, layers: int, lora: bool) -> None:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     import loscar
+    from loscar import _join  # noqa: F401  its libraries do not count
     from loscar_proto.system.memory import keep_freed_memory
-    from loscar_worker import joining  # noqa: F401  its libraries do not count
 
     torch.set_num_threads(1)
     torch.manual_seed(0)

@@ -78,8 +78,8 @@ def worker(address: str, parameters: int, dtype: str, step_s: float) -> None:
     from torch import nn
 
     import loscar
+    from loscar import _join as joining  # noqa: F401  its libraries do not count
     from loscar_proto.system.memory import return_freed_memory
-    from loscar_worker import joining  # noqa: F401  its libraries do not count
 
     torch.set_num_threads(1)
     each = parameters // TENSORS

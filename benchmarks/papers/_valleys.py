@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from loscar_worker.tasks import load_task
-from loscar_worker.tasks.base import ArrayDataset, Batch, Evaluation, Task
+from loscar.tasks import load_task
+from loscar.tasks.base import ArrayDataset, Batch, Evaluation, Task
 
 DECAY_STEPS = int(os.environ.get("VALLEY_DECAY_STEPS", "0"))
 CURVATURE = float(os.environ.get("VALLEY_CURVATURE", "1"))

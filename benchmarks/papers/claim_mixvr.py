@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import _bench, _simulated
-from loscar_worker.tasks.base import ArrayDataset, Evaluation, Task
+from loscar.tasks.base import ArrayDataset, Evaluation, Task
 
 SAMPLES = 16_384
 WORKERS = (4, 16)

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from benchmarks import _bench, _simulated
+from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import NonFiniteError
-from loscar_worker.tasks.base import ArrayDataset, Task
 
 WORKERS, BATCH, SAMPLES = 4, 4, 32_000
 ROUNDS = (8, 32, 128)

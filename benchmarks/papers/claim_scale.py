@@ -14,12 +14,12 @@ from __future__ import annotations
 import sys
 
 from benchmarks import _bench, _simulated
+from loscar.tasks import Task
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_netem.link_spec import LinkSpec
-from loscar_worker.tasks import Task
 
 WORKERS = 1000
 

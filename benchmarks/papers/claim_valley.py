@@ -34,11 +34,11 @@ from scipy.stats import spearmanr
 from torch import Tensor, nn
 
 from benchmarks import _bench, _simulated
+from loscar._torch.flat_model import ModelView
+from loscar.tasks.base import ArrayDataset, Task
+from loscar.tasks.models import ResNet, mlp
+from loscar.tasks.partition import Batches, partition
 from loscar_lab.sharpness import Landscape, Vector
-from loscar_worker.model import ModelView
-from loscar_worker.tasks.base import ArrayDataset, Task
-from loscar_worker.tasks.models import ResNet, mlp
-from loscar_worker.tasks.partition import Batches, partition
 
 WORKERS, PERIOD = 4, 8
 ALPHA = 0.5

@@ -29,10 +29,10 @@ from torch.nn import functional
 from torch.nn.utils import parameters_to_vector
 
 from benchmarks import _bench, _simulated
+from loscar.tasks.base import ArrayDataset
+from loscar.tasks.partition import Batches, partition
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.selection.selectors import SelectionKind, select
-from loscar_worker.tasks.base import ArrayDataset
-from loscar_worker.tasks.partition import Batches, partition
 
 BATCH = 256
 MERGES = ("blocking", "overwrite", "delay-corrected")

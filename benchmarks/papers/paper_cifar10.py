@@ -18,8 +18,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import _bench, _simulated
 from benchmarks.papers.paper import BATCH, HEADINGS, MERGES, Setting, rows_of, run
-from loscar_worker.tasks.cifar10 import Cifar10
-from loscar_worker.tasks.partition import Batches
+from loscar.tasks.cifar10 import Cifar10
+from loscar.tasks.partition import Batches
 
 SETTINGS = [
     Setting(4, 6, {("accuracy", 24): (None, None, None)}, density=0.25, rounds=24),

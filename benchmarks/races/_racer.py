@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 import loscar
-from loscar_worker.tasks.models import Gpt
+from loscar.tasks.models import Gpt
 
 SYMBOLS = 96
 """The printable characters of ASCII, and the end of a line."""

@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from benchmarks import _bench
 from benchmarks.races._racer import BATCH, CONTEXT, LEAST_RATE, SYMBOLS, WARM_UP, loss_of, split, windows_of
 from benchmarks.races.gain import WINDOWS, symbols
+from loscar.tasks.models import Gpt
 from loscar_core.compression.dtypes import ValueType, decode_into, encode, payload_size
-from loscar_worker.tasks.models import Gpt
 
 SECONDS, STEP_S, WORKERS = 150.0, 0.2, 4
 

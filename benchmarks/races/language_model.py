@@ -43,16 +43,16 @@ from tokenizers import ByteLevelBPETokenizer, Tokenizer
 from torch import Tensor, nn
 
 from benchmarks import _bench
+from loscar._runner.trainer import Trainer
+from loscar.tasks import Task
+from loscar.tasks.base import Batch, Evaluation
+from loscar.tasks.charlm import CharLm, WindowDataset
+from loscar.tasks.models import Gpt
+from loscar.tasks.partition import Batches, partition
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.methods import LoscarSgd
 from loscar_netem.link_spec import LinkSpec, parse_links
 from loscar_proto.system.memory import keep_freed_memory
-from loscar_worker.tasks import Task
-from loscar_worker.tasks.base import Batch, Evaluation
-from loscar_worker.tasks.charlm import CharLm, WindowDataset
-from loscar_worker.tasks.models import Gpt
-from loscar_worker.tasks.partition import Batches, partition
-from loscar_worker.trainer import Trainer
 
 SIZES = {
     "small": {"vocabulary": 1024, "context": 64, "width": 128, "layers": 2, "heads": 4},

@@ -37,6 +37,8 @@ from benchmarks import _bench
 from benchmarks.races._racer import new_model
 from benchmarks.races.gain import reached_s
 from benchmarks.races.virtual_race import EVALUATED, Characters, Curve, simulated, steps_of
+from loscar._runner.trainer import Trainer
+from loscar.tasks.partition import Batches, partition
 from loscar_core.compression.dtypes import ValueType, decode_into, encode
 from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -44,8 +46,6 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.config import ServerLimits
 from loscar_lab.report import plots
 from loscar_netem.link_spec import LinkSpec, parse_links
-from loscar_worker.tasks.partition import Batches, partition
-from loscar_worker.trainer import Trainer
 
 STEP_S, SLOW = 0.2, 2
 WAYS = {

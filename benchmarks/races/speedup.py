@@ -46,13 +46,13 @@ from benchmarks._fleet import Fleet, FleetSimulation
 from benchmarks.races._racer import rate_at
 from benchmarks.races.real_sizes import sizes_of
 from benchmarks.races.virtual_race import Characters
+from loscar.tasks.base import ArrayDataset, Task
+from loscar.tasks.cifar10 import Cifar10
+from loscar.tasks.models import ResNet
+from loscar.tasks.partition import Batches, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_lab.report import plots
-from loscar_worker.tasks.base import ArrayDataset, Task
-from loscar_worker.tasks.cifar10 import Cifar10
-from loscar_worker.tasks.models import ResNet
-from loscar_worker.tasks.partition import Batches, partition
 
 STEP_S = 0.2
 LINK = "rtt=50ms,rate=100mbit"

@@ -27,12 +27,12 @@ from torch import nn
 from benchmarks import _bench
 from benchmarks.races._racer import new_model, rate_at, split, windows_of
 from benchmarks.races.gain import KEPT, race_parser, reached_s, symbols
+from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.protocol.config import RunConfig
 from loscar_core.units import read_duration
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.simulator import Simulation, SimulationResult
 from loscar_netem.link_spec import LinkSpec, parse_links
-from loscar_worker.tasks.base import ArrayDataset, Task
 
 BATCH = 4
 SAMPLES = 1 << 15

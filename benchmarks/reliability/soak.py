@@ -38,13 +38,13 @@ import uvloop
 
 from benchmarks import _bench
 from benchmarks.reliability._soak_echo import Echo
+from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.layout import Layout, Segment
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import Averaged, RoundOpen, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
-from loscar_worker.connection import Connection, ConnectionOptions
 
 MEMORY = 0.05
 LATENCY = 0.20

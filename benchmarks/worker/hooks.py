@@ -23,8 +23,8 @@ from torch import nn
 
 import loscar
 from benchmarks import _bench
-from loscar_worker.attaching import Attached
-from loscar_worker.steps import after_steps, before_steps
+from loscar._attach.attach import Attached
+from loscar._torch.optimizer_hooks import after_steps, before_steps
 
 TARGET = 1.05
 STEPS, TURNS = 100, 120

@@ -21,12 +21,12 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
+from loscar._sync.mailbox import ReadyUpdate
+from loscar._torch.flat_model import ModelView
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import Settled
-from loscar_worker.mailbox import ReadyUpdate
-from loscar_worker.model import ModelView
 
 DENSITIES = (0.001, 0.01, 0.05, 0.1)
 KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM)

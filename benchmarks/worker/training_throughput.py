@@ -107,8 +107,8 @@ def train(case: str, pairs: int, seconds: float) -> None:
     from torch import nn
 
     import loscar
+    from loscar._sync.event_loop import shared_loop
     from loscar_proto.system.memory import keep_freed_memory
-    from loscar_worker.loop import shared_loop
 
     keep_freed_memory()  # as with join(tune_allocator=True); the first segments are to be as quick as the later ones
     torch.set_num_threads(1)

@@ -16,8 +16,8 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any
 
+from loscar._sync.log_handler import LogLines
 from loscar_core.errors import ConfigError, LoscarError
-from loscar_worker.log_lines import LogLines
 
 FORMATS = ("auto", "text", "json")
 VARIABLE = "LOSCAR_LOG_FORMAT"

@@ -282,7 +282,7 @@ def add_timeouts(parser: ArgumentParser) -> None:
 
 def add_task(parser: ArgumentParser, *, many: bool = False) -> None:
     """The options of the task. `many`: there are several workers, whose batch sizes may differ."""
-    from loscar_worker.options import WorkerOptions
+    from loscar._runner.config import WorkerOptions
 
     group = parser.add_argument_group("the task")
     add(group, WorkerOptions, *TASK, *(() if many else ("batch_size",)))
@@ -320,7 +320,7 @@ def add_server_security(parser: ArgumentParser) -> None:
 
 def add_servers(parser: ArgumentParser) -> None:
     """The addresses of a run's servers."""
-    from loscar_worker.options import WorkerOptions
+    from loscar._runner.config import WorkerOptions
 
     add(parser, WorkerOptions, "server")
 

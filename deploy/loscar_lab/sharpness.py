@@ -19,11 +19,11 @@ from numpy.typing import NDArray
 from safetensors.numpy import load_file
 from torch import nn
 
+from loscar._torch.flat_model import ModelView
+from loscar.tasks.base import Task
 from loscar_cli.extras import require
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.errors import ConfigError, DataMissingError
-from loscar_worker.model import ModelView
-from loscar_worker.tasks.base import Task
 
 KAPPA = 2.0
 DOUBLINGS = 40

@@ -13,7 +13,7 @@ The run's rounds average x', which is the model; w and d are averaged after each
 overlaps: the estimator d belongs to the point x that it was computed at, and a delayed x̄ with the steps in flight added
 would be another point than the one whose gradient is in d.
 
-`loscar_worker.mixvr` has the optimizer.
+`loscar.optim.mixvr` has the optimizer.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ import numpy as np
 from book import Book, Node, is_newer
 from sim_worker import SimWorker, Stream
 
+from loscar._torch.flat_model import ModelView
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound
@@ -18,7 +19,6 @@ from loscar_core.server.aggregation.accumulator import ServerRound
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import MemberState
 from loscar_core.server.phases.handler import Phase
-from loscar_worker.model import ModelView
 
 
 @dataclass

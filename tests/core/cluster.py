@@ -22,6 +22,7 @@ from audit import Audit
 from book import Book, Taken
 from sim_worker import SimWorker, Stream, Vector
 
+from loscar._torch.flat_model import ModelView
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import LoscarError, WrongRoundError
 from loscar_core.protocol.checkpoint import SavedState
@@ -34,7 +35,6 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
 from loscar_server.event_log import line_of
-from loscar_worker.model import ModelView
 
 RUN = b"r" * 16
 

@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from benchmarks._fleet import Fleet, FleetSimulation
+from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import LoscarError, NonFiniteError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, Reason
 from loscar_core.server import effects as fx
-from loscar_worker.tasks.base import ArrayDataset, Task
 
 STEP_S = 0.1
 LINK = "rtt=300ms,rate=20mbit"

@@ -10,6 +10,8 @@ import pytest
 from chaos import DEFAULTS, Chaos
 from weather import DEATHS, Links
 
+from loscar._sync.communicator import LoopHalf
+from loscar._sync.mailbox import ReadyUpdate
 from loscar_core.protocol.history import Included, Lineage
 from loscar_core.protocol.messages import Answer, Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
@@ -32,8 +34,6 @@ from loscar_core.worker.contribution_log import Ledger, Record
 from loscar_core.worker.effects import Averaged, Moved, RoundOpen, Update, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action, Cycle
-from loscar_worker.loop_half import LoopHalf
-from loscar_worker.mailbox import ReadyUpdate
 
 KILLS = Chaos(cut=0.004, kill=0.0012, kills=6)
 BARELY = Chaos(cut=0.004, kill=0.05, kills=6, barely=True)

@@ -14,6 +14,8 @@ import torch
 from book import Taken
 from torch import nn
 
+from loscar._sync.model_sync import Hooks, TrainingHalf
+from loscar._torch.flat_model import ModelView
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.protocol.replica import Floats
@@ -21,9 +23,7 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import Record
 from loscar_core.worker.machine import WorkerEngine
-from loscar_worker.model import ModelView
-from loscar_worker.simulated import SimulatedSession
-from loscar_worker.training_half import Hooks, TrainingHalf
+from loscar_lab.simulator.worker import SimulatedSession
 
 
 @dataclass(eq=False)

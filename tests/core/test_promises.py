@@ -19,6 +19,11 @@ from rules import no_inclusion
 from torch.nn.utils import parameters_to_vector
 from weather import Weather
 
+from loscar._runner.trainer import Trainer
+from loscar._sync import model_sync
+from loscar._sync.communicator import LoopHalf
+from loscar.round_record import RoundRecord
+from loscar.tasks.partition import Batches, partition
 from loscar_cli import options
 from loscar_cli.main import build_parser
 from loscar_core.errors import LoscarError
@@ -33,11 +38,6 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Cycle
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
-from loscar_worker import training_half
-from loscar_worker.loop_half import LoopHalf
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.tasks.partition import Batches, partition
-from loscar_worker.trainer import Trainer
 
 Patch = pytest.MonkeyPatch
 MOST_SEEDS = 12
@@ -152,14 +152,14 @@ def a_loop_learns_what_it_learns_alone(seed: int) -> None:
 
 def overlap(patch: Patch) -> None:
     """Off: training goes on while averages travel."""
-    cycle_of = training_half.cycle_of
+    cycle_of = model_sync.cycle_of
 
     def blocking(*pace: Any) -> Cycle:
         cycle = cycle_of(*pace)
         cycle.overlap_steps = 0
         return cycle
 
-    patch.setattr(training_half, "cycle_of", blocking)
+    patch.setattr(model_sync, "cycle_of", blocking)
 
 
 def copies(patch: Patch) -> None:

@@ -10,11 +10,11 @@ from chaos import DEFAULTS, Chaos
 from cluster import cluster_of
 from small import SMALL
 
+from loscar._sync import communicator
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import WrongSelectionError
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_worker import loop_half
 
 SCHEDULES = {
     "default settings": DEFAULTS,
@@ -62,7 +62,7 @@ def test_everything_adds_up_in_many_parts(name: str) -> None:
 @pytest.mark.parametrize("name", ["default settings", "deadlines", "refreshes", "int8", "newcomers to a large model"])
 def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """But for the rounding of averages that wait, which the book does not follow."""
-    monkeypatch.setattr(loop_half, "halves", lambda size, _: torch.empty(size))
+    monkeypatch.setattr(communicator, "halves", lambda size, _: torch.empty(size))
     for seed in range(3):
         replace(SCHEDULES[name], sizes=replace(SMALL, rounded=1)).run(seed)
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from loscar._runner.eval_snapshots import EvaluationWriter, LiveVector
+from loscar.tasks import load_task
 from loscar_cli.launch import evaluator
-from loscar_worker.evaluation import EvaluationWriter, LiveVector
-from loscar_worker.tasks import load_task
 
 
 def test_it_does_not_wait_again_for_a_worker_that_does_not_write(

@@ -18,6 +18,9 @@ from PIL import Image
 from processes import Processes
 from safetensors.numpy import load_file
 
+from loscar._runner.checkpoint import write_state
+from loscar._runner.eval_snapshots import EvaluationWriter
+from loscar.tasks.tiny_imagenet import _pixels
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_cli.tls.certificates import make_identity
 from loscar_core.errors import LoscarError, SystemRefusedError
@@ -30,9 +33,6 @@ from loscar_proto.system.atomic_files import write_json
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog, read_events
 from loscar_server.process import ServerProcess
-from loscar_worker.evaluation import EvaluationWriter
-from loscar_worker.state_file import write_state
-from loscar_worker.tasks.tiny_imagenet import _pixels
 
 SUPPORT = Path(__file__).parents[1] / "support"
 

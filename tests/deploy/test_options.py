@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import tomli_w
 
+from loscar._runner.config import WorkerOptions
 from loscar_cli import options as o
 from loscar_cli.commands.run import run_plan
 from loscar_cli.main import build_parser, main
@@ -25,7 +26,6 @@ from loscar_core.protocol.layout import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_server.config import ServerOptions, StreamLimits
-from loscar_worker.options import WorkerOptions
 
 CHANGED: dict[type, dict[str, Any]] = {
     RunConfig: {

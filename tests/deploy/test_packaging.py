@@ -35,7 +35,6 @@ PACKAGES = (
     "loscar_proto",
     "loscar_server",
     "loscar",
-    "loscar_worker",
     "loscar_cli",
     "loscar_lab",
     "loscar_netem",
@@ -303,7 +302,7 @@ def test_a_run_from_the_wheel(whole: Path, tmp_path: Path) -> None:
     ]
     summary = json.loads(run(whole / "python", "-m", "loscar_cli", "run", *flags, cwd=tmp_path, deadline_s=120))
     assert summary["rounds"] == 3
-    where = "import loscar_cli, loscar_worker; print(loscar_cli.__file__, loscar_worker.__file__)"
+    where = "import loscar_cli, loscar; print(loscar_cli.__file__, loscar.__file__)"
     for path in run(whole / "python", "-c", where, cwd=tmp_path).split():
         assert Path(path).is_relative_to(whole.parent)
     assert run(whole / "loscar", "--version", cwd=tmp_path).startswith("loscar ")

@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks import figures
 from benchmarks.races import speedup
+from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import ValueType, encode
@@ -33,7 +34,6 @@ from loscar_lab.simulator.simulator import FRAME_BYTES
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
-from loscar_worker.tasks import load_task
 
 ROOT = Path(__file__).parents[2]
 MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "--workers", "8"]

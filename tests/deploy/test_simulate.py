@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import torch
 
+from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError
 from loscar_lab.simulator.simulator import SimulationPlan
 from loscar_netem.link_spec import parse_links
-from loscar_worker.tasks import load_task
 
 TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]
 

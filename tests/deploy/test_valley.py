@@ -11,10 +11,10 @@ import torch
 from safetensors.numpy import save_file
 from torch import Tensor, nn
 
+from loscar.tasks.base import ArrayDataset, Task
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, DataMissingError
 from loscar_lab.sharpness import Landscape, draw
-from loscar_worker.tasks.base import ArrayDataset, Task
 
 
 class Bowl(Task):

@@ -11,12 +11,12 @@ import torch
 from chaos_run.audit_log import AuditLog, read_sent, write_sent
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from loscar.tasks.models import mlp
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.contribution_log import Record
 from loscar_core.worker.effects import Averaged, Moved, Reset, Update
-from loscar_worker.tasks.models import mlp
 
 SIZE = 4 * 2 + 2
 NOTHING = np.empty(0, np.float32)

@@ -19,13 +19,13 @@ from certificates import make_certificates
 from processes import DEADLINE_S, Processes, Server, status_of
 
 import loscar
+from loscar.tasks import load_task
 from loscar_cli.main import build_parser, main
 from loscar_cli.run_dir.reader import NO_RUN_FOLDER
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import machine as worker_engine
-from loscar_worker.tasks import load_task
 
 SUPPORT = Path(__file__).parents[1] / "support"
 NOBODY = "127.0.0.1:1"
@@ -242,7 +242,7 @@ def test_what_a_worker_gets(refused: Refused, tmp_path: Path, options: str, said
         ("tiny_task:nothing", "cannot be imported: AttributeError: module 'tiny_task' has no attribute 'nothing'"),
         ("tiny_task:broken", "its factory failed: OSError: the factory's own trouble"),
         ("tiny_task:Tiny.hidden", "Tiny.hidden is not callable"),
-        ("builtins:list", "its factory returned list, not a loscar_worker.tasks.Task"),
+        ("builtins:list", "its factory returned list, not a loscar.tasks.Task"),
         (":factory", "is not of the form package.module:factory"),
         ("./tiny_task:Tiny", "is not of the form package.module:factory"),
     ],

@@ -18,8 +18,8 @@ from processes import Process, Processes, Server, alive, descendants, status_of,
 from safetensors.numpy import load_file
 
 import loscar
+from loscar.tasks import load_task
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_worker.tasks import load_task
 
 SUPPORT = Path(__file__).parents[1] / "support"
 

@@ -23,6 +23,7 @@ from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
 
 import loscar
+from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.tls.certificates import make_identity
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError, StopDeniedError, TicketError
@@ -30,7 +31,6 @@ from loscar_proto.rpc import channel
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity, parse_server
 from loscar_proto.rpc.join_url import Issuer, Ticket
-from loscar_worker.tasks import load_task
 
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 

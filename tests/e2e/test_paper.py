@@ -23,10 +23,10 @@ from safetensors.numpy import load_file
 from tiny_task import Tiny
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from loscar.tasks import load_task
+from loscar.tasks.base import Task
+from loscar.tasks.partition import Batches, partition
 from loscar_core.selection.selectors import SelectionKind, select
-from loscar_worker.tasks import load_task
-from loscar_worker.tasks.base import Task
-from loscar_worker.tasks.partition import Batches, partition
 
 ROUNDS = 20
 SEED = 5

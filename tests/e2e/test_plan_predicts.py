@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from processes import Processes
 
-from loscar_worker.tasks import load_task
+from loscar.tasks import load_task
 
 WORKERS, ROUNDS = 2, 6
 SETTING = ["--task", "digits", "--workers", str(WORKERS), "--step-time", "40ms", "--link", "rtt=200ms,rate=100kbit"]

@@ -19,10 +19,10 @@ from safetensors.numpy import load_file
 from steady_task import STEP, Steady, checksum
 
 import loscar
+from loscar._runner.checkpoint import StateSaver, load_state
+from loscar.tasks import load_task
+from loscar.tasks.partition import Batches, partition
 from loscar_core.errors import ConfigError, WrongModelError, WrongRunError
-from loscar_worker.state_file import StateSaver, load_state
-from loscar_worker.tasks import load_task
-from loscar_worker.tasks.partition import Batches, partition
 
 SUPPORT = Path(__file__).resolve().parent.parent / "support"
 FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-name", "preempted"]

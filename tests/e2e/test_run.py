@@ -26,11 +26,11 @@ from safetensors.numpy import load_file
 
 import loscar
 import loscar_cli
+from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.run_dir.reader import load_run
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, count_for, selection_size
-from loscar_worker.tasks import load_task
 
 SUPPORT = Path(__file__).parents[1] / "support"
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"

@@ -21,6 +21,7 @@ from pages import ROOT, shown_commands
 from processes import DEADLINE_S, Processes, Server, wait_until
 
 import loscar
+from loscar.session import Session
 from loscar_cli.main import main
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -29,7 +30,6 @@ from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import SERVICE, ClientSecurity, ServerSecurity
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
-from loscar_worker.session import Session
 
 HOST = "localhost,127.0.0.1"
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]

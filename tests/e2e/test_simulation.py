@@ -13,6 +13,8 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
+from loscar.round_record import RoundRecord
+from loscar.tasks import ArrayDataset, load_task
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
@@ -21,8 +23,6 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summary_of
 from loscar_netem.link_spec import parse_links
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.tasks import ArrayDataset, load_task
 
 
 @pytest.fixture(autouse=True)

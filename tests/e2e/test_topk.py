@@ -19,10 +19,10 @@ from raw import NO_STATISTICS, HandWorker, RawStream, engine_of
 from safetensors.numpy import load_file
 
 import loscar
+from loscar.session import Session
 from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.protocol.messages import Contribution
 from loscar_core.server.status import MemberStatus
-from loscar_worker.session import Session
 
 pytestmark = pytest.mark.timeout(150)
 

@@ -19,13 +19,13 @@ from processes import Process, Processes, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
+from loscar._sync import mailbox
+from loscar._sync.training_stats import TrainingLog
+from loscar._torch.flat_model import ModelView
+from loscar._torch.indexing import HostCopy
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_worker import mailbox
-from loscar_worker.model import ModelView
-from loscar_worker.places import HostCopy
-from loscar_worker.training_log import TrainingLog
 
 KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM
 SUPPORT = Path(__file__).parents[1] / "support"

@@ -19,11 +19,11 @@ from chaos_run.audit_log import AuditLog
 from processes import wait_until
 
 import loscar
+from loscar.tasks.models import mlp
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.channel import parse_address
-from loscar_worker.tasks.models import mlp
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
 """What servers for a crew are started with, see `Crew.flags`."""

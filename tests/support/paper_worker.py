@@ -18,10 +18,10 @@ import torch
 from tiny_task import PlainSgd
 
 import loscar
+from loscar.optim.mixvr import MixVrOptimizer
+from loscar.tasks import load_task
+from loscar.tasks.partition import Batches, partition
 from loscar_core.methods.mixvr import MixVr
-from loscar_worker.mixvr import MixVrOptimizer
-from loscar_worker.tasks import load_task
-from loscar_worker.tasks.partition import Batches, partition
 
 
 def main(path: str) -> None:

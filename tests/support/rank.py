@@ -19,9 +19,9 @@ from torch.nn.parallel import DistributedDataParallel as Ddp
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import loscar
-from loscar_worker.app import choose_device
-from loscar_worker.metrics import WorkerMetrics
-from loscar_worker.mixvr import Loss, MixVrOptimizer
+from loscar._runner.process import choose_device
+from loscar.metrics import WorkerMetrics
+from loscar.optim.mixvr import Loss, MixVrOptimizer
 
 RANK = int(os.environ.get("RANK", 0))
 DEVICE = choose_device("auto")

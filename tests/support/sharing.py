@@ -95,7 +95,7 @@ def script(server: str, model: Book, name: str) -> None:
 def trainer(server: str, model: Book, name: str) -> None:
     from transformers import Trainer, TrainingArguments
 
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     quiet: dict[str, Any] = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no"}
     size: dict[str, Any] = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
@@ -107,7 +107,7 @@ def trainer(server: str, model: Book, name: str) -> None:
 def lightning(server: str, model: Book, name: str) -> None:
     from lightning.pytorch import LightningModule, Trainer
 
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     class Module(LightningModule):
         def __init__(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from loscar_worker.tasks.base import ArrayDataset, Evaluation, Task
+from loscar.tasks.base import ArrayDataset, Evaluation, Task
 
 
 class PlainSgd:

@@ -34,7 +34,7 @@ class Net(nn.Module):
 def huggingface(server: str, folder: Path) -> nn.Module:
     from transformers import Trainer, TrainingArguments
 
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     arguments = TrainingArguments(
         str(folder), use_cpu=True, ddp_backend="gloo", num_train_epochs=100_000, save_steps=5, report_to="none"
@@ -49,7 +49,7 @@ def lightning(server: str, folder: Path) -> nn.Module:
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     class Module(LightningModule):
         def __init__(self) -> None:

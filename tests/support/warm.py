@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 MODULES = (
-    *("loscar_worker.app", "loscar_worker.metrics", "loscar_worker.mixvr", "loscar_worker.tasks.registry"),
+    *("loscar._runner.process", "loscar.metrics", "loscar.optim.mixvr", "loscar.tasks.registry"),
     *("loscar_server.process", "loscar_server.metrics", "loscar_cli.launch.local", "loscar_cli.monitor.status_printer"),
     *("loscar_cli.monitor.dashboard.app", "loscar_cli.monitor.prometheus", "torch.optim", "uvloop"),
 )

@@ -14,6 +14,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from loscar._sync import mailbox, model_sync
+from loscar._sync.training_stats import TrainingLog
+from loscar._torch import buffers, flat_model, indexing
+from loscar._torch.flat_model import ModelView
+from loscar._torch.indexing import HostCopy
 from loscar_core.array_pool import Buffers
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.config import RunConfig
@@ -21,11 +26,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import Averaged, Moved
 from loscar_core.worker.machine import WorkerEngine
-from loscar_worker import mailbox, model, places, training_half, untrained
-from loscar_worker.model import ModelView
-from loscar_worker.places import HostCopy
-from loscar_worker.simulated import SimulatedSession
-from loscar_worker.training_log import TrainingLog
+from loscar_lab.simulator.worker import SimulatedSession
 
 aten = torch.ops.aten
 READS = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default}
@@ -68,7 +69,7 @@ class Accelerator(TorchDispatchMode):
 def accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
     """Copies are queued, as on a GPU."""
     monkeypatch.setattr(HostCopy, "add", lambda *_: None)
-    for module in (mailbox, model, places, training_half, untrained):
+    for module in (mailbox, flat_model, indexing, model_sync, buffers):
         monkeypatch.setattr(module, "uploaded", lambda values, device: values.to(device, non_blocking=True))
     with Accelerator() as found:
         yield found

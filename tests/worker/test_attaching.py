@@ -18,9 +18,9 @@ from torch.optim import SGD, Adagrad, Adam, Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
+from loscar._attach import startup
+from loscar._attach.loaders import SharedLoaders
 from loscar_core.errors import ConfigError
-from loscar_worker import startup
-from loscar_worker.loaders import SharedLoaders
 
 pytestmark = pytest.mark.timeout(150)
 
@@ -108,7 +108,7 @@ def test_forked_processes_leave_the_model_alone(processes: Processes, script: Pa
     """At their end each would make a copy of it."""
     forking = """
 import multiprocessing
-from loscar_worker.model import ModelView
+from loscar._torch.flat_model import ModelView
 
 release = ModelView.release
 
@@ -486,7 +486,7 @@ def test_unshuffled_training_beside_shuffled_validation_is_reported(
 
 EXIT_PROBE = """
 import multiprocessing, sys, threading
-from loscar_worker.exit_status import ExitWatcher
+from loscar._attach.exit_status import ExitWatcher
 
 watcher = ExitWatcher()
 threading._register_atexit(lambda: print("failed" if watcher.failure() else "succeeded", flush=True))

@@ -13,7 +13,7 @@ from processes import Processes
 from torch import Tensor, nn
 
 import loscar
-from loscar_worker.constraints import WeightConstraints
+from loscar._torch.constraints import WeightConstraints
 
 pytestmark = pytest.mark.timeout(100)
 

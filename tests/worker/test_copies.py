@@ -15,8 +15,8 @@ from torch.optim import LBFGS, SGD, AdamW, Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import loscar
+from loscar._torch.flat_model import ModelView
 from loscar_core.errors import ConfigError
-from loscar_worker.model import ModelView
 
 
 class WithoutOptions(Optimizer):

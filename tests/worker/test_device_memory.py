@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from loscar._sync.mailbox import ReadyUpdate
+from loscar._torch.flat_model import ModelView
+from loscar._torch.indexing import HostCopy, Selected, Swept
 from loscar_core.array_pool import Buffers
 from loscar_core.protocol.round_plan import MOST_RANGES
 from loscar_core.worker.effects import Settled
-from loscar_worker.mailbox import ReadyUpdate
-from loscar_worker.model import ModelView
-from loscar_worker.places import HostCopy, Selected, Swept
 
 DIMENSION, MOST = 124_000_000, 0.05
 

@@ -19,14 +19,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import loscar
+from loscar._runner.process import choose_device
+from loscar._torch.device_sweep import one_of_each_on
+from loscar._torch.flat_model import ModelView
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.selection.sweep import one_of_each
-from loscar_worker.app import choose_device
-from loscar_worker.device_sweep import one_of_each_on
-from loscar_worker.model import ModelView
 
 pytestmark = pytest.mark.timeout(150)
 

@@ -14,8 +14,8 @@ from processes import Process, Processes, descendants, status_of, wait_until
 from rank import model_of
 
 import loscar
-from loscar_worker.group import GroupSession
-from loscar_worker.session import Session
+from loscar._group_session import GroupSession
+from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(200)
 

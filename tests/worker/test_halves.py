@@ -17,6 +17,12 @@ from numpy.typing import NDArray
 from small import SMALL
 from torch import nn
 
+from loscar._sync import communicator
+from loscar._sync.model_sync import SLICE_S, Hooks, Pace
+from loscar._sync.training_stats import TrainingLog
+from loscar._torch.flat_model import ModelView
+from loscar._torch.indexing import HostCopy
+from loscar.round_record import RoundRecord
 from loscar_core.array_pool import Buffers
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods import Arrival
@@ -32,14 +38,8 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Close, Send
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
+from loscar_lab.simulator.worker import SimulatedSession
 from loscar_proto.system.memory import in_workers_file
-from loscar_worker import loop_half
-from loscar_worker.model import ModelView
-from loscar_worker.places import HostCopy
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.simulated import SimulatedSession
-from loscar_worker.training_half import SLICE_S, Hooks, Pace
-from loscar_worker.training_log import TrainingLog
 
 RUN = b"r" * 16
 
@@ -306,7 +306,7 @@ def test_a_method_cannot_change_what_the_worker_still_needs() -> None:
     (half,) = bench.halves
     half.steps_on = slice(0, 40)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop_half, "method_of", lambda _: Careless())
+        patch.setattr(communicator, "method_of", lambda _: Careless())
         bench.deliver()
         while half.engine.anchor.position.round < 12:
             bench.step(half)

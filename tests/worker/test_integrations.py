@@ -20,11 +20,11 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
+from loscar._torch.flat_model import ModelView
+from loscar.session import Session
 from loscar_core.errors import ConfigError
 from loscar_proto.formats.checkpoint import decode_worker
 from loscar_proto.formats.model_file import save_model
-from loscar_worker.model import ModelView
-from loscar_worker.session import Session
 
 pytestmark = [
     pytest.mark.slow,
@@ -178,7 +178,7 @@ def lightning_trainer(lightning: Any, folder: Path, *callbacks: Any, **options: 
 def test_lightning_trains_until_the_run_is_over(
     processes: Processes, lightning: Any, tmp_path: Path, manual: bool
 ) -> None:
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--rounds", "6")
     other = lightning_net(lightning, seed=1)
@@ -200,7 +200,7 @@ def test_lightning_trains_until_the_run_is_over(
 
 def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     """The trainer stops by itself, before the final round; its last checkpoint holds the run's model all the same."""
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
@@ -222,7 +222,7 @@ def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, light
 def test_lightning_validates_and_saves_what_the_run_has_learned(
     processes: Processes, lightning: Any, tmp_path: Path
 ) -> None:
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--rounds", "12")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
@@ -261,7 +261,7 @@ def test_lightning_validates_and_saves_what_the_run_has_learned(
 
 def test_lightning_saves_within_a_validation(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     """The run's model, and the worker's own in the session's state."""
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
@@ -283,7 +283,7 @@ def test_lightning_saves_within_a_validation(processes: Processes, lightning: An
 
 
 def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_path: Path) -> None:
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
@@ -307,7 +307,7 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
 
 
 def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightning: Any, tmp_path: Path) -> None:
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
@@ -329,7 +329,7 @@ def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightn
 
 
 def test_lightning_checkpoints_bring_the_worker_back(processes: Processes, lightning: Any, tmp_path: Path) -> None:
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1")
     module = lightning_net(lightning)
@@ -352,7 +352,7 @@ def test_lightning_checkpoints_bring_the_worker_back(processes: Processes, light
 
 
 def test_a_lightning_trainer_with_parts_of_the_model_is_refused(lightning: Any) -> None:
-    from loscar_worker.integrations.lightning import LoscarCallback
+    from loscar.integrations.lightning import LoscarCallback
 
     callback = LoscarCallback("127.0.0.1:1")
     trainer: Any = SimpleNamespace(world_size=2, strategy=lightning.strategies.FSDPStrategy())
@@ -391,7 +391,7 @@ def huggingface_trainer(transformers: Any, folder: Path, model: nn.Module, callb
 
 
 def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--rounds", "6")
     model, other = Net(), Net(1)
@@ -420,7 +420,7 @@ def test_huggingface_shows_how_far_the_run_is(
     processes: Processes, huggingface: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Its bar would need 800,000 steps to fill."""
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1", "--rounds", "6")
     with LoscarCallback(server.address) as callback:
@@ -431,7 +431,7 @@ def test_huggingface_shows_how_far_the_run_is(
 
 def test_huggingface_with_the_runs_own_number_of_steps(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     """The trainer stops by itself, before the final round."""
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
     model, other = Net(), Net(1)
@@ -446,7 +446,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
     processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
     """With the trainer's own schedule, whose steps would not end; its worst model counts as the best."""
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--rounds", "12")
     model, other = Net(), Net(1)
@@ -492,7 +492,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
 
 def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     """The first model counts as the best, so that the second evaluation stops the trainer, before the run's end."""
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "2", "--rounds", "20")
     model, other = Net(), Net(1)
@@ -509,7 +509,7 @@ def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggi
 
 
 def test_huggingface_tells_the_server_of_an_exception(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1")
     model = Net()
@@ -537,7 +537,7 @@ def test_huggingface_tells_the_server_of_an_exception(processes: Processes, hugg
 def test_huggingface_checkpoints_bring_the_worker_back(
     processes: Processes, huggingface: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     def model() -> Any:
         config = huggingface.GPT2Config(vocab_size=11, n_positions=8, n_embd=8, n_layer=1, n_head=2)
@@ -580,7 +580,7 @@ def test_huggingface_checkpoints_bring_the_worker_back(
 def test_huggingface_workers_shuffle_in_orders_of_their_own(
     processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
-    from loscar_worker.integrations.huggingface import LoscarCallback
+    from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*RUN, "--min-workers", "1")
     seen: list[list[float]] = []

@@ -16,10 +16,10 @@ from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import loscar
+from loscar._sync.model_sync import Pace, cycle_of
+from loscar._torch.metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError, WrongModelError, WrongRunError
 from loscar_proto.system import memory
-from loscar_worker.metadata import encode_metadata, model_metadata, tokenizer_metadata
-from loscar_worker.training_half import Pace, cycle_of
 
 pytestmark = pytest.mark.timeout(100)
 

@@ -15,9 +15,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
 from scraping import Scrape, check_conventions
 
+from loscar.metrics import STEPS, WorkerMetrics
+from loscar.round_record import RoundRecord
 from loscar_core.protocol.history import Position
-from loscar_worker.metrics import STEPS, WorkerMetrics
-from loscar_worker.round_record import RoundRecord
 
 RECORD = RoundRecord(
     round=1,

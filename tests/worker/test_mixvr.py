@@ -13,6 +13,9 @@ import torch
 from processes import Processes, status_of, wait_until
 from torch import nn
 
+from loscar._torch.flat_model import ModelView
+from loscar.optim.mixvr import MixVrOptimizer
+from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.methods import parse_method, settle
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
@@ -23,11 +26,8 @@ from loscar_core.worker.effects import Corrected, Moved
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.simulator.worker import SimulatedSession
 from loscar_netem.link_spec import LinkSpec
-from loscar_worker.mixvr import MixVrOptimizer
-from loscar_worker.model import ModelView
-from loscar_worker.simulated import SimulatedSession
-from loscar_worker.tasks import load_task
 
 SUPPORT = Path(__file__).parents[1] / "support"
 

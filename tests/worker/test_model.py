@@ -9,12 +9,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from loscar._torch import flat_model
+from loscar._torch.flat_model import ModelView
+from loscar._torch.indexing import HostCopy
 from loscar_core.array_pool import Buffers
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.sizes import Sizes
-from loscar_worker import model
-from loscar_worker.model import ModelView
-from loscar_worker.places import HostCopy
 
 
 class Mixed(nn.Module):
@@ -243,7 +243,7 @@ def test_every_parameter_is_aligned(dtype: torch.dtype, shares: bool, monkeypatc
     module = nn.ParameterList([nn.Parameter(torch.randn(size, dtype=dtype)) for size in sizes])
     before = plain_vector(module).numpy()
     if not shares:  # as on a Mac's GPU
-        monkeypatch.setattr(model, "SHARED_MEMORY", ())
+        monkeypatch.setattr(flat_model, "SHARED_MEMORY", ())
     view = ModelView(module)
     assert [p.data_ptr() % 16 for p in module] == [0] * len(sizes)
     assert len(view.storages) == (1 if shares else len(sizes))

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize, prune
 
+from loscar._torch.flat_model import ModelView
 from loscar_core.errors import ModelChangedError
-from loscar_worker.model import ModelView
 
 
 class Model(nn.Module):

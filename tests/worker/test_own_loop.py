@@ -25,7 +25,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
-from loscar_worker.session import Session
+from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(150)
 

@@ -12,8 +12,8 @@ from processes import Processes, Server
 from torch import nn
 
 import loscar
+from loscar._torch.flat_model import ModelView
 from loscar_core.errors import ConfigError
-from loscar_worker.model import ModelView
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 
@@ -64,7 +64,7 @@ def fetch(processes: Processes, server: Server, source: Path, out: Path) -> str:
 def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path, frozen: bool) -> None:
     import peft
 
-    from loscar_worker.integrations.peft import freeze_a
+    from loscar.integrations.peft import freeze_a
 
     server = processes.server("--min-workers", "2", "--rounds", "6", "--local-steps", "2", "--linger", "1h")
     models = [adapted(1), adapted(2)]
@@ -98,8 +98,8 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
 def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> None:
     import peft
 
+    from loscar.integrations.peft import freeze_a
     from loscar_cli.export.huggingface import save_pretrained
-    from loscar_worker.integrations.peft import freeze_a
 
     adapter: Any
     if kind == "a prompt":
@@ -147,7 +147,7 @@ def test_a_partly_frozen_model_is_fetched_whole(processes: Processes, tmp_path: 
 
 
 def test_new_adapters_get_the_same_a_and_trained_ones_keep_theirs() -> None:
-    from loscar_worker.integrations.peft import freeze_a
+    from loscar.integrations.peft import freeze_a
 
     one, two, trained = adapted(1), adapted(2), adapted(3)
     own = {name: value.clone() for name, value in trained.state_dict().items()}

@@ -17,9 +17,9 @@ from safetensors.torch import load_file, load_model, save_model
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from loscar._torch.flat_model import ModelView
 from loscar_core.errors import ModelChangedError
 from loscar_core.protocol.layout import Shard
-from loscar_worker.model import ModelView
 
 
 class Net(nn.Module):

@@ -16,14 +16,14 @@ from processes import Processes
 from torch import nn
 
 import loscar
+from loscar._sync.training_stats import TrainingLog
+from loscar._torch.flat_model import ModelView
+from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
-from loscar_worker.model import ModelView
-from loscar_worker.tasks import load_task
-from loscar_worker.training_log import TrainingLog
 
 BEAT_S = 2.0
 """Between two heartbeats of a simulated worker."""

@@ -26,6 +26,14 @@ from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
 
 import loscar
+from loscar._sync import background
+from loscar._sync.communicator import LoopHalf
+from loscar._sync.connection import ConnectionOptions
+from loscar._sync.event_loop import shared_loop
+from loscar._sync.model_sync import Pace
+from loscar._torch.flat_model import ModelView
+from loscar.round_record import RoundRecord
+from loscar.session import Session
 from loscar_core.errors import (
     ConfigError,
     ConnectError,
@@ -37,14 +45,6 @@ from loscar_core.errors import (
 )
 from loscar_core.worker.effects import RoundOpen, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
-from loscar_worker import background
-from loscar_worker.connection import ConnectionOptions
-from loscar_worker.loop import shared_loop
-from loscar_worker.loop_half import LoopHalf
-from loscar_worker.model import ModelView
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.session import Session
-from loscar_worker.training_half import Pace
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -465,7 +465,7 @@ def test_an_overlapped_step_never_blocks(processes: Processes, frozen: Callable[
 def test_a_worker_says_how_far_the_run_is(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("loscar_worker.progress_log.FIRST_S", 0.0)  # after every step
+    monkeypatch.setattr("loscar._sync.progress_log.FIRST_S", 0.0)  # after every step
     server, trainer = processes.server(*QUICK, "--rounds", "4"), Trainer()
     with caplog.at_level(logging.INFO, "loscar.worker"), join(server, trainer) as session:
         trainer.run(session)
@@ -509,8 +509,8 @@ def test_a_blocking_step_waits_and_counts_it(processes: Processes, frozen: Calla
 def test_who_waits_says_what_for_and_how_far_it_is(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("loscar_worker.waiting.FIRST_S", 0.2)
-    monkeypatch.setattr("loscar_worker.session.WAIT_SLICE_S", 0.1)
+    monkeypatch.setattr("loscar._sync.wait_log.FIRST_S", 0.2)
+    monkeypatch.setattr("loscar.session.WAIT_SLICE_S", 0.1)
     server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         coming = pool.submit(join, server, Trainer(), "early")
@@ -685,7 +685,7 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", ["loscar_worker", "loscar_cli.main"])
+@pytest.mark.parametrize("first", ["loscar.session", "loscar_cli.main"])
 def test_grpc_is_told_about_forks_before_it_is_imported(processes: Processes, first: str) -> None:
     script = textwrap.dedent(
         f"""
@@ -696,7 +696,7 @@ def test_grpc_is_told_about_forks_before_it_is_imported(processes: Processes, fi
                     print("fork support:", os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
         sys.meta_path.insert(0, Spy())
         import {first}
-        import loscar_worker.session
+        import loscar.session
         """
     )
     process = processes.python("-c", script)

@@ -17,10 +17,10 @@ from safetensors.numpy import load_file
 from torch import nn
 
 import loscar
+from loscar.round_record import RoundRecord
+from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError, WrongRunError
 from loscar_core.protocol.layout import joined
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.session import Session
 
 pytestmark = pytest.mark.timeout(100)
 

@@ -11,6 +11,9 @@ import pytest
 import torch
 from torch import nn
 
+from loscar._sync.model_sync import SLICE_S, Hooks
+from loscar._torch.flat_model import ModelView
+from loscar.round_record import RoundRecord
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
@@ -18,10 +21,7 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import Averaged, Corrected, Moved, Update
 from loscar_core.worker.machine import WorkerEngine
-from loscar_worker.model import ModelView
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.simulated import SimulatedSession
-from loscar_worker.training_half import SLICE_S, Hooks
+from loscar_lab.simulator.worker import SimulatedSession
 
 SIZE = 200
 PASS, PASSES = 8, 4

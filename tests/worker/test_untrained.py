@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from loscar._torch.flat_model import ModelView
 from loscar_core.errors import ConfigError, WrongModelError
 from loscar_core.protocol.layout import require_same
 from loscar_core.protocol.sizes import Sizes
-from loscar_worker.model import ModelView
 
 
 class Buffers(nn.Module):

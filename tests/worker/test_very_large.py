@@ -17,6 +17,7 @@ from desk import RUN, Desk
 from safetensors.torch import load_file
 from torch import nn
 
+from loscar._torch.flat_model import ModelView
 from loscar_core.array_pool import Buffers
 from loscar_core.compression.dtypes import ValueType, encode
 from loscar_core.protocol.config import RunConfig
@@ -24,11 +25,10 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
+from loscar_lab.simulator.worker import SimulatedSession
 from loscar_proto.formats.model_file import save_model, saved_bytes
 from loscar_proto.system.memory import in_workers_file
 from loscar_server.checkpoint import Checkpoints, read
-from loscar_worker.model import ModelView
-from loscar_worker.simulated import SimulatedSession
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere nothing waits in files")
 

@@ -9,6 +9,8 @@ import pytest
 import torch
 from torch import nn
 
+from loscar._sync.base_session import BaseSession
+from loscar._torch.flat_model import ModelView
 from loscar_core.compression.dtypes import ValueType
 from loscar_core.methods.dppf import Dppf
 from loscar_core.protocol.config import RunConfig
@@ -18,9 +20,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import Averaged, Reset
 from loscar_core.worker.machine import WorkerEngine
-from loscar_worker.base_session import BaseSession
-from loscar_worker.model import ModelView
-from loscar_worker.simulated import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSession
 
 SIZE, TURNS = 40, 4
 

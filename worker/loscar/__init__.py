@@ -42,11 +42,11 @@ from loscar_core.errors import (
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 if TYPE_CHECKING:
-    from loscar_worker.attaching import attach
-    from loscar_worker.joining import join
-    from loscar_worker.round_record import RoundRecord
-    from loscar_worker.schedule import schedule
-    from loscar_worker.session import Session
+    from loscar._attach.attach import attach
+    from loscar._join import join
+    from loscar.optim.lr_scheduler import schedule
+    from loscar.round_record import RoundRecord
+    from loscar.session import Session
 
 __all__ = [
     "AuthenticationError",
@@ -78,9 +78,9 @@ __all__ = [
 _LATER = {
     "RoundRecord": "round_record",
     "Session": "session",
-    "attach": "attaching",
-    "join": "joining",
-    "schedule": "schedule",
+    "attach": "_attach.attach",
+    "join": "_join",
+    "schedule": "optim.lr_scheduler",
 }
 
 
@@ -88,7 +88,7 @@ def __getattr__(name: str) -> Any:
     if name not in _LATER:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return getattr(import_module(f"loscar_worker.{_LATER[name]}"), name)
+        return getattr(import_module(f"loscar.{_LATER[name]}"), name)
     except ModuleNotFoundError as error:
         if error.name != "torch":
             raise

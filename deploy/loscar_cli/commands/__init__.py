@@ -40,6 +40,6 @@ def quiet_grpc() -> None:
 
 def download(args: Namespace) -> None:
     """Fetch the task's data where they are missing."""
-    from loscar_worker.tasks import download_task
+    from loscar.tasks import download_task
 
     download_task(args.task, args.data_dir)

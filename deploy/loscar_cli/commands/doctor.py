@@ -199,7 +199,7 @@ def server(given: str | None, security: ClientSecurity) -> str:
 def task(name: str, data_dir: Path | None) -> str:
     if importlib.util.find_spec("torch") is None:
         raise ConfigError("tasks need PyTorch").with_hint("pip install 'loscar[worker]'")
-    from loscar_worker.tasks import load_task
+    from loscar.tasks import load_task
 
     loaded = load_task(name, data_dir)
     return f"{name}: {len(loaded.train)} training samples, {len(loaded.test)} for testing"

@@ -65,10 +65,10 @@ def run_plan(args: Namespace) -> RunPlan:
     Raises:
         ConfigError: a wrong value.
     """
+    from loscar._runner.config import WorkerOptions
     from loscar_cli.launch.local import RunPlan
     from loscar_core.protocol.config import RunConfig
     from loscar_netem.link_spec import LinkSpec
-    from loscar_worker.options import WorkerOptions
 
     machines = machines_of(args)
     config = o.run_config(args)
@@ -96,9 +96,9 @@ def check_task(plan: RunPlan) -> None:
     Built-in ones are left to the workers: they fail for missing data only, which a worker of another machine may have.
 
     Raises:
-        LoscarError: see `loscar_worker.tasks.load_task`.
+        LoscarError: see `loscar.tasks.load_task`.
     """
-    from loscar_worker.tasks import load_task, task_names
+    from loscar.tasks import load_task, task_names
 
     worker = plan.workers[0]
     if worker.task not in task_names():

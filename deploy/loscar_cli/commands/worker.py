@@ -13,6 +13,7 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from pathlib import Path
 from typing import Any
 
+from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar_cli import log_format
 from loscar_cli import options as o
 from loscar_cli.commands import download, quiet_grpc
@@ -20,7 +21,6 @@ from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import ended_at_once
 from loscar_cli.stdio import lenient
 from loscar_core.errors import ConfigError
-from loscar_worker.options import WorkerOptions, parse_metadata
 
 log = logging.getLogger("loscar")
 
@@ -65,13 +65,13 @@ def run(args: Namespace) -> int:
     with ended_at_once():
         require_torch()
         quiet_grpc()
+        from loscar._join import default_name
+        from loscar._runner.process import run_worker
+        from loscar.session import Session
         from loscar_cli.monitor.prometheus import metrics_at
         from loscar_cli.run_dir.writer import RunFolder
         from loscar_core.protocol.config import run_id_bytes
         from loscar_proto.formats.model_file import run_ended_with
-        from loscar_worker.app import run_worker
-        from loscar_worker.joining import default_name
-        from loscar_worker.session import Session
 
     if args.download:
         download(args)
@@ -99,7 +99,7 @@ def run(args: Namespace) -> int:
     with metrics_at(o.given("--metrics", args.metrics)) as endpoint:
         metrics = None
         if endpoint is not None:
-            from loscar_worker.metrics import WorkerMetrics
+            from loscar.metrics import WorkerMetrics
 
             metrics = WorkerMetrics()
             endpoint.serve(metrics)
@@ -114,9 +114,9 @@ def run_command(args: Namespace) -> int:
         ConfigError: an option does not go with a command, which cannot be started, or nothing joined.
     """
     require_torch()
+    from loscar._attach import startup
+    from loscar._attach.attach import VARIABLE, nothing_joined
     from loscar_proto.system.signals import EndSignals
-    from loscar_worker import startup
-    from loscar_worker.attaching import VARIABLE, nothing_joined
 
     others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
     if only := sorted((o.chosen(WorkerOptions, args).keys() | others) - {*OF_COMMANDS}):

@@ -16,14 +16,14 @@ from pathlib import Path
 
 import numpy as np
 
+from loscar._runner.eval_snapshots import LiveVector, read_round, read_rounds
+from loscar._torch.flat_model import ModelView
+from loscar.tasks import Task, load_task
 from loscar_cli.launch.processes import handed_over
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.replica import Floats
 from loscar_proto.system.atomic_files import Expendable
 from loscar_proto.system.log_rotation import append_to_series
-from loscar_worker.evaluation import LiveVector, read_round, read_rounds
-from loscar_worker.model import ModelView
-from loscar_worker.tasks import Task, load_task
 
 POLL_S = 0.05
 PATIENCE_S = 5.0

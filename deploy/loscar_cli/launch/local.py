@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from loscar._runner.config import WorkerOptions
 from loscar_cli.launch.processes import Child, Children
 from loscar_cli.monitor.progress_table import Progress
 from loscar_cli.monitor.trackers import Writers, open_writers
@@ -41,7 +42,6 @@ from loscar_proto.rpc.admin_client import Client, FetchedModel
 from loscar_proto.rpc.channel import ClientSecurity, parse_address
 from loscar_proto.system.atomic_files import Expendable
 from loscar_proto.system.signals import EndSignals
-from loscar_worker.options import WorkerOptions
 
 POLL_S = 0.25
 METRICS_EVERY_S = 1.0

@@ -22,6 +22,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from loscar._runner.config import WorkerOptions
 from loscar_cli import log_format
 from loscar_cli.extras import require
 from loscar_cli.launch.local import LocalRun, RunPlan, execute
@@ -34,10 +35,9 @@ from loscar_proto.rpc.admin_client import Client, FetchedModel
 from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity, format_address, parse_address
 from loscar_proto.system.atomic_files import Expendable, write_whole
 from loscar_server.config import ServerOptions
-from loscar_worker.options import WorkerOptions
 
 if TYPE_CHECKING:
-    from loscar_worker.session import Session
+    from loscar.session import Session
 
 CONNECT_S = 5.0
 LOOK_S = 0.2
@@ -114,8 +114,8 @@ class WorkerActor(Actor):
         """
         import ray
 
-        from loscar_worker.app import run_worker
-        from loscar_worker.tasks import download_task
+        from loscar._runner.process import run_worker
+        from loscar.tasks import download_task
 
         def address() -> str:
             return str(ray.get(server.told.remote())["listening"])
@@ -397,7 +397,7 @@ def execute_on_ray(plan: RunPlan, options: RayOptions) -> dict[str, Any]:
     Raises:
         LoscarError: the run could not be done.
     """
-    from loscar_worker.tasks import load_task
+    from loscar.tasks import load_task
 
     # Ray prints messages about lost processes on standard output, where --json writes the summary.
     with contextlib.redirect_stdout(sys.stderr if plan.args.json else sys.stdout), connected(options):

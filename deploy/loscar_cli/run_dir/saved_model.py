@@ -43,7 +43,7 @@ def load_model(path: Path, module: nn.Module) -> None:
 
 def evaluate_model(path: Path, task_spec: str, data_dir: Path | None) -> dict[str, float | None]:
     """Loss and accuracy of a saved model on its task's test data."""
-    from loscar_worker.tasks import load_task
+    from loscar.tasks import load_task
 
     task = load_task(task_spec, data_dir)
     model = task.make_model(0)

@@ -56,8 +56,8 @@ def run(args: Namespace) -> int:
 
 def _valley(args: Namespace, path: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
     """What is asked about the surroundings of a run's average."""
+    from loscar.tasks import load_task
     from loscar_lab.sharpness import Landscape, draw, figures
-    from loscar_worker.tasks import load_task
 
     if not args.model.is_dir():
         raise ConfigError("--sharpness and --surface need a run folder: the workers' own models are in it")

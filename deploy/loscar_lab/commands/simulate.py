@@ -14,8 +14,8 @@ from loscar_cli.interrupts import ended_at_once
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
+    from loscar.tasks import Task
     from loscar_lab.simulator.result import SimulationPlan
-    from loscar_worker.tasks import Task
 
 
 def declare(parser: ArgumentParser) -> None:
@@ -62,7 +62,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     Raises:
         ConfigError: a wrong value, an unknown task, or data that are not there.
     """
-    from loscar_worker.options import WorkerOptions
+    from loscar._runner.config import WorkerOptions
 
     machines = machines_of(args)
     config = o.run_config(args)
@@ -71,8 +71,8 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
 
     import torch
 
+    from loscar.tasks import load_task
     from loscar_lab.simulator.result import SimulationPlan
-    from loscar_worker.tasks import load_task
 
     torch.set_num_threads(1)
     sizes = machines.batch_sizes

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_cli.launch.processes import Child, Children
 from loscar_core.array_pool import Buffers
 from loscar_core.compression.dtypes import encode_view
@@ -41,7 +42,6 @@ from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.channel import ClientSecurity, format_address, parse_address, parse_server
 from loscar_proto.rpc.join_url import Ticket
 from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
-from loscar_worker.connection import Connection, ConnectionOptions
 
 if TYPE_CHECKING:
     import psutil

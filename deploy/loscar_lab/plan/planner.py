@@ -14,6 +14,9 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
+from loscar._sync.communicator import MOST_WAITING
+from loscar.round_record import RoundRecord
+from loscar.tasks.base import ArrayDataset, Batch, Task
 from loscar_core.compression.dtypes import ValueType, payload_size
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import FinalRound, RunConfig
@@ -25,9 +28,6 @@ from loscar_lab.simulator.result import SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import DirectionSpec, LinkSpec
-from loscar_worker.loop_half import MOST_WAITING
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.tasks.base import ArrayDataset, Batch, Task
 
 DAY_S = 86_400.0
 

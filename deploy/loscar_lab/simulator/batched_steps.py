@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
-from loscar_worker.model import ModelView
-from loscar_worker.tasks import Task
-from loscar_worker.tasks.base import Batch
-from loscar_worker.trainer import Trainer
+from loscar._runner.trainer import Trainer
+from loscar._torch.flat_model import ModelView
+from loscar.tasks import Task
+from loscar.tasks.base import Batch
 
 BLOCK = 1 << 22
 """Coordinates that are trained at a time, so that they stay in the processor's cache."""

@@ -7,12 +7,12 @@ from collections import defaultdict
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from loscar.round_record import RoundRecord
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.system.atomic_files import write_json
 from loscar_proto.system.log_rotation import append_to_series
-from loscar_worker.round_record import RoundRecord
 
 if TYPE_CHECKING:
     from loscar_lab.simulator.result import SimulatedEvaluation, SimulationPlan, SimulationResult

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from loscar._torch.flat_model import ModelView
+from loscar.tasks import Task
 from loscar_cli.run_dir.writer import method_options, settings_of, valley_width
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
@@ -15,8 +17,6 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.aggregation.autotune import Tuning
 from loscar_core.server.config import ServerLimits
 from loscar_netem.link_spec import LinkSpec
-from loscar_worker.model import ModelView
-from loscar_worker.tasks import Task
 
 MANY = 64
 """Workers from which on their steps are computed together."""

@@ -28,6 +28,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from loscar._runner.process import choose_device
+from loscar._runner.trainer import Trainer
+from loscar._sync.connection import may_retry
+from loscar._sync.model_sync import Hooks
+from loscar._torch.flat_model import ModelView
+from loscar.optim.mixvr import AVERAGE_S
+from loscar.round_record import RoundRecord
+from loscar.tasks.partition import Batches, shares
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.allreduce import AllReduceChunk
@@ -43,18 +51,10 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.batched_steps import StepsTogether
 from loscar_lab.simulator.recorder import Recorder
 from loscar_lab.simulator.result import SimulatedEvaluation, SimulationPlan, SimulationResult, summary_of
+from loscar_lab.simulator.worker import SimulatedSession
 from loscar_netem.link_model import DirectionModel
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
 from loscar_proto.system.plugins import load_method
-from loscar_worker.app import choose_device
-from loscar_worker.connection import may_retry
-from loscar_worker.mixvr import AVERAGE_S
-from loscar_worker.model import ModelView
-from loscar_worker.round_record import RoundRecord
-from loscar_worker.simulated import SimulatedSession
-from loscar_worker.tasks.partition import Batches, shares
-from loscar_worker.trainer import Trainer
-from loscar_worker.training_half import Hooks
 
 log = logging.getLogger("loscar")
 

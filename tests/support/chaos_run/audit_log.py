@@ -27,13 +27,13 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from chaos_run.accounting import Taken
+from loscar.session import Session
 from loscar_core.worker.contribution_log import Record
 from loscar_core.worker.effects import Moved, Reset, Update
 from loscar_core.worker.machine import WorkerEngine
 from loscar_proto.formats.checkpoint import decode_worker
 from loscar_proto.system.atomic_files import write_json
 from loscar_server.event_log import read_plan, written_plan
-from loscar_worker.session import Session
 
 Lives = list[tuple[str, int, int]]
 """Files of contributions, and which records of each count: from the first number up to, without, the second."""

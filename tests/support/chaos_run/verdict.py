@@ -40,8 +40,8 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     import torch
 
     from chaos_run.audit import Audit, Evidence, audit
-    from loscar_worker.model import ModelView
-    from loscar_worker.tasks import load_task
+    from loscar._torch.flat_model import ModelView
+    from loscar.tasks import load_task
 
     torch.set_num_threads(1)
     task = load_task("digits", None)

@@ -11,14 +11,14 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from chaos_run.audit_log import AuditLog
+from loscar._runner.config import WorkerOptions
+from loscar._runner.process import run_worker
+from loscar.session import Session
 from loscar_cli import log_format
 from loscar_cli import options as o
 from loscar_cli.launch.processes import exit_with_parent
 from loscar_cli.options import with_file
 from loscar_core.errors import LoscarError
-from loscar_worker.app import run_worker
-from loscar_worker.options import WorkerOptions
-from loscar_worker.session import Session
 
 
 def run(options: WorkerOptions, folder: Path) -> int:

@@ -1,0 +1,1 @@
+"""Lets an unchanged training script join a run."""

@@ -1,0 +1,374 @@
+"""`loscar.attach`: whatever trains in a block joins a run, also a script or a library whose loop cannot be changed.
+
+PyTorch tells of each step that an optimizer takes. Before the first one, the model is looked for and joins.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from itertools import chain, pairwise
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from loscar._attach.exit_status import ExitWatcher
+from loscar._attach.loaders import SharedLoaders
+from loscar._group_session import GroupSession
+from loscar._join import join
+from loscar._sync.log_handler import LogLines
+from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
+from loscar._torch.optimizer_hooks import before_steps
+from loscar._torch.shadow_weights import innermost
+from loscar.session import Session
+from loscar_core.errors import ConfigError, LoscarError
+
+log = logging.getLogger("loscar.worker")
+
+VARIABLE = "LOSCAR_ATTACH"
+"""Tells a command's processes what `attach_process` needs, as JSON."""
+
+SPLIT_CHECK_STEP = 100
+"""The step by which a loader must have read assigned samples, if the data is to be split."""
+
+T = TypeVar("T")
+
+_together: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
+"""Optimizers whose models have joined from this process, each with a mark that those of one session share."""
+
+
+def nothing_joined() -> LoscarError:
+    """The error of a training in which PyTorch has told of no step."""
+    return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
+        "keras and fastai have optimizers of their own: join in a callback (docs/libraries.md)"
+    )
+
+
+class RunOver(SystemExit):
+    """Leaves the block, or ends the process, when the run is over. Libraries let it through."""
+
+
+class Attached:
+    """The block of `attach`, which describes its arguments.
+
+    Args:
+        joined: a file to make once there is a session.
+
+    Attributes:
+        session: None until an optimizer takes a step.
+    """
+
+    def __init__(
+        self,
+        servers: str | Sequence[str] | None,
+        *,
+        exit_on_finish: bool,
+        split_data: bool,
+        options: dict[str, Any],
+        joined: Path | None = None,
+    ) -> None:
+        self.session: Session | None = None
+        self._servers, self._exit_on_finish, self._options, self._joined = servers, exit_on_finish, options, joined
+        self._counted: Optimizer | None = None
+        self._beside: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # see `_meet`
+        self._strangers: WeakSet[Optimizer] = WeakSet()  # which train what is not averaged
+        self._averaged: set[int] = set()  # the parameters' ids
+        self._data = _TrainingData(self._is_over)
+        self._shared = SharedLoaders(lambda: self.session) if split_data else None
+        self._sharing = ExitStack()
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run is over; the model has its final values then."""
+        return self.session is not None and self.session.finished
+
+    @property
+    def progress(self) -> float | None:
+        """As `Session.progress`, and 0 before there is a session: `loscar.schedule` takes this object."""
+        return 0.0 if self.session is None else self.session.progress
+
+    def __enter__(self) -> Self:
+        before_steps.tell(self._before_step)
+        self._data.watch()
+        if self._shared is not None:
+            self._sharing.enter_context(self._shared.watched())
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> bool:
+        before_steps.leave(self._before_step)
+        self._sharing.close()
+        self._data.leave()
+        over = kind is RunOver
+        if self.session is not None:
+            self.session.__exit__(*((None, None, None) if over else (kind, error, at)))
+        elif error is None:
+            raise nothing_joined()
+        return over
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        optimizer = innermost(optimizer)
+        if self.session is None:
+            self._join(optimizer)
+            return
+        if optimizer is not self._counted and optimizer not in self._strangers:
+            self._meet(optimizer, self.session)
+        if optimizer is self._counted:
+            self._data.trained()
+            if self._shared is not None and self.session.steps == SPLIT_CHECK_STEP:
+                self._shared.warn_if_unused()
+            if self._exit_on_finish and self.session.finished:
+                raise RunOver
+
+    def _is_over(self) -> bool:
+        """Whether no more data are needed. Then what reading these has done to the model is undone: it may be saved
+        now, and running means change without a step."""
+        if self.session is None or not self.session.finished:
+            return False
+        if not isinstance(self.session, GroupSession):  # whose processes need not read alike
+            self.session._put_back(keep_parameters=self.session._keeps_edits)
+        return True
+
+    def _meet(self, optimizer: Optimizer, session: Session) -> None:
+        """Another one than that whose steps are counted: its successor, or one for other parts of the model. The latter
+        takes turns with it, until it steps twice in a row."""
+        assert self._counted is not None
+        latest, self._beside[optimizer] = self._beside.get(optimizer), session.steps
+        if latest is None:
+            trained = set(map(id, _trained(optimizer)))
+            if not trained <= self._averaged:
+                log.warning(
+                    "%s trains parameters that the run does not average: no optimizer had them when the first model "
+                    "joined",
+                    type(optimizer).__name__,
+                )
+            if trained.isdisjoint(self._averaged):
+                self._strangers.add(optimizer)
+            if trained.isdisjoint(map(id, _trained(self._counted))):
+                return
+        elif latest != session.steps:
+            return
+        self._beside.pop(optimizer)
+        self._counted = optimizer
+        session.count_steps_of(optimizer)
+
+    def _join(self, optimizer: Optimizer) -> None:
+        gc.collect()  # or models that a script has given up, as after a search for a learning rate, would join too
+        mark, stepped = _together.get(optimizer), _has_stepped(optimizer)
+        alive = (each for each in _alive(Optimizer) if each is not optimizer)
+        # Others may be left of a notebook's cell that was run before.
+        others = [each for each in alive if _together.get(each) is mark and (mark or stepped or not _has_stepped(each))]
+        _together.update(dict.fromkeys([optimizer, *others], mark or object()))
+        if any(_has_joined(each, optimizer) for each in _alive(Session)):
+            raise ConfigError("this model has joined a run already, by a call of loscar's").with_hint(
+                "leave one of the two out: start the script without `loscar worker`, or take its own join away"
+            )
+        if self._shared is not None:
+            self._shared.require()
+        # A GAN's critic may be frozen while the generator takes the first step.
+        resting = [p for each in others if not _trained(each) for group in each.param_groups for p in group["params"]]
+        for p in resting:
+            p.requires_grad_(True)
+        try:
+            model = _model_of([optimizer, *others])
+            self._averaged = {id(p) for p in model.parameters() if p.requires_grad}
+            self._counted = optimizer
+            metadata = {**self._script_metadata(), **(self._options.get("metadata") or {})}
+            self.session = join(self._servers, model, optimizer=optimizer, **{**self._options, "metadata": metadata})
+            self.session.__enter__()
+        finally:
+            for p in resting:
+                p.requires_grad_(False)
+        log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
+        if self._joined is not None:
+            self._joined.touch()
+
+    def _script_metadata(self) -> dict[str, Any]:
+        """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
+        module = sys.modules.get("transformers.tokenization_utils_base")
+        tokenizers = [] if module is None else _alive(module.PreTrainedTokenizerBase)
+        return dataset_metadata(self._data.latest) | tokenizer_metadata(tokenizers)
+
+
+def attach(
+    servers: str | Sequence[str] | None = None,
+    *,
+    exit_on_finish: bool = False,
+    split_data: bool = False,
+    **options: Any,
+) -> Attached:
+    """Within this block the first model that a PyTorch optimizer trains joins a run, and each step counts.
+
+        with loscar.attach("server:50051"):
+            library.fit(…)
+
+    It joins when an optimizer takes its first step, with all models whose optimizers are there by then. Once the run is
+    over, the model has its final values and keeps them, and the training comes to its end soon: its `DataLoader` gives
+    one more batch an epoch. If the training ends first, the end of the block waits for the run's, as that of `join`.
+
+    Args:
+        servers: as for `join`; by default the environment's LOSCAR_JOIN.
+        exit_on_finish: leave the block as soon as the run is over, also if the training reads no `DataLoader`.
+            What the library does after its loop is left out then.
+        split_data: all machines have the same data, and each trains its share: what a `DataLoader` with `shuffle=True`
+            reads. See `Session.batches`.
+        options: further arguments of `join`.
+
+    Raises:
+        ConfigError: at the end of the block, if no optimizer has taken a step; at the first step, if no module has the
+            parameters that the optimizer trains, or there are no data to share.
+        LoscarError: at any step, as `join` and `Session.step`.
+    """
+    return Attached(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
+
+
+def _alive(kind: type[T]) -> list[T]:
+    """All objects of a class in this process."""
+    frozen = gc.get_freeze_count()  # they are hidden
+    gc.unfreeze()
+    found = [each for each in gc.get_objects() if issubclass(type(each), kind)]
+    if frozen:
+        gc.freeze()
+    return found
+
+
+def _has_joined(session: Session, optimizer: Optimizer) -> bool:
+    """Whether what this optimizer trains is in that session, which is still open."""
+    joined = {id(p) for p in session._view._parameters}
+    return not session.closed and any(id(p) in joined for p in _trained(optimizer))
+
+
+def _has_stepped(optimizer: Optimizer) -> bool:
+    """Whether its state says so. Some have a state from the beginning, with a count of 0."""
+    parameters = (p for group in optimizer.param_groups for p in group["params"])
+    return any(optimizer.state[p].get("step", 1) > 0 for p in parameters if p in optimizer.state)
+
+
+def _trained(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+
+
+def _model_of(optimizers: Iterable[Optimizer]) -> nn.Module:
+    """The module whose parameters these train; several as a list, if no module has them all.
+
+    Of modules with the same trained parameters it is the outermost that can be saved by itself, so that names are those
+    in the library's files, or else the innermost, since losses and trainers may hold a model too.
+
+    Raises:
+        ConfigError: the first optimizer trains what no module has, or two train models that look alike, so that another
+            machine might take one for the other.
+    """
+    own = [({id(p) for p in module.parameters() if p.requires_grad}, module) for module in _alive(nn.Module)]
+    held = set().union(*(ids for ids, _ in own))
+    first, *others = {frozenset(map(id, parts)): parts for parts in map(_trained, optimizers)}.values()
+    if not held.issuperset(map(id, first)):
+        raise ConfigError("no module has all parameters that the optimizer trains").with_hint(
+            "join with a module that has them: loscar.join(…, optimizer=…)"
+        )
+    # In the same order on all machines.
+    by_shape = sorted(
+        ([list(p.shape) for p in parts], id(parts), parts) for parts in others if held.issuperset(map(id, parts))
+    )
+    left = dict.fromkeys(map(id, chain(first, *(parts for *_, parts in by_shape))))
+    able = [(len(ids), module) for ids, module in own if left.keys() <= ids]
+    if able:
+        least = min(size for size, _ in able)
+        nearest = (module for size, module in able if size == least)
+        return max(nearest, key=lambda m: (hasattr(m, "save_pretrained"), sum(1 for _ in m.modules())))
+    if any(one == other for (one, *_), (other, *_) in pairwise(by_shape)):
+        raise ConfigError("two optimizers train models that look alike: which is which on another machine?").with_hint(
+            "join with a module that has both by name, such as nn.ModuleDict: loscar.join(…, optimizer=…)"
+        )
+    found = nn.ModuleList()
+    while left:
+        parts, module = max(
+            ((ids, m) for ids, m in own if next(iter(left)) in ids <= left.keys()), key=lambda e: len(e[0])
+        )
+        found.append(module)
+        left = {p: None for p in left if p not in parts}
+    return found
+
+
+def attach_process() -> None:
+    """As `attach`, from now on until this process ends, as `loscar worker … -- COMMAND` has asked for."""
+    told = json.loads(os.environ[VARIABLE])
+    log_lines = LogLines()
+    log_lines.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
+    logging.getLogger("loscar").addHandler(log_lines)
+    logging.getLogger("loscar").propagate = False  # a script that sets up logging would show each line twice
+    logging.getLogger("loscar").setLevel(told.pop("log_level").upper())
+    attached = Attached(None, **{**told, "joined": Path(told["joined"])})
+    attached.__enter__()
+
+    process = os.getpid()  # forked ones call both functions, too
+    exit_watcher = ExitWatcher()
+
+    def at_exit() -> None:
+        if attached.session is not None and os.getpid() == process:
+            error = exit_watcher.failure()
+            attached.__exit__(type(error) if error else None, error, None)
+
+    def terminated(number: int, _: object) -> None:
+        if attached.session is not None and os.getpid() == process:
+            attached.session.close()  # otherwise the others would wait for this worker to come back
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, terminated)
+    # Python's own `atexit` comes after the end of all thread pools, and a connection that is lost needs one.
+    threading._register_atexit(at_exit)  # type: ignore[attr-defined]
+
+
+class _TrainingData:
+    """The data that lead to steps.
+
+    Args:
+        over: whether they end after one batch, so that an epoch is short and not empty.
+    """
+
+    def __init__(self, over: Callable[[], bool]) -> None:
+        self._over = over
+        self.latest: Any = None
+        self._known: list[Any] = []
+        self._next = _BaseDataLoaderIter.__next__
+
+    def watch(self) -> None:
+        def following(batches: _BaseDataLoaderIter) -> Any:
+            data = batches._dataset
+            # A sampler without a length repeats for ever, and its reader does not expect an end.
+            ends = isinstance(data, IterableDataset) or hasattr(batches._index_sampler, "__len__")
+            # Without gradients it is an evaluation.
+            trains = torch.is_grad_enabled() and any(data is known for known in self._known)
+            if ends and trains and batches._num_yielded and self._over():
+                raise StopIteration
+            self.latest = data
+            return self._next(batches)
+
+        _BaseDataLoaderIter.__next__ = following  # type: ignore[method-assign, assignment]
+
+    def trained(self) -> None:
+        """A step was taken with what was read last."""
+        if self.latest is not None and all(self.latest is not data for data in self._known):
+            self._known.append(self.latest)
+
+    def leave(self) -> None:
+        _BaseDataLoaderIter.__next__ = self._next  # type: ignore[method-assign]
+        self._known.clear()
+        self.latest = None
+
+
+__all__ = ["Attached", "attach"]

@@ -1,0 +1,199 @@
+"""Splits the data of `DataLoader`s among the workers without a change to the training script.
+
+A loader that shuffles gets a sampler that takes its indices from the server's data assignment. A script may also have
+shuffled loaders for validation, which must yield every sample once. So a pass over a loader counts as training only if
+an optimizer step happens during it. Everything here runs in the training thread.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sampler
+
+from loscar._group_session import no_shares
+from loscar.session import Session
+from loscar_core.errors import ConfigError
+
+log = logging.getLogger("loscar.worker")
+
+
+@dataclass(slots=True)
+class _Assignment:
+    """A data set at the server, which one loader reads at a time.
+
+    Attributes:
+        name: The name at the server. It depends only on the loaders in use, so all workers choose the same.
+        seed: Seed of the order. Loaders that are read together, as for mixup, need different orders.
+        in_use: Whether a pass is reading from it.
+        batches_before_step: Batches that the last training pass read before its first step, including prefetching.
+    """
+
+    name: str
+    seed: int
+    in_use: bool = False
+    batches_before_step: int = 0
+
+
+class ShareSampler(Sampler[int]):
+    """Replaces a loader's `RandomSampler`.
+
+    A training pass has as many batches as before, wherever the run's epochs end, so that the library's own counts stay
+    right. A pass without an optimizer step yields every sample once.
+
+    Args:
+        random: The sampler that is replaced.
+        batches: The loader's batch sampler.
+        loaders: Provides the session and the assignments.
+    """
+
+    def __init__(self, random: RandomSampler, batches: BatchSampler, loaders: SharedLoaders) -> None:
+        self.random: Any = random
+        self._batch_size = batches.batch_size
+        self._num_batches = len(batches)
+        self._loaders = loaders
+
+    def __len__(self) -> int:
+        return self._num_batches * self._batch_size
+
+    def __iter__(self) -> Iterator[int]:
+        with self._loaders.assignment(len(self.random.data_source)) as assignment:
+            yield from self._one_pass(assignment)
+
+    def _one_pass(self, assignment: _Assignment) -> Iterator[int]:
+        loaders, first_step = self._loaders, self._loaders.steps
+        # If earlier passes trained, this one probably does too, so its first batches are assigned ones already. Until
+        # a step confirms that, no index is repeated: an evaluation can then continue with all the other indices.
+        num_early = assignment.batches_before_step if loaders.is_active else 0
+        assigned = self._assigned_indices(assignment, self._num_batches, 0)
+        yielded: set[int] = set()
+        postponed: deque[int] = deque()
+        shuffled = (index for index in self.random if index not in yielded)
+        for number in range(self._num_batches):
+            has_stepped = loaders.steps > first_step
+            if loaders.is_active and (has_stepped or loaders.only_training):
+                assignment.batches_before_step = number
+                remaining = self._num_batches - number
+                if number > num_early:  # The steps for the batches so far must not count for assigned ones.
+                    untrained = max(0, number - (loaders.steps - first_step))
+                    assigned = self._assigned_indices(assignment, remaining, untrained)
+                    postponed.clear()
+                yield from islice(chain(postponed, assigned), remaining * self._batch_size)
+                deque(assigned, maxlen=0)  # Ends the pass at the assignment.
+                return
+            batch: list[int] = []
+            while number < num_early and len(batch) < self._batch_size and (index := next(assigned, None)) is not None:
+                (postponed if index in yielded else batch).append(index)
+                yielded.add(index)
+            yield from batch
+            yield from islice(shuffled, self._batch_size - len(batch))
+
+    def _assigned_indices(self, assignment: _Assignment, num_batches: int, num_untrained: int) -> Iterator[int]:
+        """Yield the indices of `num_batches` assigned batches, which follow `num_untrained` unassigned ones."""
+        session = self._loaders.session()
+        assert session is not None
+        length = len(self.random.data_source)
+        batches = session.batches(length, self._batch_size, seed=assignment.seed, name=assignment.name)
+        self._loaders.has_assigned = True
+        yield from chain.from_iterable(batches.across_epochs(num_batches, num_untrained))
+
+
+class SharedLoaders:
+    """Gives shuffled loaders a `ShareSampler`.
+
+    Args:
+        session: Returns the session, or None before the first optimizer step.
+        only_training: Whether every loader that is read with gradients enabled is used for training, as in frameworks
+            that disable gradients for evaluation. The assignment then starts with a pass's first batch.
+
+    Attributes:
+        has_assigned: Whether any loader has read assigned samples.
+    """
+
+    def __init__(self, session: Callable[[], Session | None], *, only_training: bool = False) -> None:
+        self.session = session
+        self.only_training = only_training
+        self.has_assigned = False
+        self._assignments: dict[int, list[_Assignment]] = {}  # by the data set's length
+        self._has_loader = False
+
+    @property
+    def steps(self) -> int:
+        """Optimizer steps so far."""
+        session = self.session()
+        return 0 if session is None else session.steps
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a batch that is read now may be trained in the run."""
+        session = self.session()
+        return session is not None and not (session.finished or session.closed) and torch.is_grad_enabled()
+
+    @contextmanager
+    def assignment(self, length: int) -> Iterator[_Assignment]:
+        """Reserve the first assignment for data sets of this length that no other pass is reading."""
+        candidates = self._assignments.setdefault(length, [])
+        if all(candidate.in_use for candidate in candidates):
+            suffix = f", loader {len(candidates) + 1}" if candidates else ""
+            candidates.append(_Assignment(f"{length} samples{suffix}", seed=len(candidates)))
+        assignment = next(candidate for candidate in candidates if not candidate.in_use)
+        assignment.in_use = True
+        try:
+            yield assignment
+        finally:
+            assignment.in_use = False
+
+    def share(self, loader: DataLoader[Any]) -> None:
+        """If this loader shuffles a data set, let it read assigned samples from its next pass on."""
+        batches: Any = loader.batch_sampler
+        sampler = getattr(batches, "sampler", None)
+        if isinstance(sampler, ShareSampler):  # perhaps of an earlier run
+            sampler = sampler.random
+        if isinstance(sampler, RandomSampler) and not sampler.replacement:
+            batches.sampler = ShareSampler(sampler, batches, self)
+            self._has_loader = True
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Call `share` for every loader that is started with gradients enabled within this block."""
+        read = DataLoader.__iter__
+
+        def shared(loader: DataLoader[Any]) -> Any:
+            if torch.is_grad_enabled():
+                self.share(loader)
+            return read(loader)
+
+        DataLoader.__iter__ = shared  # type: ignore[method-assign]
+        try:
+            yield
+        finally:
+            DataLoader.__iter__ = read  # type: ignore[method-assign]
+
+    def require(self) -> None:
+        """Raise ConfigError if no loader shuffles a data set."""
+        if not self._has_loader:
+            if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+                raise no_shares()
+            raise ConfigError("split_data has nothing to share: no DataLoader shuffles a data set").with_hint(
+                "give it shuffle=True; streams are shared by session.units() (docs/own-model.md)"
+            )
+
+    def warn_if_unused(self) -> None:
+        """Log a warning if training has gone on without reading any assigned sample."""
+        if not self.has_assigned:
+            log.warning(
+                "the data is not split among the workers: in %d steps, no shuffled DataLoader was read both before and "
+                "after an optimizer step. Check that the training loader has shuffle=True",
+                self.steps,
+            )
+
+
+__all__ = ["SharedLoaders"]

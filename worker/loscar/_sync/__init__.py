@@ -1,0 +1,1 @@
+"""Synchronizes a model with the server while it trains."""

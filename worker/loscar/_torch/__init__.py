@@ -1,0 +1,1 @@
+"""Access to a model's tensors and optimizers. Nothing here uses the network."""

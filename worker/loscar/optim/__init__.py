@@ -1,0 +1,5 @@
+"""Optimizers and learning rate schedulers for distributed runs."""
+
+from loscar.optim.mixvr import MixVrOptimizer
+
+__all__ = ["MixVrOptimizer"]

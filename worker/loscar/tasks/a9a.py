@@ -1,0 +1,66 @@
+"""`a9a`: logistic regression on LIBSVM's a9a (UCI Adult), a convex problem with a known optimum."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from loscar.tasks.base import ArrayDataset, Task
+from loscar.tasks.download import DataFile, corrupt, read_bytes
+
+FEATURES = 123
+SOURCE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
+
+
+class A9a(Task):
+    """Logistic regression, 123 weights and a bias, on 32,561 training and 16,281 test rows.
+
+    Inputs are float32 (123,), targets float32 0 or 1. The training loss has the penalty l2 / 2 * |weights|^2 (not the
+    bias), the evaluation has none.
+    """
+
+    files = (
+        DataFile("a9a", SOURCE + "a9a", "sha256:f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"),
+        DataFile("a9a.t", SOURCE + "a9a.t", "sha256:1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"),
+    )
+    l2 = 1e-4
+    evaluation_chunk = 20_000
+
+    def __init__(self, data_dir: Path | None = None) -> None:
+        train, test = (read_libsvm(file.find(data_dir)) for file in self.files)
+        super().__init__("a9a", train, test, batch_size=32, lr=0.1)
+
+    def build_model(self) -> nn.Module:
+        return nn.Linear(FEATURES, 1)
+
+    def criterion(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return functional.binary_cross_entropy_with_logits(outputs.squeeze(-1), targets)
+
+    def predictions(self, outputs: Tensor) -> Tensor:
+        return (outputs.squeeze(-1) > 0).float()
+
+    def penalty(self, model: nn.Module) -> Tensor:
+        weight = cast(Tensor, model.weight).flatten()
+        return 0.5 * self.l2 * torch.dot(weight, weight)
+
+
+def read_libsvm(path: Path) -> ArrayDataset:
+    """Rows of the form `LABEL INDEX:VALUE …`, with labels -1 and +1. Raises ConfigError for other files."""
+    lines = [line.split() for line in read_bytes(path).decode(errors="replace").splitlines() if line.strip()]
+    rows = np.zeros((len(lines), FEATURES), np.float32)
+    try:
+        for row, (_, *pairs) in zip(rows, lines, strict=True):
+            for pair in pairs:
+                index, value = pair.split(":")
+                row[range(1, FEATURES + 1).index(int(index))] = float(value)
+        if not np.isfinite(rows).all():
+            raise ValueError("a value is not finite")
+        targets = torch.tensor([(-1, 1).index(int(line[0])) for line in lines], dtype=torch.float32)
+        return ArrayDataset(torch.from_numpy(rows), targets)
+    except (IndexError, ValueError) as error:
+        raise corrupt(path, f"it is not LIBSVM's a9a ({error})") from error

@@ -1,0 +1,94 @@
+"""`charlm`: a small GPT that predicts the next character of one text file, by default tiny Shakespeare."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from loscar.tasks.base import ArrayDataset, Batch, Task
+from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.models import Gpt
+
+CONTEXT = 128
+TRAIN_SHARE = 0.9
+SECTIONS = 10
+
+
+class WindowDataset(ArrayDataset):
+    """Consecutive windows of a text: sample i starts at character i * context.
+
+    With `jitter`, `take` moves every start by a random 0 to context - 1 characters, so that training sees all
+    alignments while each window still comes once an epoch.
+
+    Args:
+        codes: int64 (characters,), more than `context` of them. Inputs are int64 (context,), targets the same shifted
+            by one.
+    """
+
+    def __init__(self, codes: Tensor, context: int, *, jitter: bool) -> None:
+        super().__init__(codes[:-1].unfold(0, context, context), codes[1:].unfold(0, context, context), random=jitter)
+        self._codes = codes
+        self._span = torch.arange(context + 1)
+
+    def take(self, indices: Tensor, generator: torch.Generator | None = None) -> Batch:
+        context = len(self._span) - 1
+        starts = indices * context
+        if self.random:
+            starts = starts + torch.randint(0, context, starts.shape, generator=generator)
+            starts = starts.clamp_(max=len(self._codes) - context - 1)
+        windows = self._codes[starts[:, None] + self._span]
+        return windows[:, :-1], windows[:, 1:]
+
+
+class CharLm(Task):
+    """GPT with 4 layers, 4 heads, width 128 and a context of 128 characters, 0.83 M parameters.
+
+    The first 90 % of the text are for training. The vocabulary is the text's own set of characters in order, so all
+    workers of a run need the same file. AdamW on a constant learning rate.
+    """
+
+    files = (
+        DataFile(
+            "tinyshakespeare/input.txt",
+            "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt",
+            "sha256:86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed",
+        ),
+    )
+    weight_decay = 0.1
+    evaluation_chunk = 64
+
+    def __init__(self, data_dir: Path | None = None) -> None:
+        path = self.files[0].find(data_dir)
+        try:
+            text = read_bytes(path).decode("utf-8")
+        except UnicodeDecodeError as error:
+            raise corrupt(path, f"it is not UTF-8 ({error.reason} at byte {error.start})") from error
+        vocabulary, codes = np.unique(np.frombuffer(text.encode("utf-32-le"), np.uint32), return_inverse=True)
+        split = int(len(codes) * TRAIN_SHARE)
+        if len(codes) - split <= CONTEXT:
+            raise corrupt(path, f"its {len(codes)} characters are too few for windows of {CONTEXT}")
+        self.vocabulary_size = len(vocabulary)
+        tokens = torch.from_numpy(codes.astype(np.int64))
+        train = WindowDataset(tokens[:split], CONTEXT, jitter=True)
+        test = WindowDataset(tokens[split:], CONTEXT, jitter=False)
+        super().__init__("charlm", train, test, batch_size=16, lr=1e-3)
+
+    def build_model(self) -> nn.Module:
+        return Gpt(self.vocabulary_size, context=CONTEXT, width=128, layers=4, heads=4)
+
+    def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        """AdamW; the decay acts on matrices only, not on biases and normalisation gains."""
+        parameters = [p for p in model.parameters() if p.requires_grad]
+        groups = [
+            {"params": [p for p in parameters if p.ndim >= 2], "weight_decay": self.weight_decay},
+            {"params": [p for p in parameters if p.ndim < 2], "weight_decay": 0.0},
+        ]
+        return torch.optim.AdamW(groups, lr=self.lr, betas=(0.9, 0.99))
+
+    def labels(self) -> NDArray[np.generic]:
+        """The tenth of the training text that a window lies in, 0 to 9: other plays, other speakers."""
+        return np.arange(len(self.train), dtype=np.int64) * SECTIONS // len(self.train)

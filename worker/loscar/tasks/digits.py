@@ -1,0 +1,36 @@
+"""`digits`: 8 x 8 handwritten digits that come with the package, and a small perceptron. Needs no download.
+
+The images are the test part of "Optical Recognition of Handwritten Digits" (E. Alpaydin and C. Kaynak, UCI Machine
+Learning Repository, 1998, CC BY 4.0), in the order of scikit-learn's `load_digits`.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import nn
+
+from loscar.tasks.base import ArrayDataset, Task
+from loscar.tasks.models import mlp
+
+TRAIN_SIZE = 1500
+
+
+class Digits(Task):
+    """64-64-10 ReLU perceptron on 1500 training and 297 test images; inputs float32 (64,) in 0..1."""
+
+    def __init__(self) -> None:
+        with np.load(Path(__file__).with_name("digits.npz")) as file:
+            images, labels = file["images"], file["labels"]
+        # RandomState's stream is frozen for good, so the split is the same under every NumPy.
+        order = np.random.RandomState(0).permutation(len(labels))
+        inputs = torch.from_numpy(images[order].astype(np.float32) / 16)
+        targets = torch.from_numpy(labels[order].astype(np.int64))
+        train = ArrayDataset(inputs[:TRAIN_SIZE], targets[:TRAIN_SIZE])
+        test = ArrayDataset(inputs[TRAIN_SIZE:], targets[TRAIN_SIZE:])
+        super().__init__("digits", train, test, batch_size=16, lr=0.1)
+
+    def build_model(self) -> nn.Module:
+        return mlp((64, 64, 10))

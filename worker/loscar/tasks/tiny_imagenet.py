@@ -1,0 +1,113 @@
+"""`tiny-imagenet`: ResNet-18 on Tiny ImageNet, decoded once from its JPEG files."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import zlib
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from rich.console import Console
+from rich.progress import track
+from torch import nn
+
+from loscar.tasks.augment import ImageTransform
+from loscar.tasks.base import ArrayDataset, Task
+from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.models import resnet18
+from loscar_core.errors import DataMissingError
+from loscar_proto.system.atomic_files import replacing
+
+MEAN = (0.4802, 0.4481, 0.3975)
+STD = (0.2770, 0.2691, 0.2821)
+SIZE = 64
+
+
+class TinyImageNet(Task):
+    """ResNet-18 on 64 x 64 images of the classes listed in wnids.txt; inputs float32 (3, 64, 64), targets int64.
+
+    A class's number is its line in wnids.txt; the validation set serves as test data. The decoded pixels are kept in
+    the data set's folder as `loscar-*.npy` if it is writable, and memory-mapped, so that the workers of a machine share
+    one copy. Training images get an 8-pixel border, are cropped at random, and mirrored with probability 1/2.
+    """
+
+    files = (
+        DataFile(
+            "tiny-imagenet-200",
+            "http://cs231n.stanford.edu/tiny-imagenet-200.zip",
+            "md5:90528d7ca1a48142e341f4ef8d21d0de",
+        ),
+    )
+    momentum = 0.9
+    weight_decay = 5e-4
+    evaluation_chunk = 250
+
+    def __init__(self, data_dir: Path | None = None) -> None:
+        root = self.files[0].find(data_dir)
+        numbers = {wnid: i for i, wnid in enumerate(read_bytes(root / "wnids.txt").decode().split())}
+        self.classes = len(numbers)
+        train = []
+        for wnid, number in numbers.items():
+            # Sorted, since partitions go by position and a folder's order differs between machines.
+            found = sorted((root / "train" / wnid / "images").glob("*.JPEG"))
+            if not found:
+                raise DataMissingError(f"there are no images in {root / 'train' / wnid / 'images'}")
+            train += [(path, number) for path in found]
+        annotations = root / "val" / "val_annotations.txt"
+        try:
+            lines = [line.split("\t") for line in read_bytes(annotations).decode().splitlines()]
+            test = [(root / "val" / "images" / name, numbers[wnid]) for name, wnid, *_ in lines]
+        except (KeyError, ValueError) as error:
+            raise corrupt(annotations, f"its classes are not those of wnids.txt ({error})") from error
+        super().__init__(
+            "tiny-imagenet",
+            _dataset(root, "train", train, ImageTransform(MEAN, STD, pad=8, flip=True)),
+            _dataset(root, "val", test, ImageTransform(MEAN, STD)),
+            batch_size=64,
+            lr=0.05,
+        )
+
+    def build_model(self) -> nn.Module:
+        return resnet18(self.classes, stem_stride=2)
+
+
+def _dataset(root: Path, split: str, images: list[tuple[Path, int]], transform: ImageTransform) -> ArrayDataset:
+    pixels = _pixels(root, split, [path for path, _ in images])
+    return ArrayDataset(
+        torch.from_numpy(pixels), torch.tensor([number for _, number in images]), transform, random=transform.random
+    )
+
+
+def _pixels(root: Path, split: str, paths: list[Path]) -> NDArray[np.uint8]:
+    """The images' pixels, uint8 (n, 3, 64, 64): from the file that an earlier call saved, or decoded now."""
+    try:
+        sizes = [(path.name, path.stat().st_size) for path in paths]
+    except FileNotFoundError as error:
+        raise DataMissingError(f"{error.filename} is missing") from None
+    kept = root / f"loscar-{split}-{zlib.crc32(repr(sizes).encode()):08x}.npy"
+    with contextlib.suppress(OSError, ValueError, EOFError):
+        # Copy on write: torch needs a writable array, and the file must not change.
+        return np.asarray(np.load(kept, mmap_mode="c"))
+    pixels = decode(paths)
+    part = kept.with_suffix(f".{os.getpid()}.part")  # other workers may do the same
+    with contextlib.suppress(OSError), replacing(kept, part=part) as file:  # or the folder is not writable
+        np.save(file, pixels)
+    return pixels
+
+
+def decode(paths: list[Path]) -> NDArray[np.uint8]:
+    """Decode JPEG files of 64 x 64 pixels, grey ones too, into uint8 (n, 3, 64, 64). Raises ConfigError for others."""
+    from PIL import Image
+
+    pixels = np.empty((len(paths), 3, SIZE, SIZE), np.uint8)
+    console = Console(stderr=True)
+    for i, path in enumerate(track(paths, "decoding Tiny ImageNet", console=console, disable=not console.is_terminal)):
+        try:
+            with Image.open(path) as image:
+                pixels[i] = np.asarray(image.convert("RGB")).transpose(2, 0, 1)
+        except (OSError, SyntaxError, ValueError) as error:
+            raise corrupt(path, f"it is not an image of {SIZE} x {SIZE} pixels ({error})") from error
+    return pixels
