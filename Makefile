@@ -32,11 +32,11 @@ test: lint types
 
 # The tests of the integrations with Lightning, Transformers, Accelerate and PEFT.
 test-integrations: $(VENV)/dev.stamp
-	$(PYTEST) $(addprefix tests/worker/test_,integrations.py peft.py saving.py group.py) $(ARGS)
+	$(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py saving.py ranks.py) $(ARGS)
 
 # One Compose deployment that trains to its end. It needs a container engine.
 test-deployment: $(VENV)/test.stamp
-	$(BIN)/python -m pytest tests/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
+	$(BIN)/python -m pytest tests/deployment/compose/test_stack.py -k "confined_and_healthy or ending_the_run" $(ARGS)
 
 # The tests that `make test` leaves out because they are slow. They run every night and before a release.
 test-slow: $(VENV)/dev.stamp $(PROTO_VENV)/stamp
@@ -61,7 +61,7 @@ release: test-all
 	rm -rf dist
 	$(BIN)/python -m build
 	$(BIN)/python -m twine check --strict dist/*
-	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deploy/test_packaging.py $(ARGS)
+	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
 # Run a server and workers in containers, see docs/deploy.md. `make down ARGS=-v` removes the volumes too.
 # Images of your own are neither built nor replaced.
@@ -76,7 +76,7 @@ down:
 
 # Tests with real containers; takes some minutes and needs a container engine.
 compose-test: $(VENV)/test.stamp
-	$(BIN)/python -m pytest tests/compose $(ARGS)
+	$(BIN)/python -m pytest tests/deployment/compose $(ARGS)
 
 # Build the documentation's site in site/; warnings are errors.
 docs: $(VENV)/docs.stamp
@@ -106,11 +106,11 @@ chaos: $(VENV)/worker.stamp
 
 # A million random conversations with the server; guided by coverage if atheris has a wheel for this Python.
 fuzz: $(VENV)/fuzz.stamp
-	$(BIN)/python tests/fuzz --output benchmarks/results/fuzz.json $(ARGS)
+	$(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json $(ARGS)
 
 # Far more random schedules of the state machines than in `make test`.
 schedules: $(VENV)/dev.stamp
-	PYTHONPATH=tests/core:tests/support $(BIN)/python -P benchmarks/reliability/schedules.py $(ARGS)
+	PYTHONPATH=tests/harness $(BIN)/python -P benchmarks/reliability/schedules.py $(ARGS)
 
 # An hour of rounds with workers that come and go.
 soak: $(VENV)/worker.stamp
@@ -122,7 +122,7 @@ load: $(VENV)/worker.stamp
 
 # The compose stack over slow and lossy links: five minutes, besides building images. Needs root and a container engine.
 loadtest: $(VENV)/test.stamp
-	PYTHONPATH=tests/compose $(BIN)/python benchmarks/server/compose_load.py $(ARGS)
+	PYTHONPATH=tests/deployment/compose $(BIN)/python benchmarks/server/compose_load.py $(ARGS)
 
 # Tests of the papers' claims on real data, and their experiments; some hours. Each script can also be run alone.
 claims: $(VENV)/dev.stamp

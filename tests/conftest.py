@@ -1,4 +1,4 @@
-"""What all tests share: `tests/support` on the path, processes that no test can leave behind, and how one died."""
+"""What all tests share: `tests/harness` on the path, processes that no test can leave behind, and how one died."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ import pytest
 # Test processes run in parallel. With a thread pool in each of them, PyTorch and NumPy would spin on the same cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-sys.path.insert(0, str(Path(__file__).parent / "support"))
+sys.path.insert(0, str(Path(__file__).parent / "harness"))
+sys.path.insert(0, str(Path(__file__).parent / "protocol" / "fuzz"))
 
 from processes import Processes
 
@@ -28,9 +29,9 @@ for _name in ("MAKEFLAGS", "ARGS"):
     os.environ.pop(_name, None)
 # What commands say on a pipe is read by these tests, and by people when one of them fails.
 os.environ["LOSCAR_LOG_FORMAT"] = "text"
-# See tests/support/start/sitecustomize.py; for processes, not for this one. What is there may bring the pretend GPU.
+# See tests/harness/start/sitecustomize.py; for processes, not for this one. What is there may bring the pretend GPU.
 os.environ["PYTHONPATH"] = os.pathsep.join(
-    [str(Path(__file__).parent / "support" / "start"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    [str(Path(__file__).parent / "harness" / "start"), *filter(None, [os.environ.get("PYTHONPATH")])]
 )
 # The test processes of pytest-xdist inherit that path. Its stand-in for torch's compiler would make tests of
 # torch.compile depend on whether an earlier test has stepped an optimizer.

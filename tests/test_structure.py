@@ -15,12 +15,12 @@ from pathlib import Path
 
 import psutil
 import pytest
+from paths import ROOT
 from processes import alive
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_proto import _generated
 
-ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = {
     "loscar_core": ROOT / "loscar_core",
     "loscar_proto": ROOT / "proto" / "loscar_proto",

@@ -1,4 +1,4 @@
-"""What becomes of a run whose processes and links fail all the time: `tests/support/chaos_run`, seed after seed.
+"""What becomes of a run whose processes and links fail all the time: `tests/harness/chaos_run`, seed after seed.
 
 Target: no contribution lost or counted twice, all that each worker has learned in the final model, all models equal to
 the bit, nothing left behind, and an accuracy within one point of a run of equal duration in peace; for every seed.
@@ -50,7 +50,7 @@ DEADLY += ["server killed,server killed with one worker ahead,server and worker 
 def run(seed: int, options: list[str]) -> dict[str, Any]:
     """One chaos run; its verdict."""
     command = [sys.executable, "-m", "chaos_run", "--json", "--log-level", "warning", "--seed", str(seed), *options]
-    paths = [str(_bench.ROOT / "tests" / "support"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    paths = [str(_bench.ROOT / "tests" / "harness"), *filter(None, [os.environ.get("PYTHONPATH")])]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment, check=False)
     if not done.stdout:

@@ -2,7 +2,7 @@
 
 Each schedule drives a server and some workers through lost, late and repeated messages, broken streams, crashes,
 servers that die, stale servers and clock jumps, as its kind says; a book that has seen everything checks the invariants
-after every event (see `tests/core/audit.py`). Size and pace of the rounds are drawn, the automatic ones most often; one
+after every event (see `tests/harness/invariants.py`). Size and pace of the rounds are drawn, the automatic ones most often; one
 kind has nothing but default settings. Target: no violation in 1,000 schedules with at least three faults each: streams
 that break, servers and workers that die. (`make test-all` shows that schedules notice each rule that is switched off.)
 
@@ -17,7 +17,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from chaos import Chaos
+from random_schedules import Chaos
 from test_recovery import DEATHS
 from test_schedules import SCHEDULES
 

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
+from paths import HARNESS
 from processes import Processes
-
-SUPPORT = Path(__file__).parents[1] / "support"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [(), ("--density", "0.1", "--local-steps", "5")], ids=["default", "fixed"])
 def test_nothing_is_lost_in_a_short_chaos(processes: Processes, settings: tuple[str, ...]) -> None:
     options = ("--workers", "4", "--seconds", "8", "--faults", "1.5", "--seed", "2", "--no-baseline", "--json")
-    run = processes.python("-m", "chaos_run", *options, *settings, PYTHONPATH=str(SUPPORT))
+    run = processes.python("-m", "chaos_run", *options, *settings, PYTHONPATH=str(HARNESS))
     assert run.wait(120) == 0, run.err
     verdict = json.loads(run.out)
     assert verdict["failures"] == []
@@ -33,6 +31,6 @@ def test_nothing_is_lost_in_a_short_chaos(processes: Processes, settings: tuple[
     [("--seconds=-1", "--seconds '-1' is below 0"), ("--faults=0", "--faults 0 is outside (0, ∞)")],
 )
 def test_invalid_option_is_rejected(processes: Processes, option: str, message: str) -> None:
-    run = processes.python("-m", "chaos_run", option, PYTHONPATH=str(SUPPORT))
+    run = processes.python("-m", "chaos_run", option, PYTHONPATH=str(HARNESS))
     assert run.wait() == 3
     assert message in run.err

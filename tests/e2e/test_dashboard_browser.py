@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from paths import HARNESS
 from processes import DEADLINE_S, Processes, Server, wait_until
 
 playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install 'loscar[browser]'")
 axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip install 'loscar[browser]'")
 
-SUPPORT = Path(__file__).parents[1] / "support"
 TOKEN = "open-sesame"
 RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", "--token", TOKEN, "--dashboard", "127.0.0.1:0"]
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s", "--token", TOKEN]
@@ -45,7 +45,7 @@ class Watched:
     processes: Processes
 
     def join(self, name: str) -> Any:
-        return self.processes.loscar(*WORKER, "--server", self.server.address, "--name", name, cwd=SUPPORT)
+        return self.processes.loscar(*WORKER, "--server", self.server.address, "--name", name, cwd=HARNESS)
 
 
 @dataclass
@@ -188,7 +188,7 @@ def test_how_to_take_part_and_then_how_to_take_the_model(processes: Processes, o
     reach = page.locator("#reach")
     options = f"--server {server.address} --token-file token"
     playwright.expect(reach).to_contain_text(f"Another worker joins with loscar worker {options}")
-    processes.loscar(*WORKER, "--server", server.address, cwd=SUPPORT)
+    processes.loscar(*WORKER, "--server", server.address, cwd=HARNESS)
     playwright.expect(reach).to_contain_text(f"The run is over. Take its model with loscar fetch {options}")
     assert float(tile(page, "loss")) > 0
     assert TOKEN not in page.content()
@@ -287,7 +287,7 @@ def test_nothing_is_wider_than_the_screen(run: Watched, opened: Opened, size: st
 
 def test_a_report_fits_on_a_phone(processes: Processes, opened: Opened, tmp_path: Path) -> None:
     simulated = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "6", "--output", str(tmp_path / "run")]
-    assert processes.loscar("simulate", *simulated, cwd=SUPPORT).wait() == 0
+    assert processes.loscar("simulate", *simulated, cwd=HARNESS).wait() == 0
     assert processes.loscar("report", str(tmp_path / "run")).wait() == 0
     page = opened((tmp_path / "run" / "report" / "report.html").as_uri(), "phone")
     cut = "[...document.querySelectorAll('*')].filter(e => e.clientWidth && e.scrollWidth > e.clientWidth).length"

@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from crew import free_address
-from pages import ROOT, fences
+from audited_workers import free_address
+from doc_pages import ROOT, fences
 from processes import Process, Processes, wait_until
 
 PAGE = ROOT / "docs" / "home.md"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from pages import ROOT
+from doc_pages import ROOT
 from processes import Processes
 from safetensors.numpy import load_file
 

@@ -7,11 +7,11 @@ import re
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
+from paths import HARNESS
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
 from scraping import Scrape, check_conventions, scrape
 
@@ -19,7 +19,6 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import STOP
 from loscar_server.event_log import read_events
 
-SUPPORT = Path(__file__).parents[1] / "support"
 METRICS = ["--metrics", "127.0.0.1:0"]
 RUN = ["--min-workers", "2", "--local-steps", "3", "--density", "0.1", "--seed", "5", "--linger", "5m"]
 STEP_FLOOR_S = 0.005
@@ -187,7 +186,7 @@ def test_a_worker_tells_that_its_server_is_away(processes: Processes) -> None:
     flags = ["--min-workers", "1", "--run-name", "away", "--local-steps", "2"]
     server = processes.server(*flags)
     options = ["--task", "tiny_task:Tiny", "--server", server.address, "--step-time", "2ms", "--log-format", "json"]
-    worker = processes.loscar("worker", *options, *METRICS, cwd=SUPPORT)
+    worker = processes.loscar("worker", *options, *METRICS, cwd=HARNESS)
     address = metrics_of_worker(worker)
 
     def told(name: str) -> float:

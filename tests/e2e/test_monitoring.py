@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 import pytest
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
-from raw import RawStream
+from raw_client import RawStream
 
 from loscar_server.metrics import ServerMetrics
 

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 from numpy.typing import NDArray
+from paths import HARNESS
 from processes import Processes
 from safetensors.numpy import load_file
 from tiny_task import Tiny
@@ -30,7 +31,6 @@ from loscar_core.selection.selectors import SelectionKind, select
 
 ROUNDS = 20
 SEED = 5
-SUPPORT = Path(__file__).parents[1] / "support"
 Vectors = list[NDArray[np.float64]]
 
 pytestmark = pytest.mark.timeout(150)
@@ -225,7 +225,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Case, Vector
                 for number, (case, server) in enumerate(zip(cases, servers, strict=True))
             ]
             (folder / f"jobs-{i}.json").write_text(json.dumps(jobs))
-            workers.append(processes.python(str(SUPPORT / "paper_worker.py"), str(folder / f"jobs-{i}.json")))
+            workers.append(processes.python(str(HARNESS / "paper_worker.py"), str(folder / f"jobs-{i}.json")))
         for worker in workers:
             assert worker.wait(120) == 0, worker.err
         yield {case: [np.load(folder / f"{number}-{i}.npy") for i in range(3)] for number, case in enumerate(cases)}
@@ -279,7 +279,7 @@ def test_the_command_line_s_workers_compute_them_too(processes: Processes, tmp_p
         flags = ["--server", server.address, "--name", f"w{i}", "--slot", str(i), "--num-partitions", "3"]
         flags += ["--local-steps", str(case.local[i]), "--overlap-steps", str(case.overlap[i]), "--seed", str(SEED)]
         flags += ["--threads", "1", "--save-model", str(tmp_path / f"{i}.safetensors")]
-        workers.append(processes.loscar("worker", "--task", "tiny_task:Tiny", *flags, cwd=SUPPORT))
+        workers.append(processes.loscar("worker", "--task", "tiny_task:Tiny", *flags, cwd=HARNESS))
     for worker in workers:
         assert worker.wait() == 0, worker.err
     names = [name for name, _ in task.make_model(0).named_parameters()]

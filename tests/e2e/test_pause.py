@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from crew import Crew, crew_in, free_address
+from audited_workers import Crew, crew_in, free_address
 from processes import Processes, Server, status_of, wait_until
 
 from loscar_server.checkpoint import Checkpoints

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import torch
+from paths import HARNESS
 from processes import Process, Processes, Server, status_of, wait_until
 from safetensors.numpy import load_file
 from steady_task import STEP, Steady, checksum
@@ -24,7 +25,6 @@ from loscar.tasks import load_task
 from loscar.tasks.partition import Batches, partition
 from loscar_core.errors import ConfigError, WrongModelError, WrongRunError
 
-SUPPORT = Path(__file__).resolve().parent.parent / "support"
 FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-name", "preempted"]
 
 
@@ -40,7 +40,7 @@ class Life:
         self._flags += flags
 
     def start(self, *flags: str) -> Process:
-        return self._processes.loscar("worker", *self._flags, *flags, cwd=SUPPORT, TRACE=str(self._trace))
+        return self._processes.loscar("worker", *self._flags, *flags, cwd=HARNESS, TRACE=str(self._trace))
 
     @property
     def steps(self) -> list[dict[str, Any]]:

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from crew import CONFIG, Crew, Gate, crew_in
+from audited_workers import CONFIG, Crew, Gate, crew_in
+from paths import HARNESS
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
 from torch import nn
 
@@ -19,8 +20,6 @@ import loscar
 from loscar_core.errors import ReplicaDivergedError
 from loscar_server.checkpoint import Checkpoints
 from loscar_server.event_log import read_events
-
-SUPPORT = Path(__file__).parents[1] / "support"
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -260,7 +259,7 @@ def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
     server = processes.server(*crew.flags, "--min-workers", "3", "--worker-timeout", "3s", "--round-timeout", "1s")
     command = ["-m", "chaos_run.worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
     command += ["--workers", "3", "--folder", str(crew.folder), "--seed", str(CONFIG.seed), "--step-time", "0.01"]
-    process = processes.python(*command, PYTHONPATH=str(SUPPORT))
+    process = processes.python(*command, PYTHONPATH=str(HARNESS))
     crew.join(dict.fromkeys(("w0", "w1"), server.address))
     rounds_go_on(crew, server)
 
@@ -283,7 +282,7 @@ def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
     crew.train_until(lambda: state() == "active", "it is back")
     rounds_go_on(crew, server)
     process.signal(signal.SIGSTOP)
-    again = processes.python(*command, PYTHONPATH=str(SUPPORT))
+    again = processes.python(*command, PYTHONPATH=str(HARNESS))
     crew.train_until(lambda: len(events(crew, "gone")) == 2, "the old one is gone")
     process.signal(signal.SIGKILL)
     crew.train_until(lambda: state() == "active", "the new one takes part")

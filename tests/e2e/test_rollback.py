@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from crew import free_address
+from audited_workers import free_address
 from processes import Processes, Server, status_of, wait_until
 from safetensors.torch import load_file, save_file
 from torch import nn

@@ -19,8 +19,9 @@ from typing import Any
 
 import jsonschema
 import numpy as np
-import on_screen
+import pseudo_terminal
 import pytest
+from paths import HARNESS
 from processes import DEADLINE_S, Process, Processes, alive, descendants, kill_tree, wait_until
 from safetensors.numpy import load_file
 
@@ -32,7 +33,6 @@ from loscar_cli.run_dir.reader import load_run
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, count_for, selection_size
 
-SUPPORT = Path(__file__).parents[1] / "support"
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (
     "task method merge workers density selection overlap_steps local_steps wire_dtype seed term first_round rounds "
@@ -67,7 +67,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     flags += ["--link", "rtt=4ms", "--step-time", "2ms", "--sync-interval", "40ms", "--density", "0.2"]
     flags += ["--wire-dtype", "bfloat16", "--seed", "3", "--json", "--output", str(folder / "out")]
     try:
-        process = processes.loscar("run", *flags, cwd=SUPPORT)
+        process = processes.loscar("run", *flags, cwd=HARNESS)
         assert process.wait() == 0, process.err
         yield Run(process, folder / "out")
     finally:
@@ -152,7 +152,7 @@ def test_payload_is_counted_to_the_byte(run: Run) -> None:
 def test_the_saved_model_evaluates_the_same(
     run: Run, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.chdir(SUPPORT)
+    monkeypatch.chdir(HARNESS)
     assert main(["evaluate", str(run.folder), "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
     assert printed == {"loss": run.summary["loss"], "accuracy": run.summary["accuracy"]}
@@ -196,7 +196,7 @@ def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_p
     )
     task = ["--task", "tiny_task:Normalised", "--output", folder, "--token", "s3cret"]
     task += ["--server", server.address]
-    workers = [processes.loscar("worker", "--name", name, *task, cwd=SUPPORT) for name in ("w0", "w1")]
+    workers = [processes.loscar("worker", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
     for process in (*workers, server):
         assert process.wait() == 0, process.err
     run = load_run(tmp_path / "run")
@@ -227,8 +227,8 @@ def test_a_small_terminal_without_unicode_is_enough(tmp_path: Path) -> None:
         "--output",
         str(tmp_path),
     ]
-    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": str(SUPPORT)}
-    with on_screen.Terminal("run", *flags, columns=80, lines=24, **plain) as terminal:
+    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": str(HARNESS)}
+    with pseudo_terminal.Terminal("run", *flags, columns=80, lines=24, **plain) as terminal:
         terminal.read_until("w1 +active")
         terminal.read_until(r"after 5 \+ 1 final rounds in \S+ s; no worker waited more than")
         terminal.read_until("the run folder is")
@@ -264,11 +264,11 @@ class Terminal:
         self._master, slave = pty.openpty()
         environment = dict(os.environ, TERM="xterm", COLUMNS="140", LINES="40", OMP_NUM_THREADS="1")
         self.popen = subprocess.Popen(
-            [sys.executable, str(SUPPORT / "on_terminal.py"), sys.executable, "-m", "loscar_cli", *arguments],
+            [sys.executable, str(HARNESS / "on_terminal.py"), sys.executable, "-m", "loscar_cli", *arguments],
             stdin=slave,
             stdout=slave,
             stderr=slave,
-            cwd=SUPPORT,
+            cwd=HARNESS,
             env=environment,
             start_new_session=True,
         )

@@ -17,7 +17,7 @@ import psutil
 import pytest
 import torch
 from certificates import make_certificates
-from pages import ROOT, shown_commands
+from doc_pages import ROOT, shown_commands
 from processes import DEADLINE_S, Processes, Server, wait_until
 
 import loscar

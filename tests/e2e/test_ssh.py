@@ -9,10 +9,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from crew import free_address
+from audited_workers import free_address
+from paths import HARNESS
 from processes import Processes
 
-SUPPORT = Path(__file__).parents[1] / "support"
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin:/usr/bin")
 
 
@@ -46,5 +46,5 @@ def test_through_a_relay(processes: Processes, tmp_path: Path) -> None:
     ticket = json.loads(server.out)["join"]
     assert outside in ticket
     assert server.address not in ticket
-    worker = processes.loscar("worker", "--join", ticket, "--task", "tiny_task:Tiny", cwd=SUPPORT)
+    worker = processes.loscar("worker", "--join", ticket, "--task", "tiny_task:Tiny", cwd=HARNESS)
     assert worker.wait() == 0, worker.err

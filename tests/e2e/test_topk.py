@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_until
-from raw import NO_STATISTICS, HandWorker, RawStream, engine_of
+from raw_client import NO_STATISTICS, HandWorker, RawStream, engine_of
 from safetensors.numpy import load_file
 
 import loscar

@@ -28,7 +28,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 
 KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM
-SUPPORT = Path(__file__).parents[1] / "support"
+HARNESS = Path(__file__).parents[1] / "harness"
 KIND = torch.accelerator.current_accelerator()
 FIRST, SECOND = (torch.device(str(KIND), index) for index in range(2))
 
@@ -172,7 +172,7 @@ def test_workers_take_the_device_and_come_back_to_it(processes: Processes, tmp_p
         files = {option: str(tmp_path / f"{name}.{option}") for option in ("checkpoint", "save-model")}
         flags = {"server": server.address, "task": "tiny_task:Normalised", "name": name, **files}
         own = [f"--{option}={value}" for option, value in flags.items()]
-        return processes.loscar("worker", *own, cwd=SUPPORT, PRETEND_REPORTS=str(told))
+        return processes.loscar("worker", *own, cwd=HARNESS, PRETEND_REPORTS=str(told))
 
     def wait_for_rounds() -> None:
         last = status_of(server.address).round + 3

@@ -1,0 +1,317 @@
+"""`loscar run --ray-address`: a run on a real Ray cluster of several nodes, all of them on this machine.
+
+The cluster is a process of its own (`ray_nodes`), and so is the command: nothing of Ray is loaded here.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from paths import HARNESS
+from processes import Process, Processes, alive, descendants, wait_until
+
+from loscar_cli.main import build_parser, main
+from loscar_cli.ray_options import ray_options, worker_resources
+from loscar_core.errors import UnknownTaskError
+
+SECRET = "a-token-that-is-found-nowhere"
+PATIENCE_S = 200.0
+"""For what takes seconds when the machine does nothing else: starting nodes, noticing that one is gone."""
+
+
+# --- options ------------------------------------------------------------------------------------------------
+
+
+def test_each_worker_has_its_resources() -> None:
+    flags = ["--ray-address", "auto", "--workers", "3", "--worker-resources", "gpus=0.5;cpus=2,fast=1;cpus=0"]
+    args = build_parser("run").parse_args(["run", *flags])
+    found = ray_options(args)
+    assert found is not None
+    assert worker_resources(found, 3) == [
+        {"num_cpus": 1, "num_gpus": 0.5, "resources": {}},
+        {"num_cpus": 2, "num_gpus": 0, "resources": {"fast": 1}},
+        {"num_cpus": 0, "num_gpus": 0, "resources": {}},
+    ]
+    # Real machines: no emulated links, pauses or slowness, and a GPU where one was asked for.
+    assert (args.link, args.step_time, args.slowdown, args.device) == ("none", "0s", "1", "auto,cpu,cpu")
+
+
+@pytest.mark.parametrize(
+    ("flags", "why"),
+    [
+        (["--restarts", "1"], "it needs --ray-address"),
+        (["--ray-address", ""], "--ray-address is empty"),
+        (["--ray-address", "auto", "--link", "wan"], "have links of their own"),
+        (["--ray-address", "auto", "--target-loss", "0.1"], "live models on this machine"),
+        (["--ray-address", "auto", "--dashboard", "127.0.0.1:0"], "LOSCAR_TOKEN"),
+        (["--ray-address", "auto", "--worker-resources", "cpus=1;cpus=2"], "2 lists for 4 workers"),
+        (["--ray-address", "auto", "--worker-resources", "cpus"], "expected NAME=AMOUNT"),
+        (["--ray-address", "auto", "--working-dir", "/nowhere"], "is not a folder"),
+    ],
+)
+def test_what_has_no_meaning_there_is_refused(
+    flags: list[str], why: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.delenv("LOSCAR_TOKEN", raising=False)
+    assert main(["run", *flags]) == 3
+    assert why in capsys.readouterr().err
+
+
+# --- a cluster ----------------------------------------------------------------------------------------------
+
+
+class Cluster:
+    """Nodes on this machine; the first is the head."""
+
+    def __init__(self, folder: Path, nodes: list[dict[str, Any]]) -> None:
+        self.folder = folder
+        self.environment = {
+            "RAY_TMPDIR": str(folder),
+            "TMPDIR": str(folder),
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+            "RAY_AUTH_TOKEN": secrets.token_hex(32),  # otherwise Ray makes one in the home folder
+        }
+        self._killed = 0
+        self._out = folder / "out"
+        with self._out.open("wb") as out, (folder / "err").open("wb") as err:
+            self.popen = subprocess.Popen(
+                [sys.executable, str(HARNESS / "ray_nodes.py"), str(folder), json.dumps(nodes)],
+                stdin=subprocess.PIPE,
+                stdout=out,
+                stderr=err,
+                env=dict(os.environ, **self.environment),
+                start_new_session=True,
+            )
+        told = json.loads(self._line(0))
+        self.address, self.client, self.raylets = told["cluster"], told["client"], told["raylets"]
+
+    def _line(self, number: int) -> str:
+        def found() -> str | None:
+            lines = self._out.read_text().splitlines(keepends=True)
+            if len(lines) > number and lines[number].endswith("\n"):
+                return lines[number]
+            assert self.popen.poll() is None, (self.folder / "err").read_text()
+            return None
+
+        line: str = wait_until(found, "the cluster answers", PATIENCE_S)
+        return line
+
+    def kill_node(self, number: int) -> None:
+        assert self.popen.stdin is not None
+        self.popen.stdin.write(f"{number}\n".encode())
+        self.popen.stdin.flush()
+        self._killed += 1
+        assert json.loads(self._line(self._killed)) == {"killed": number}
+
+    def actors(self, kind: str = "") -> list[psutil.Process]:
+        """The processes of runs: of Server or Worker actors, or all of them."""
+        found = [p for p in descendants(self.popen.pid) if f"ray::{kind}" in cmdline_of(p)]
+        return [p for p in found if "Actor" in cmdline_of(p)]
+
+    def node_of(self, process: psutil.Process) -> int:
+        return next(self.raylets.index(p.pid) for p in process.parents() if p.pid in self.raylets)
+
+    def close(self) -> None:
+        everything = descendants(self.popen.pid)
+        assert self.popen.stdin is not None
+        self.popen.stdin.close()
+        try:
+            self.popen.wait(60)
+        except subprocess.TimeoutExpired:
+            self.popen.kill()
+            self.popen.wait()
+        for process in everything:
+            if alive(process):
+                process.kill()
+
+
+def cmdline_of(process: psutil.Process) -> str:
+    try:
+        return " ".join(process.cmdline())
+    except psutil.Error:
+        return ""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    folder = Path(tempfile.mkdtemp(prefix="lr-", dir="/tmp"))  # paths of Unix sockets have little room
+    started: Cluster | None = None
+    try:
+        started = Cluster(folder, [{"num_cpus": 1}, *({"num_cpus": 2, "resources": {"fast": 2}} for _ in range(3))])
+        yield started
+    finally:
+        if started is not None:
+            started.close()
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+class Driver:
+    """`loscar run --ray-address` with two workers."""
+
+    def __init__(self, processes: Processes, cluster: Cluster, out: Path, *flags: str, at: str, **more: str) -> None:
+        flags = ("--ray-address", at, "--workers", "2", "--sync-interval", "50ms", "--output", str(out), *flags)
+        self.out = out
+        self.process: Process = processes.loscar("run", *flags, cwd=HARNESS, **{**cluster.environment, **more})
+
+    def ends(self) -> int:
+        return self.process.wait(PATIENCE_S)
+
+    def goes_on(self) -> None:
+        """Wait until some more seconds of the run have been written down."""
+        path = self.out / "metrics.jsonl"
+        lines = len(path.read_text().splitlines()) if path.exists() else 0
+
+        def more() -> bool:
+            assert self.process.popen.poll() is None, self.text
+            return path.exists() and len(path.read_text().splitlines()) > lines + 3
+
+        wait_until(more, f"the run goes on\n{self.text}", PATIENCE_S)
+
+    @property
+    def text(self) -> str:
+        return self.process.out + self.process.err
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads((self.out / "summary.json").read_text())
+        return found
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed: pip install 'loscar[ray]'")
+class TestOnACluster:
+    def test_a_run_on_unequal_nodes(self, processes: Processes, cluster: Cluster, tmp_path: Path) -> None:
+        """The digits, one worker for each kind of node; everything in the run folder, and the token nowhere."""
+        out = tmp_path / "out"
+        flags = ["--worker-resources", "cpus=1,fast=1;cpus=2,fast=2", "--duration", "10s", "--dashboard", "127.0.0.1:0"]
+        driver = Driver(processes, cluster, out, *flags, at=cluster.address, LOSCAR_TOKEN=SECRET)
+        actors = wait_until(lambda: len(found := cluster.actors()) == 3 and found, "all are there", PATIENCE_S)
+        assert len({cluster.node_of(actor) for actor in actors}) == 3
+        assert cluster.node_of(cluster.actors("Server")[0]) == 0, "the head's"
+        assert not [process for process in psutil.process_iter() if SECRET in cmdline_of(process)]
+        assert driver.ends() == 0, driver.text
+        assert "dashboard at http://127.0.0.1:" in driver.text
+        assert driver.summary["accuracy"] > 0.9
+        assert all(steps > 0 for steps in driver.summary["steps"])
+        names = {str(p.relative_to(out)) for p in out.rglob("*") if p.is_file()}
+        files = {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
+        assert names == files | {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json"}
+        wait_until(lambda: not cluster.actors(), "nothing of it is left", PATIENCE_S)
+        assert not list(cluster.folder.glob("loscar-*"))
+        for path in [p for p in [*(cluster.folder / "ray").rglob("*"), *out.rglob("*")] if p.is_file()]:
+            assert SECRET.encode() not in path.read_bytes(), path
+
+    def test_ones_own_task_through_ray_client(self, processes: Processes, cluster: Cluster, tmp_path: Path) -> None:
+        """From outside the cluster: the code goes there, the models come back."""
+        flags = ["--task", "tiny_task:Tiny", "--working-dir", str(HARNESS), "--rounds", "20", "--step-time", "2ms"]
+        driver = Driver(processes, cluster, tmp_path / "out", *flags, "--keep-models", "--json", at=cluster.client)
+        assert driver.ends() == 0, driver.text
+        assert json.loads(driver.process.out) == driver.summary
+        assert driver.summary["rounds"] == 20
+        assert len(list((tmp_path / "out" / "workers").glob("*.safetensors"))) == 2
+        assert "Traceback" not in driver.text
+
+    def test_what_cannot_be_started(self, processes: Processes, cluster: Cluster, tmp_path: Path) -> None:
+        code = tmp_path / "code"
+        code.mkdir()
+        (code / "tiny_task.py").write_text("raise RuntimeError('not that one')\n", encoding="utf-8")
+        for at, flags, status, why in (
+            ("nonsense", [], 3, "--ray-address"),
+            ("ray://127.0.0.1:1", [], 4, "--ray-address ray://127.0.0.1:1: nothing answers there: Connection refused"),
+            (cluster.client.removeprefix("ray://"), [], 4, "no Ray cluster"),
+            (cluster.address, ["--worker-resources", "cpus=-1"], 3, "Ray does not take these resources: "),
+            (
+                cluster.address,
+                ["--worker-resources", "cpus=1;huge=2", "--placement-timeout", "5s"],
+                3,
+                "no node had room for w1 within 5 s; in this cluster 127.0.0.1 has cpus=",
+            ),
+            (
+                cluster.address,
+                ["--task", "tiny_task:Tiny", "--working-dir", str(code)],
+                UnknownTaskError.exit_code,
+                "task tiny_task:Tiny cannot be imported: RuntimeError: not that one",
+            ),
+        ):
+            driver = Driver(processes, cluster, tmp_path / secrets.token_hex(4), *flags, at=at)
+            assert driver.ends() == status, driver.text
+            assert why in driver.text
+            assert "placed" not in driver.text
+
+    @pytest.mark.parametrize("through", ["address", "client"])
+    def test_a_killed_command_leaves_no_process(
+        self, processes: Processes, cluster: Cluster, tmp_path: Path, through: str
+    ) -> None:
+        driver = Driver(processes, cluster, tmp_path / "out", "--duration", "10m", at=getattr(cluster, through))
+        driver.goes_on()
+        assert len(cluster.actors()) == 3
+        driver.process.signal(signal.SIGKILL)
+        wait_until(lambda: not cluster.actors(), "they end with the command", PATIENCE_S)
+
+    def test_a_second_signal_forces(self, processes: Processes, cluster: Cluster, tmp_path: Path) -> None:
+        driver = Driver(processes, cluster, tmp_path / "out", "--duration", "10m", at="auto")
+        driver.goes_on()
+        for process in cluster.actors():
+            process.suspend()  # none of them ends in order
+        driver.process.signal(signal.SIGINT)
+        driver.process.says("once more to stop at once", PATIENCE_S)
+        driver.process.signal(signal.SIGINT)
+        assert driver.ends() == 130, driver.text
+        assert not (tmp_path / "out" / "summary.json").exists()
+        wait_until(lambda: not cluster.actors(), "nothing of it is left", PATIENCE_S)
+
+    def test_lost_processes_come_back_as_often_as_allowed(
+        self, processes: Processes, cluster: Cluster, tmp_path: Path
+    ) -> None:
+        """A worker and the server are killed, then all workers but one for good; Ctrl+C ends the run in order."""
+        flags = ["--duration", "10m", "--step-time", "2ms", "--restarts", "1", "--json"]
+        driver = Driver(processes, cluster, tmp_path / "out", *flags, at=cluster.address)
+        driver.goes_on()
+        before = {process.pid for process in cluster.actors()}
+        killed = cluster.actors("Worker")[0]
+        killed.kill()
+        cluster.actors("Server")[0].kill()
+
+        def back() -> psutil.Process | None:
+            new = [p for p in cluster.actors("Worker") if p.pid not in before]
+            return new[0] if new and len(cluster.actors()) == 3 else None
+
+        again = wait_until(back, "both are there again", PATIENCE_S)
+        driver.goes_on()
+        again.kill()
+        driver.process.says(" ended with status 4: Ray has given it up: ", PATIENCE_S)
+        driver.goes_on()
+        driver.process.signal(signal.SIGINT)
+        assert driver.ends() == 0, driver.text
+        assert driver.summary["stopped"] == "interrupted"
+        assert driver.summary["term"] == 2
+        assert driver.summary["accuracy"] > 0.8
+        assert json.loads(driver.process.out) == driver.summary, "and nothing of Ray's own"
+
+    def test_lost_nodes(self, processes: Processes, cluster: Cluster, tmp_path: Path) -> None:
+        """The server's, a worker's, and last of all the head: with it the cluster, the command and the run end."""
+        flags = ["--server-resources", "cpus=0,fast=1", "--duration", "10m", "--step-time", "2ms"]
+        driver = Driver(processes, cluster, tmp_path / "out", *flags, at=cluster.address)
+        driver.goes_on()
+        for kind in ("Server", "Worker"):
+            lost = next(p for p in cluster.actors(kind) if cluster.node_of(p) != 0)
+            cluster.kill_node(cluster.node_of(lost))
+            wait_until(lambda: len(cluster.actors()) == 3, "all of them are there again", PATIENCE_S)
+            driver.goes_on()
+        cluster.kill_node(0)
+        assert driver.ends() != 0, driver.text
+        wait_until(lambda: not cluster.actors(), "they end with the cluster", PATIENCE_S)

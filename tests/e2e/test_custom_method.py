@@ -1,0 +1,24 @@
+"""A method of one's own in a run of real processes: each machine needs its file, and says so."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from paths import HARNESS
+from processes import Processes
+
+
+def test_a_worker_loads_the_method_that_the_server_names(
+    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(HARNESS)
+    server = processes.server("--method", "tiny_method:Still", "--min-workers", "1", "--rounds", "3", "--linger", "0s")
+    join = ["worker", "--server", server.address, "--task", "digits"]
+    without = processes.loscar(*join, cwd=tmp_path)
+    assert without.wait() == 3
+    assert "method tiny_method:Still cannot be loaded: ModuleNotFoundError" in without.err
+    assert "every machine of the run needs its file" in without.err
+    worker = processes.loscar(*join, cwd=HARNESS)
+    assert worker.wait() == 0, worker.err
+    assert server.wait() == 0

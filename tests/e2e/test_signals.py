@@ -1,0 +1,128 @@
+"""Whatever tells a process to end, its work is kept: people, terminals, clusters, a log that nobody reads."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from paths import HARNESS
+from processes import DEADLINE_S, Processes, wait_until
+
+from loscar_proto.system.signals import EndSignals
+
+TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
+SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR"]
+KNOWN = [getattr(signal, name) for name in SIGNALS if hasattr(signal, name)]
+
+
+@pytest.fixture
+def unread() -> Iterator[int]:
+    """A descriptor to write to, whose reader is gone."""
+    reader, writer = os.pipe()
+    os.close(reader)
+    yield writer
+    os.close(writer)
+
+
+def test_a_worker_saves_its_work_whatever_tells_it_to_leave(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--min-workers", str(len(KNOWN)), "--density", "0.5")
+    states = {number: tmp_path / f"{number.name}.state" for number in KNOWN}
+    workers = {
+        number: processes.loscar(
+            *("worker", "--server", server.address, *TINY, "--name", number.name),
+            *("--checkpoint", str(state), "--checkpoint-every", "1h"),
+            cwd=HARNESS,
+        )
+        for number, state in states.items()
+    }
+    for number, worker in workers.items():
+        worker.says("joined run")
+        worker.signal(number)
+    assert {number.name: worker.wait() for number, worker in workers.items()} == dict.fromkeys(SIGNALS, 0)
+    assert [number for number, state in states.items() if not state.exists()] == []
+
+
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR2])
+def test_a_server_pauses_its_run_whatever_stops_it(processes: Processes, number: signal.Signals) -> None:
+    server = processes.server()
+    server.signal(number)
+    assert server.wait() == 128 + signal.SIGTERM
+    assert "paused; this server had no run" in server.err
+
+
+@pytest.mark.slow
+def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_path: Path, unread: int) -> None:
+    """As after `2>&1 | tee log` when tee has ended, or in a terminal that was closed."""
+    state, folder = tmp_path / "w.state", tmp_path / "run"
+    server = processes.server("--min-workers", "1", "--density", "0.5")
+    common = {"cwd": HARNESS, "stdin": subprocess.DEVNULL, "stdout": unread, "stderr": unread}
+    loscar = [sys.executable, "-m", "loscar_cli"]
+    worker = subprocess.Popen(
+        [
+            *loscar,
+            "worker",
+            "--server",
+            server.address,
+            *TINY,
+            "--checkpoint",
+            str(state),
+            "--checkpoint-every",
+            "100ms",
+        ],
+        **common,  # type: ignore[call-overload]
+    )
+    run = subprocess.Popen(
+        [*loscar, "run", *TINY, "--workers", "1", "--duration", "10m", "--output", str(folder)],
+        **common,  # type: ignore[call-overload]
+    )
+    try:
+        wait_until(state.exists, "the worker trains")
+        state.unlink()
+        worker.send_signal(signal.SIGHUP)
+        metrics = folder / "metrics.jsonl"
+        wait_until(lambda: metrics.exists() and '"phase":"running"' in metrics.read_text(), "the run is on")
+        run.send_signal(signal.SIGHUP)
+        assert worker.wait(DEADLINE_S) == 0
+        assert state.exists()
+        assert run.wait(DEADLINE_S) == 0
+    finally:
+        for process in (worker, run):
+            process.kill()
+            process.wait()
+    assert json.loads((folder / "summary.json").read_text())["stopped"] == "interrupted"
+
+
+@pytest.mark.parametrize("closed", ["2>&-", "<&- 2>&-"])
+def test_a_closed_standard_error_is_nobody_elses(processes: Processes, closed: str) -> None:
+    """Its descriptor is not given to the next file or connection, which the log would be written to."""
+    server = processes.line(f"loscar server --listen 127.0.0.1:0 {closed}")
+    wait_until(lambda: "listening on" in server.out or server.popen.poll() is not None, "the server listens")
+    server.signal(signal.SIGTERM)
+    assert server.wait() == 128 + signal.SIGTERM
+
+
+def test_an_echo_is_not_a_second_request() -> None:
+    """`timeout` signals its child, and at once the group in which the child is; a person repeats it later."""
+    heard: list[tuple[signal.Signals, bool]] = []
+
+    def handle(number: signal.Signals, again: bool) -> None:
+        heard.append((number, again))
+
+    former = {signal.SIGHUP: signal.signal(signal.SIGHUP, signal.SIG_IGN)}
+    former[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # a library may have taken it
+    try:
+        with EndSignals(handle):
+            code = "import os, sys; [os.kill(os.getppid(), int(sys.argv[1])) for _ in range(2)]"
+            for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR1, signal.SIGHUP):
+                subprocess.run([sys.executable, "-c", code, str(int(number))], check=True)
+        assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+    finally:
+        for number, handler in former.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+    assert heard == [(signal.SIGTERM, False), (signal.SIGTERM, True), (signal.SIGUSR1, False)]

@@ -1,0 +1,413 @@
+"""A whole run in memory: server machines, worker engines, and a network that a test schedules.
+
+Every message sits in a queue until the test (or a seeded random schedule) moves it, so any order that real streams
+can produce can be produced here: streams keep their own order, everything else is free. A stream has two queues a
+way, the sender's outbox and the wire: a server is told `drained` when its outbox is empty, long before the worker
+has read anything. A stream that breaks is noticed by the worker at once and by the server later, after it has read
+some more of what was on the wire.
+
+A `Book` is kept beside it, and every replica, ledger and live model is checked against it whenever it changes.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from invariants import Audit
+from oracle import Book, Taken
+from sim_worker import SimWorker, Stream, Vector
+
+from loscar._torch.flat_model import ModelView
+from loscar_core.compression.dtypes import ValueType
+from loscar_core.errors import LoscarError, WrongRoundError
+from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.history import incarnation_of
+from loscar_core.protocol.messages import Goodbye, WorkerMessage
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.server import effects as fx
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.machine import ServerMachine
+from loscar_core.worker.machine import WorkerEngine
+from loscar_server.event_log import line_of
+
+RUN = b"r" * 16
+
+
+class Cluster(Audit):
+    """The servers, the workers and the wires between them."""
+
+    def __init__(
+        self,
+        workers: int,
+        config: RunConfig,
+        *,
+        dimension: int = 40,
+        statistics: int = 0,
+        seed: int = 0,
+        limits: ServerLimits | None = None,
+        sizes: Sizes = Sizes(),
+        identical: bool = True,
+        booked: bool = True,
+    ) -> None:
+        super().__init__()
+        self.config = config
+        patient = ServerLimits(
+            min_workers=workers or None,
+            worker_timeout_s=1e6,
+            round_timeout_s=1e6,
+            recovery_timeout_s=1e9,
+            start_delay_s=0.5,
+        )
+        self.limits = replace(limits or patient, sizes=sizes)
+        self.twin = ModelView(Vector(np.zeros(dimension, np.float32), statistics))
+        self.layout = self.twin.layout
+        self.random = random.Random(seed)
+        self.seed = seed
+        cut = self.layout.dimension, self.layout.statistics_size, self.limits.sizes
+        self.book = Book(config.seed, *cut) if booked else None
+        self.run_id = RUN
+        self.now = 0.0
+        self.expected: tuple[type[LoscarError], ...] = ()
+        self.retried: tuple[type[LoscarError], ...] = ()
+        self.late_snapshots = False
+        self.events: list[fx.ServerEffect] = []
+        self.log: list[dict[str, Any]] = []  # as of a server with --event-log
+        self.faults = 0  # broken links, and servers and workers that died, as a random schedule has counted them
+        self._peers = 0
+        self.streams: dict[int, Stream] = {}
+        self.ghosts: list[Stream] = []
+        self.checkpoints: list[SavedState] = []
+        self.zombies: list[ServerMachine] = []
+        self._idle: dict[ServerMachine, float] = {}
+        """Until when a server has nothing to do, unless something reaches it."""
+        self.workers: list[SimWorker] = []
+        for i in range(workers):
+            self.add_worker(f"w{i}", slot=i, seed=seed * 1000 + (0 if identical else i))
+        self.server: ServerMachine | None = None
+        self.start_server()
+
+    @property
+    def machine(self) -> ServerMachine:
+        assert self.server is not None
+        return self.server
+
+    # --- workers and servers come and go --------------------------------------------------------------------
+
+    def add_worker(self, name: str, *, slot: int | None = None, seed: int | None = None) -> SimWorker:
+        d, statistics = self.layout.dimension, self.layout.statistics_size
+        start = np.random.default_rng(self.seed * 1000 if seed is None else seed).normal(size=d).astype(np.float32)
+        model = Vector(start, statistics)
+        view = ModelView(model, sizes=self.limits.sizes)
+        secret = f"{name}-{len(self.workers)}".encode().ljust(16, b".")
+        engine = WorkerEngine(
+            name,
+            incarnation_of(secret, secret),
+            self.layout,
+            view.vector(),
+            view.statistics(),
+            slot=slot,
+            secret=secret,
+            sizes=self.limits.sizes,
+        )
+        steps = np.random.default_rng([self.seed, len(self.workers) + 1])
+        worker = SimWorker(model, view, engine, steps, lambda: self.now, self._take)
+        self.workers.append(worker)
+        return worker
+
+    def _take(self, taken: Taken) -> None:
+        if self.book is not None:
+            self.book.take(taken)
+
+    def connect(self, worker: SimWorker, server: ServerMachine | None = None) -> Stream:
+        self._peers += 1
+        stream = Stream(self._peers, worker, server or self.machine)
+        worker.stream = stream
+        worker.error = None
+        self.streams[self._peers] = stream
+        stream.up.append(worker.engine.hello())
+        return stream
+
+    def connect_all(self) -> None:
+        for worker in self.workers:
+            self.connect(worker)
+
+    def say(self, message: WorkerMessage) -> None:
+        """A stranger's first message, on a stream whose answers nobody reads."""
+        self._peers += 1
+        self.carry_out(self.machine, self.machine.received(self._peers, message, self.now))
+
+    def cut(self, worker: SimWorker, *, noticed: bool = True) -> None:
+        """The stream breaks. Unless the server notices at once, it still reads some of what is on the wire."""
+        stream = worker.stream
+        if stream is None:
+            return
+        self._worker_lost(stream)
+        if noticed:
+            self._server_lost(stream)
+        else:
+            for _ in range(self.random.randrange(len(stream.up) + 1)):
+                stream.up.pop()
+            self.ghosts.append(stream)
+
+    def _worker_lost(self, stream: Stream) -> None:
+        worker = stream.worker
+        worker.stream = None
+        worker.engine.disconnected()
+        self.streams.pop(stream.peer, None)
+        stream.wire.clear()
+
+    def _server_lost(self, stream: Stream) -> None:
+        if stream.server is self.server or stream.server in self.zombies:
+            self.carry_out(stream.server, stream.server.disconnected(stream.peer, self.now))
+
+    def crash(self, worker: SimWorker, *, noticed: bool = True) -> SimWorker:
+        """The worker's process dies; its successor has the same name and knows nothing."""
+        self.cut(worker, noticed=noticed)
+        worker.crashed = True
+        return self.add_worker(worker.name)
+
+    def kill_server(self, *, zombie: bool = False) -> None:
+        """The server dies with its memory, or (a zombie) is only cut off from everybody for a while."""
+        if zombie:
+            self.zombies.append(self.machine)
+        for worker in self.workers:
+            self.cut(worker, noticed=False)
+        if not zombie:
+            self.ghosts = [g for g in self.ghosts if g.server is not self.server]
+        self.server = None
+
+    def start_server(self) -> ServerMachine:
+        self.server = self._new_server()
+        return self.server
+
+    def add_standby(self) -> ServerMachine:
+        """A server beside the one that has the run."""
+        server = self._new_server()
+        self.zombies.append(server)
+        return server
+
+    def save(self) -> None:
+        """The server's disk gets a checkpoint; the newest three are kept."""
+        state = self.machine.replica
+        if state is not None and state.position.round > 0:
+            *_, saved = self.machine.saved_state()
+            assert saved is not None
+            self.checkpoints = [*self.checkpoints[-2:], saved]
+            if self.book is not None:
+                self.book.saved(self.machine, saved)
+
+    def _new_server(self) -> ServerMachine:
+        found = None
+        if self.checkpoints:
+            # Whatever of them can still be read; its term is then that of the newest, see `Checkpoints.newest`.
+            readable = self.checkpoints[: self.random.randrange(len(self.checkpoints) + 1)]
+            if readable:
+                found = replace(readable[-1], replica=readable[-1].replica.copy(), term=self.checkpoints[-1].term)
+        return ServerMachine(self.config, self.limits, self.run_id, self.now, found)
+
+    # --- what the machines want -----------------------------------------------------------------------------
+
+    def carry_out(self, server: ServerMachine, effects: list[fx.ServerEffect]) -> None:
+        self._idle.pop(server, None)
+        if self.book is not None:
+            self.book.read(server, effects)
+        for effect in effects:
+            match effect:
+                case fx.Send(peers, message):
+                    for peer in peers:
+                        stream = self.streams.get(peer)
+                        if stream is not None and not stream.closing:
+                            stream.outbox.append(message)
+                case fx.Close(peer, error, goodbye):
+                    self._close(peer, error, goodbye)
+                case _:
+                    self.events.append(effect)
+                    if (line := line_of(effect)) is not None:
+                        self.log.append({"term": server.term, **line})
+                    self.note(server, effect)
+
+    def _close(self, peer: int, error: LoscarError | None, goodbye: Goodbye | None) -> None:
+        stream = self.streams.get(peer)
+        if stream is None or stream.closing:
+            return
+        if error is None:
+            if goodbye is not None:
+                stream.outbox.append(goodbye)
+            stream.closing = True
+            if not stream.down:
+                self._worker_lost(stream)
+            return
+        self._worker_lost(stream)
+        if isinstance(error, self.retried):
+            return
+        stream.worker.error = error
+        if not isinstance(error, self.expected):
+            raise error
+
+    # --- moving messages ------------------------------------------------------------------------------------
+
+    def deliver_up(self, worker: SimWorker) -> None:
+        """The server reads the worker's oldest message."""
+        stream = worker.stream
+        if stream is not None and stream.up and not stream.closing:
+            self._receive(stream)
+
+    def _receive(self, stream: Stream) -> None:
+        server = stream.server
+        if server is not self.server and server not in self.zombies:
+            return
+        message = stream.up.popleft()
+        self.carry_out(server, server.received(stream.peer, message, self.now))
+
+    def transmit(self, worker: SimWorker, most: int = 1) -> None:
+        """The server's network takes messages for a worker."""
+        stream = worker.stream
+        if stream is None or not stream.outbox:
+            return
+        for _ in range(min(most, len(stream.outbox))):
+            stream.wire.append(stream.outbox.popleft())
+        if not stream.outbox and not stream.closing and (stream.server is self.server or stream.server in self.zombies):
+            self.carry_out(stream.server, stream.server.drained(stream.peer, self.now))
+
+    def deliver_down(self, worker: SimWorker) -> None:
+        """The worker reads the oldest message of its server."""
+        stream = worker.stream
+        if stream is None:
+            return
+        if not stream.wire:
+            self.transmit(worker)
+        if not stream.wire:
+            return
+        message = stream.wire.popleft()
+        try:
+            worker.receive(message)
+        except WrongRoundError:
+            self.cut(worker)
+            return
+        self.look_at(worker)
+        if stream.closing and not stream.down and worker.stream is stream:
+            self._worker_lost(stream)
+
+    def haunt(self) -> None:
+        """A server reads what is left of a broken stream, or notices that it is broken."""
+        if not self.ghosts:
+            return
+        ghost = self.random.choice(self.ghosts)
+        if ghost.up and self.random.random() < 0.8 and ghost.server is not None:
+            self._receive(ghost)
+            return
+        self.ghosts.remove(ghost)
+        self._server_lost(ghost)
+
+    def train(self, worker: SimWorker) -> None:
+        if worker.out:
+            return
+        worker.train()
+        if worker.posted and not self.late_snapshots:
+            worker.hand_over()
+        self.look_at(worker)
+
+    def hand_over(self, worker: SimWorker) -> None:
+        if worker.posted and not worker.crashed:
+            worker.hand_over()
+            self.look_at(worker)
+
+    def tick(self, seconds: float = 0.0) -> None:
+        self.now += seconds
+        for server in [self.server, *self.zombies]:
+            if server is not None:
+                self.carry_out(server, server.tick(self.now))
+
+    def pass_time(self, seconds: float) -> None:
+        """Servers and workers wake up when something is due."""
+        self.now += seconds
+        for worker in self.workers:
+            if not worker.out:
+                worker.pass_time()
+        for server in [self.server, *self.zombies]:
+            if server is None or self.now < self._idle.get(server, -math.inf):
+                continue
+            due = server.next_wakeup()
+            if due is not None and due <= self.now:
+                self.carry_out(server, server.tick(self.now))
+                due = server.next_wakeup()
+            late = self.check_waiting(server) if self.watchful else math.inf
+            self._idle[server] = late if due is None else min(late, due)
+
+    def step(self) -> None:
+        """One random event."""
+        worker = self.random.choice(self.workers)
+        what = self.random.random()
+        if what < 0.35:
+            self.deliver_up(worker)
+        elif what < 0.80:
+            if self.random.random() < worker.link:
+                if what < 0.50:
+                    self.transmit(worker, self.random.randrange(1, 6))
+                else:
+                    self.deliver_down(worker)
+        elif what < 0.83:
+            self.hand_over(worker)
+        elif what < 0.84:
+            self.haunt()
+        elif self.random.random() < worker.speed:
+            self.train(worker)
+        self.pass_time(0.01)
+
+    def run(self, most: int = 300_000, until: Callable[[], bool] | None = None) -> None:
+        """Random events until a condition holds, or every worker is finished."""
+        for _ in range(most):
+            if until() if until is not None else all(w.out for w in self.workers):
+                return
+            self.step()
+        raise AssertionError(f"no end: {self.describe()}")
+
+    def drain(self, *workers: SimWorker) -> None:
+        """Deliver everything that is on its way, without any training."""
+        for _ in range(10_000):
+            moved = False
+            for worker in workers or self.workers:
+                stream = worker.stream
+                if stream is not None and stream.up and not stream.closing:
+                    self.deliver_up(worker)
+                    moved = True
+                if worker.stream is not None and worker.stream.down:
+                    self.deliver_down(worker)
+                    moved = True
+            if not moved:
+                return
+        raise AssertionError("messages without end")
+
+    def describe(self) -> str:
+        lines = [
+            f"{w.name} peer={w.peer} out={w.out} at {w.engine.anchor.position} plan={w.engine.plan} "
+            f"open={w.open is not None} waiting={len(w.updates)} posted={len(w.posted)}"
+            for w in self.workers
+        ]
+        if self.server is not None:
+            s = self.server
+            lines.append(f"server {s.phase} term {s.term} round {s.round and (s.round.plan, s.round.slots)}")
+            lines += [
+                f"  {m.name} slot {m.slot} {m.state} ready={m.ready} following={m.following} behind={m.behind} "
+                f"stream={m.stream}"
+                for m in s.members.by_peer.values()
+            ]
+        return "\n".join(lines)
+
+
+def cluster_of(n: int, *, seed: int = 0, schedule: int = 0, sizes: Sizes = Sizes(), **config: Any) -> Cluster:
+    """A connected cluster of short runs; `schedule` seeds the order of events, `seed` everything else."""
+    usual = {"seed": 5, "rounds": 6, "local_steps": 2, "value_type": ValueType.FLOAT32}
+    made = Cluster(n, RunConfig(**(usual | config)), seed=seed, sizes=sizes)
+    made.random = random.Random(schedule)
+    made.connect_all()
+    return made
+
+
+__all__ = ["RUN", "Cluster", "SimWorker", "Stream", "cluster_of"]

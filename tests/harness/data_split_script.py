@@ -1,0 +1,140 @@
+"""A machine that trains its share of a data set, and writes down what it has trained: `data_split_script.py KIND SERVER FILE
+PAUSE`. KIND is a loop of one's own over `torch`, `files`, `datasets` or a `stream` of these, or another's: `script`,
+`trainer` or `lightning`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import loscar
+
+LENGTH = 400
+FILES = 20
+NUMBERS = [{"x": number} for number in range(LENGTH)]
+
+
+class Files:
+    """A stream in whole files, as that of `datasets`."""
+
+    num_shards = FILES
+
+    def shard(self, num_shards: int, index: int) -> Iterator[dict[str, int]]:
+        size = LENGTH // num_shards
+        return ({"x": number} for number in range(index * size, (index + 1) * size))
+
+
+class Book(nn.Module):
+    """A model that writes down what it is trained with, on a slow machine."""
+
+    def __init__(self, file: str, pause_s: float) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer, self._file, self._pause_s = nn.Linear(1, 1), Path(file), pause_s
+
+    def forward(self, x: Tensor) -> dict[str, Tensor]:
+        with self._file.open("a") as book:
+            print(*x.tolist(), file=book)
+        time.sleep(self._pause_s)
+        return {"loss": self.layer(x[:, None] / LENGTH).square().mean()}
+
+
+def with_datasets(kind: str) -> Any:
+    import datasets
+
+    table = datasets.table.InMemoryTable.from_pydict({"x": list(range(LENGTH))})
+    found = datasets.Dataset(table, fingerprint="numbers")
+    return found.to_iterable_dataset(num_shards=FILES) if kind == "stream" else found
+
+
+def batches_of(session: loscar.Session, kind: str) -> Iterator[Tensor]:
+    """Endless epochs of this machine's share."""
+    if kind in ("files", "stream"):
+        stream = Files() if kind == "files" else with_datasets(kind)
+        while True:
+            for number in session.units(stream.num_shards):
+                yield torch.tensor([sample["x"] for sample in stream.shard(stream.num_shards, number)])
+    data: Any = NUMBERS if kind == "torch" else with_datasets(kind)
+    loader = DataLoader(data, batch_sampler=session.batches(len(data), batch_size=4), num_workers=2)
+    while True:
+        for batch in loader:
+            yield batch["x"]
+
+
+def own_loop(kind: str, server: str, model: Book, name: str) -> None:
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    with loscar.join(server, model, name=name) as session:
+        for x in batches_of(session, kind):
+            loss = model(x)["loss"]
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            session.step(loss=loss)
+            if session.finished:
+                break
+
+
+def script(server: str, model: Book, name: str) -> None:
+    """It knows nothing of the run, but for the first line."""
+    with loscar.attach(server, name=name, split_data=True) as run:
+        optimizer, data = torch.optim.SGD(model.parameters(), lr=1e-3), DataLoader(NUMBERS, 4, True, num_workers=2)  # type: ignore[arg-type]
+        while not run.finished:
+            for batch in data:
+                model(**batch)["loss"].backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+def trainer(server: str, model: Book, name: str) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    from loscar.integrations.huggingface import LoscarCallback
+
+    quiet: dict[str, Any] = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no"}
+    size: dict[str, Any] = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
+    arguments = TrainingArguments(num_train_epochs=10**5, use_cpu=True, **size, **quiet)
+    with LoscarCallback(server, name=name, split_data=True) as callback:
+        Trainer(model, arguments, train_dataset=NUMBERS, callbacks=[callback]).train()  # type: ignore[arg-type]
+
+
+def lightning(server: str, model: Book, name: str) -> None:
+    from lightning.pytorch import LightningModule, Trainer
+
+    from loscar.integrations.lightning import LoscarCallback
+
+    class Module(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.inner = model
+
+        def training_step(self, batch: dict[str, Tensor], _: int) -> Tensor:
+            loss: Tensor = self.inner(**batch)["loss"]
+            return loss
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), lr=1e-3)
+
+    quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+    callback = LoscarCallback(server, name=name, split_data=True)
+    loader: Any = DataLoader(NUMBERS, 4, shuffle=True, num_workers=2)  # type: ignore[arg-type]
+    Trainer(accelerator="cpu", devices=1, max_epochs=-1, callbacks=[callback], **quiet).fit(Module(), loader)
+
+
+def main(kind: str, server: str, file: str, pause_s: float) -> None:
+    model, name = Book(file, pause_s), Path(file).stem
+    others = {"script": script, "trainer": trainer, "lightning": lightning}
+    if kind in others:
+        others[kind](server, model, name)
+    else:
+        own_loop(kind, server, model, name)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:4], float(sys.argv[4]))

@@ -1,0 +1,212 @@
+"""One of two processes that are one worker, by `torch.distributed` over gloo: `rank_script.py PART SERVER`.
+
+The environment has RANK, and in LOSCAR_STORE a file by which the processes find each other.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import zlib
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as Ddp
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+import loscar
+from loscar._runner.process import choose_device
+from loscar.metrics import WorkerMetrics
+from loscar.optim.mixvr import Loss, MixVrOptimizer
+
+RANK = int(os.environ.get("RANK", 0))
+DEVICE = choose_device("auto")
+if DEVICE.type != "cpu":
+    DEVICE = torch.device(DEVICE.type, RANK)
+
+
+def model_of(seed: int) -> nn.Module:
+    """With a normalisation layer, whose statistics differ between the ranks while they train."""
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(20, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 1)).to(DEVICE)
+
+
+def alike(value: Any) -> bool:
+    """Whether all ranks have the same value."""
+    found: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(found, value)
+    return len(set(found)) == 1
+
+
+def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -> None:
+    """For so many steps, or until the run is over. At every step boundary the ranks compare their models."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=0.01)
+    schedule = loscar.schedule(optimizer, session)
+    data = torch.Generator().manual_seed(10 * session.slot + RANK)
+    until = None if steps is None else session.steps + steps
+    while not session.finished and session.steps != until:
+        merged = session.round
+        x = torch.randn(16, 20, generator=data).to(DEVICE)
+        loss = (model(x) - x[:, :1].sin()).square().mean()
+        loss.backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+        session.step(loss=loss)
+        values = session.live_values()
+        assert alike((session.finished, session.round, zlib.crc32(values[: session.layout.dimension].tobytes())))
+        assert session.round == merged or alike(zlib.crc32(values.tobytes())), "the statistics differ after a merge"
+
+
+# --- parts ---------------------------------------------------------------------------------------------------
+
+
+def wrap_first(server: str) -> None:
+    """The ranks' models differ before they join."""
+    model = Ddp(model_of(RANK))
+    with loscar.join(server, model, name="first") as session:
+        assert session.name == "first"
+        assert torch.equal(session.all_reduce(torch.tensor([2.0, 6.0]) * RANK), torch.tensor([1.0, 3.0]))
+        train(session, model)
+        for _ in range(2):  # steps after the run's end; the second is undone when the block is left
+            session.step()
+            with torch.no_grad():
+                model.module[0].weight.add_(0.01)  # type: ignore[operator, index]
+    print(zlib.crc32(session.live_values().tobytes()))
+
+
+def join_first(server: str) -> None:
+    model = model_of(2 + RANK)
+    with loscar.join(server, model) as session:
+        session.all_reduce(torch.tensor([1.0, 3.0]))
+        train(session, Ddp(model), 10)  # and wait for the others' end
+    print(zlib.crc32(session.live_values().tobytes()))
+
+
+def mixvr(server: str) -> None:
+    """Two gradients on the same samples, which DistributedDataParallel does not average; and the worker's metrics."""
+    model, metrics = Ddp(model_of(RANK)), WorkerMetrics()
+    data = torch.Generator().manual_seed(RANK)
+
+    def minibatch() -> Loss:
+        x = torch.randn(16, 20, generator=data).to(DEVICE)
+        return lambda: (model(x) - x[:, :1].sin()).square().mean()
+
+    with loscar.join(server, model, on_round=metrics.merged) as session:
+        metrics.joined(session)
+        optimizer = MixVrOptimizer(model, lr=0.05, minibatch=minibatch)
+        while not session.finished:
+            optimizer.synchronise(session)
+            session.step(loss=optimizer.take_step(minibatch()))
+            assert alike(zlib.crc32(session.live_values()[: session.layout.dimension].tobytes()))
+    found = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
+    assert found["loscar_worker_round"] == session.round
+    assert found["loscar_worker_term"] == 1
+    assert found["loscar_worker_steps_total"] == session.steps > 0
+    print(zlib.crc32(session.live_values().tobytes()))
+
+
+def apart(server: str) -> None:
+    """Rank 1 finds out that it does not do what rank 0 does."""
+    model = model_of(0)
+    for act, message in ((drift, "with model"), (save_alone, "but rank 0 state_dict")):
+        session = loscar.join(server, model)
+        if RANK == 0:
+            act(session, model)
+        else:
+            with pytest.raises(loscar.ConfigError, match=message):
+                act(session, model)
+        session.close()
+
+
+def interrupted(record: object) -> None:
+    """As Ctrl+C does, on rank 0 only."""
+    raise KeyboardInterrupt
+
+
+def drift(session: loscar.Session, model: nn.Module) -> None:
+    """Without averaged gradients."""
+    with torch.no_grad():
+        model[0].weight.add_(0.01 * RANK)  # type: ignore[index]
+    session.step()
+
+
+def save_alone(session: loscar.Session, model: nn.Module) -> None:
+    if RANK == 0:
+        session.state_dict()
+    else:
+        session.step()
+
+
+def errors(server: str) -> None:
+    """What goes wrong is raised on both ranks; the last case leaves them apart."""
+    with pytest.raises(loscar.ConfigError, match="not the group over which DistributedDataParallel"):
+        loscar.join(server, Ddp(model_of(0)), group=None)
+    with pytest.raises(loscar.WrongModelError, match=r"0\.weight"):
+        loscar.join(server, nn.Sequential(nn.Linear(20 + RANK, 1)))
+    with pytest.raises(loscar.WrongRunError):
+        loscar.join(server, model_of(0), run_name="another")
+
+    model = Ddp(model_of(0))
+    session = loscar.join(server, model, name="again")
+    train(session, model, 10)
+    own = session.live_values()
+    with session.consensus():
+        assert not np.array_equal(session.live_values(), own)
+        assert alike(zlib.crc32(session.live_values().tobytes()))
+    size = session.layout.dimension
+    assert np.array_equal(session.live_values()[:size], own[:size])
+    state = session.state_dict()
+    assert bool(state) == (RANK == 0)
+    session.close()
+    with pytest.raises(loscar.SessionFailedError, match="was closed"):
+        session.step()
+    model = Ddp(model_of(1))
+    session = loscar.join(server, model, state=state)
+    assert (session.name, session.steps) == ("again", 10)
+    train(session, model, 10)
+    session.close()
+
+    with pytest.raises(KeyboardInterrupt if RANK == 0 else loscar.InterruptedRunError):
+        train(loscar.join(server, model, on_round=interrupted), model)
+
+    apart(server)
+    if RANK == 0:
+        with pytest.raises(loscar.ConfigError, match="but not all ranks of its worker do"):
+            loscar.join(server, model_of(0), connect_timeout_s=1)
+
+
+def pieces(server: str) -> None:
+    from torch.distributed.device_mesh import init_device_mesh  # slow to import
+    from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+
+    mesh = init_device_mesh("cpu", (2,))
+    for model in (fully_shard(model_of(0), mesh=mesh), FullyShardedDataParallel(model_of(0), device_id="cpu")):
+        with pytest.raises(loscar.ConfigError, match="only a part of parameter"):
+            loscar.join(server, model)
+
+
+def shares(server: str) -> None:
+    """Each rank reads its part, as data-parallel training does."""
+    model, numbers = model_of(0), TensorDataset(torch.randn(8, 20))
+
+    def train_once() -> None:
+        for (x,) in DataLoader(numbers, 2, sampler=DistributedSampler(numbers)):
+            model(x.to(DEVICE)).sum().backward()
+            torch.optim.SGD(model.parameters(), lr=0.1).step()
+
+    with pytest.raises(loscar.ConfigError, match="several processes"), loscar.attach(server, split_data=True):
+        train_once()
+
+
+if __name__ == "__main__":
+    backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
+    backend = ",".join(map(":".join, backends.items()))
+    dist.init_process_group(backend, f"file://{os.environ['LOSCAR_STORE']}", rank=RANK, world_size=2)
+    parts = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr, shares)}
+    parts[sys.argv[1]](sys.argv[2])
+    dist.destroy_process_group()  # otherwise its threads may abort the process at its end

@@ -1,0 +1,95 @@
+"""Random schedules in which links become thin and good again, streams break, and servers die or are paused."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from typing import Any
+
+from audit_records import Records
+from slow_link import QUICK_S, Road
+
+from loscar_core.errors import RefusedError, WrongRoundError
+from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.server.machine import ServerMachine
+from loscar_core.server.phases.handler import Phase
+
+
+class Weather(Road):
+    """A run whose links change."""
+
+    def __init__(self, seed: int, **config: Any) -> None:
+        self.draw = random.Random(f"weather {seed}")
+        super().__init__(workers=self.draw.choice([2, 3, 4]), seed=seed, **config)
+        self.retried = (WrongRoundError, RefusedError)
+        self.slow_s = self.draw.choice([1.0, 2.0, 4.0])
+        self.quick = list(self.workers)
+
+    def change(self, what: str) -> None:
+        match what:
+            case "a thin link":
+                self.thin = self.draw.choice(self.workers)
+                self.quick = [w for w in self.workers if w is not self.thin]
+            case "good links":
+                self.quick = list(self.workers)
+            case "a cut":
+                self.cut(self.draw.choice(self.workers), noticed=self.draw.random() < 0.5)
+            case "a checkpoint":
+                self.save()
+            case "the server dies":
+                self.kill_server()
+                self.start_server()
+            case "the server is paused":
+                self.carry_out(self.machine, self.machine.shut_down(self.now))
+                self.save()
+                self.resume(self.checkpoints[-1:])
+        away = [w for w in self.workers if w.stream is None]
+        for worker in self.draw.sample(away, len(away)):
+            self.connect(worker)
+            self.go(self.draw.choice([0.0, QUICK_S]))
+
+    def resume(self, checkpoints: list[SavedState]) -> ServerMachine:
+        """The server is started again with the newest checkpoint."""
+        self.kill_server()
+        self.checkpoints, self.random = checkpoints, random.Random(1)
+        while self.start_server().phase is Phase.WAITING and checkpoints:
+            pass
+        return self.machine
+
+    def come_back(self) -> None:
+        for worker in self.workers:
+            if worker.stream is None and not worker.out:
+                self.connect(worker)
+
+
+CHANGES = ("a thin link", "a thin link", "good links", "a cut", "nothing")
+DEATHS = (*CHANGES, "a checkpoint", "the server dies", "the server is paused")
+
+
+@dataclass(frozen=True)
+class Links:
+    """What may happen."""
+
+    changes: tuple[str, ...] = CHANGES
+    sizes: Sizes = Sizes()
+
+    def play(self, seed: int) -> Weather:
+        """One whole run with default settings. Raises AssertionError if it does not end with one model."""
+        run = Weather(seed, sizes=self.sizes)
+        for _ in range(6):
+            run.change(run.draw.choice(self.changes))
+            run.go(run.draw.random() * 20)
+            run.come_back()
+        run.quick = list(run.workers)
+        run.go(20)
+        run.come_back()
+        run.go(5)
+        run.end_with_one_model()
+        return run
+
+    def run(self, seed: int) -> Weather:
+        """The same, audited: raises AssertionError unless the model has all that each worker has learned, once."""
+        run = self.play(seed)
+        assert Records.of(run).audited().failures == []
+        return run

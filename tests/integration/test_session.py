@@ -1,0 +1,712 @@
+"""Sessions in this process against a server in another: whole runs, wrong uses, and what must never block."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import pickle
+import random
+import re
+import signal
+import socket
+import textwrap
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from audited_workers import free_address
+from processes import DEADLINE_S, Processes, Server, status_of, wait_until
+from torch import Tensor, nn
+
+import loscar
+from loscar._sync import background
+from loscar._sync.communicator import LoopHalf
+from loscar._sync.connection import ConnectionOptions
+from loscar._sync.event_loop import shared_loop
+from loscar._sync.model_sync import Pace
+from loscar._torch.flat_model import ModelView
+from loscar.round_record import RoundRecord
+from loscar.session import Session
+from loscar_core.errors import (
+    ConfigError,
+    ConnectError,
+    ModelChangedError,
+    NonFiniteError,
+    RefusedError,
+    SessionFailedError,
+    WrongRunError,
+)
+from loscar_core.worker.effects import RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.machine import WorkerEngine
+
+pytestmark = pytest.mark.timeout(100)
+
+
+class Trainer:
+    """A model on noisy linear data; `step` is one optimizer step and one `session.step`."""
+
+    def __init__(self, seed: int = 0, model: nn.Module | None = None, lr: float = 0.05) -> None:
+        torch.manual_seed(seed)
+        self.model = model if model is not None else nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 2))
+        trainable = [p for p in self.model.parameters() if p.requires_grad]
+        self.optimizer = torch.optim.SGD(trainable, lr=lr)
+        self.generator = torch.Generator().manual_seed(seed + 1)
+
+    def train(self) -> Tensor:
+        x = torch.randn(8, 6, generator=self.generator)
+        loss: Tensor = (self.model(x) - x[:, :2]).square().mean()
+        loss.backward()  # type: ignore[no-untyped-call]
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        return loss
+
+    def step(self, session: Session) -> None:
+        session.step(loss=self.train())
+
+    def run(self, session: Session, deadline_s: float = DEADLINE_S) -> None:
+        end = time.monotonic() + deadline_s
+        while not session.finished:
+            self.step(session)
+            assert time.monotonic() < end, "the run does not end"
+
+    def vector(self) -> np.ndarray:
+        return torch.cat([p.detach().float().reshape(-1) for p in self.model.parameters()]).numpy()
+
+
+QUICK = ["--density", "0.5", "--local-steps", "2", "--min-workers", "1"]
+
+
+def test_a_busy_loop_does_not_end_a_training_that_saves_its_state(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a large model on a slow machine it may be busy for long."""
+    server, trainer = processes.server(*QUICK), Trainer()
+    with join(server, trainer) as session:
+        monkeypatch.setattr(background, "CLOSE_S", 0.05)
+        for ask in (session.state_dict, lambda: session.consensus().__enter__()):
+            session._backgrounds[0]._loop.call_soon_threadsafe(time.sleep, 0.3)
+            ask()
+        monkeypatch.undo()
+        session.close()
+
+
+class Callback:
+    """What libraries keep with a model, and save or copy with it."""
+
+    def __init__(self, session: Session, model: nn.Module) -> None:
+        self.session, self.model = session, model
+
+
+@pytest.mark.parametrize("copied", [copy.deepcopy, lambda callback: pickle.loads(pickle.dumps(callback))])
+def test_what_holds_a_session_can_be_saved_and_copied(processes: Processes, copied: Callable[[Callback], Any]) -> None:
+    server, trainer = processes.server(*QUICK), Trainer()
+    with join(server, trainer) as session:
+        for _ in range(4):
+            trainer.step(session)
+        found = copied(Callback(session, trainer.model))
+        assert (found.session.name, found.session.steps, found.session.finished) == ("w", 4, False)
+        assert all(map(torch.equal, found.model.parameters(), trainer.model.parameters()))
+        with pytest.raises(SessionFailedError, match="join again"):
+            found.session.step()
+        del found
+        server.end_run()
+        trainer.run(session)
+    assert copied(Callback(session, trainer.model)).session.finished
+
+
+def test_a_worker_that_is_told_of_further_addresses_says_so() -> None:
+    """Otherwise a server that lost its state would go on with a few workers, while the others train elsewhere (R9)."""
+    view, (first, second) = ModelView(nn.Linear(2, 2)), (free_address(), free_address())
+    engine = WorkerEngine("w", bytes(16), view.layout, view.vector(), view.statistics())
+    session = Session(view, [(engine, ConnectionOptions((first,), connect_timeout_s=0.2))], Pace())
+    for servers, several in ((f"{first},{second}", True), (second, False)):
+        session.moved_to(servers)
+        with pytest.raises(ConnectError):
+            asyncio.run_coroutine_threadsafe(
+                session._backgrounds[0].connection.run(lambda _: None), shared_loop()
+            ).result(DEADLINE_S)
+        assert engine.hello().other_servers is several
+
+
+def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> Session:
+    return loscar.join(server.address, trainer.model, name=name, **options)
+
+
+def departed(server: Server, name: str) -> str:
+    """Why a member left, once it has."""
+    found = wait_until(lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left")
+    return str(found[-1].reason)
+
+
+# --- whole runs ---------------------------------------------------------------------------------------------
+
+
+def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
+    """Different initial models, one of them is taken over; in the end both hold the consensus."""
+    server = processes.server("--density", "0.3", "--local-steps", "2", "--min-workers", "2", "--rounds", "6")
+    trainers = [Trainer(0), Trainer(1)]
+    rounds: list[list[RoundRecord]] = [[], []]
+
+    def work(i: int) -> Session:
+        with join(server, trainers[i], f"w{i}", slot=i, on_round=rounds[i].append) as session:
+            assert not session.finished
+            trainers[i].run(session)
+            return session
+
+    with ThreadPoolExecutor(2) as pool:
+        sessions = list(pool.map(work, range(2)))
+    assert np.array_equal(trainers[0].vector(), trainers[1].vector())
+    for i, session in enumerate(sessions):
+        assert session.slot == i
+        assert session.run_id == server.run_id
+        assert session.contributions == {"sent": 7, "included": 7, "deferred": 0, "outstanding": 0}
+        assert [r.round for r in rounds[i]] == list(range(1, 8))
+        assert [r.kind for r in rounds[i]] == ["train"] * 6 + ["final"]
+        assert all(r.included for r in rounds[i])
+        assert all(r.local_steps >= 2 for r in rounds[i][:-1])
+        assert sum(r.local_steps + r.overlap_steps for r in rounds[i]) == session.steps
+        assert departed(server, f"w{i}") == "finished"
+    reports = status_of(server.address)
+    assert reports.phase == "finished"
+    assert not reports.rejection_counts
+
+
+def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
+    """Some libraries cannot stop at once. What is done after the block stays."""
+    server = processes.server(*QUICK, "--rounds", "3")
+    trainer = Trainer(model=nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 2)))
+    with join(server, trainer) as session:
+        trainer.run(session)
+        final = {name: value.clone() for name, value in trainer.model.state_dict().items() if value.is_floating_point()}
+
+        def is_final() -> bool:
+            now = trainer.model.state_dict()
+            return all(torch.equal(now[name], value) for name, value in final.items())
+
+        assert not caplog.records
+        for _ in range(3):
+            trainer.step(session)
+            assert is_final()
+        trainer.train()
+        with session.consensus():
+            assert is_final()
+        trainer.train()
+        assert not is_final()
+        addresses = {p.data_ptr() for p in trainer.model.parameters()}
+        known = weakref.ref(session.engine.anchor.vector)
+    assert is_final()
+    assert known() is None, "the copy of the run's model is gone"
+    assert addresses.isdisjoint(p.data_ptr() for p in trainer.model.parameters()), "each has memory of its own again"
+    assert [r.getMessage() for r in caplog.records if "after the run's end are undone" in r.getMessage()] != []
+    assert len(caplog.records) == 1
+    trainer.step(session)
+    assert not is_final()
+
+
+def test_a_notebooks_cell_is_run_again(processes: Processes) -> None:
+    """Without a `with` block the interrupted one has left its session open."""
+    server = processes.server("--min-workers", "1", "--duration", "1h", "--worker-timeout", "1000s")
+    left = loscar.join(server.address, nn.Linear(2, 1))
+    again = loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20)
+    with pytest.raises(loscar.SessionFailedError, match="closed"):
+        left.step()
+    again.finish()  # nobody else is waited for
+    again.close()
+
+
+def test_sessions_one_after_the_other_and_at_once(processes: Processes) -> None:
+    servers = [processes.server(*QUICK, "--rounds", "3", wait=False) for _ in range(4)]
+    for server in servers:
+        server.wait_listening()
+    for server in servers[:2]:
+        trainer = Trainer()
+        with join(server, trainer) as session:
+            trainer.run(session)
+        assert session.contributions["included"] == 4
+    # Two at once in one thread: overlapped, so neither waits for the other.
+    trainers = [Trainer(0), Trainer(1)]
+    with join(servers[2], trainers[0]) as first, join(servers[3], trainers[1]) as second:
+        end = time.monotonic() + DEADLINE_S
+        while not (first.finished and second.finished):
+            for session, trainer in zip((first, second), trainers, strict=True):
+                if not session.finished:
+                    trainer.step(session)
+            assert time.monotonic() < end
+    assert not np.array_equal(trainers[0].vector(), trainers[1].vector())
+    assert sum(t.name == "loscar" for t in threading.enumerate()) == 1, "all sessions share one background thread"
+
+
+class Odd(nn.Module):
+    """Tied weights, a frozen layer, a scalar, two dtypes and running statistics."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first = nn.Linear(6, 6, bias=False)
+        self.again = nn.Linear(6, 6, bias=False)
+        self.again.weight = self.first.weight
+        self.norm = nn.BatchNorm1d(6)
+        self.frozen = nn.Linear(6, 6)
+        self.frozen.requires_grad_(False)
+        self.scale = nn.Parameter(torch.tensor(1.0))
+        self.last = nn.Linear(6, 2, dtype=torch.bfloat16)
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = self.frozen(torch.tanh(self.again(self.norm(self.first(x)))))
+        out: Tensor = self.last(x.bfloat16()).float() * self.scale
+        return out
+
+
+@pytest.mark.parametrize("wire", ["float32", "bfloat16"])
+def test_an_odd_model(processes: Processes, wire: str) -> None:
+    server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "5", "--wire-dtype", wire)
+
+    def trainer(seed: int) -> Trainer:
+        torch.manual_seed(7)
+        return Trainer(seed, Odd())
+
+    trainers = [trainer(0), trainer(1)]
+    frozen = trainers[0].model.get_parameter("frozen.weight").clone()
+    before = trainers[0].vector()
+
+    def work(i: int) -> None:
+        with join(server, trainers[i], f"w{i}", slot=i) as session:
+            trainers[i].run(session)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(work, range(2)))
+    first, second = (dict(t.model.state_dict()) for t in trainers)
+    for name, value in first.items():
+        if not name.endswith("num_batches_tracked"):
+            assert torch.equal(value, second[name]), name
+            assert value.isfinite().all(), name
+    model = trainers[0].model
+    assert torch.equal(model.get_parameter("frozen.weight"), frozen)
+    assert model.get_submodule("again").weight is model.get_submodule("first").weight
+    assert first["last.weight"].dtype is torch.bfloat16
+    assert (first["norm.running_var"] > 0).all()
+    assert not np.array_equal(trainers[0].vector(), before)
+
+
+def test_the_runs_model_for_a_while(processes: Processes) -> None:
+    """Every second step ends with a merge of all weights; what a third one learns is this worker's alone."""
+    server = processes.server("--density", "1", "--local-steps", "2", "--overlap-steps", "0", "--min-workers", "1")
+    trainer = Trainer(0, Odd())
+
+    def state() -> dict[str, Tensor]:
+        return {name: value.clone() for name, value in trainer.model.state_dict().items()}
+
+    with join(server, trainer) as session:
+        while session.round == 0:
+            trainer.step(session)
+        merged, steps = state(), session.steps
+        trainer.step(session)
+        own = state()
+        with session.consensus():
+            learned = state()
+            for call in (session.step, session.state_dict, session.finish, session.consensus().__enter__):
+                with pytest.raises(SessionFailedError, match="not within consensus"):
+                    call()
+        counted = "norm.num_batches_tracked"  # which is not averaged
+        torch.testing.assert_close({**learned, counted: 0}, {**merged, counted: 0})
+        assert not torch.equal(own["first.weight"], merged["first.weight"])
+        assert all(torch.equal(value, own[name]) for name, value in state().items())
+        trainer.step(session)
+        assert session.steps == steps + 2
+        server.end_run()
+
+
+# --- wrong uses ---------------------------------------------------------------------------------------------
+
+
+def renew(model: nn.Module) -> None:
+    """As a layer that grows, or `load_state_dict(assign=True)`."""
+    first = model.get_submodule("0")
+    first.weight = nn.Parameter(first.get_parameter("weight").detach().clone())
+
+
+@pytest.mark.parametrize("change", [nn.Module.half, nn.Module.double, renew])
+def test_changing_the_model_after_joining(processes: Processes, change: Callable[[nn.Module], object]) -> None:
+    server = processes.server(*QUICK)
+    trainer = Trainer()
+
+    def change_and_step(session: Session) -> None:
+        trainer.step(session)
+        change(trainer.model)
+        for _ in range(200):
+            session.step()
+
+    with pytest.raises(ModelChangedError, match=r"0\.weight was"), join(server, trainer) as session:
+        change_and_step(session)
+    assert departed(server, "w") == "failed"
+
+
+def test_not_a_number_is_never_sent(processes: Processes) -> None:
+    server = processes.server(*QUICK)
+    trainer = Trainer()
+
+    def spoil_and_step(session: Session) -> None:
+        with torch.no_grad():
+            next(trainer.model.parameters()).fill_(float("nan"))
+        end = time.monotonic() + DEADLINE_S
+        while time.monotonic() < end:
+            session.step()
+
+    with pytest.raises(NonFiniteError, match="nothing was sent"), join(server, trainer) as session:
+        spoil_and_step(session)
+    assert departed(server, "w") == "failed"
+    assert not status_of(server.address).rejection_counts
+    assert session.contributions["sent"] == session.contributions["included"]
+
+
+def test_a_pace_that_never_trains_is_refused_and_leaves(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--local-steps", "0")
+    with pytest.raises(ConfigError, match="without ever training"):
+        join(server, Trainer(), overlap_steps=0)
+    assert departed(server, "w") == "failed"
+    for wrong in ({"local_steps": -1}, {"overlap_steps": "soon"}):
+        with pytest.raises(ConfigError, match="neither a number of steps nor auto"):
+            join(server, Trainer(), **wrong)
+
+
+def test_a_step_after_the_end_of_the_session(processes: Processes) -> None:
+    server = processes.server(*QUICK, "--overlap-steps", "0")
+    trainer = Trainer()
+    session = join(server, trainer)
+    trainer.step(session)
+    session.close()
+    session.close()
+    assert departed(server, "w") == "left"
+    with pytest.raises(SessionFailedError, match="closed"):
+        session.step()
+
+
+def test_a_taken_slot_and_a_full_server_are_said_as_they_are(processes: Processes) -> None:
+    server = processes.server(*QUICK)
+    trainer = Trainer()
+    with join(server, trainer, "first", slot=0), pytest.raises(RefusedError, match="slot 0 belongs to 'first'"):
+        join(server, Trainer(), "second", slot=0, connect_timeout_s=0.6)
+
+
+def test_a_run_that_is_over_is_not_joined(processes: Processes) -> None:
+    """Its server still serves the model; who was in the run and missed its end gets that."""
+    server = processes.server(*QUICK, "--rounds", "3")
+    trainer, late = Trainer(), Trainer(1)
+    with join(server, trainer) as session:
+        state = session.state_dict()
+        trainer.run(session)
+    with pytest.raises(WrongRunError, match=f"run {server.run_id} is over, after 4 rounds"):
+        join(server, late, "late")
+    with join(server, late, state=state) as session:
+        assert session.finished
+    assert np.array_equal(late.vector(), trainer.vector())
+
+
+def test_a_silent_address_is_given_up_in_time() -> None:
+    """Something listens there and never answers: the time-out counts all the same."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        address = f"127.0.0.1:{listening.getsockname()[1]}"
+        started = time.monotonic()
+        with pytest.raises(ConnectError, match="within 1 s"):
+            loscar.join(address, nn.Linear(2, 2), connect_timeout_s=1.0)
+        assert time.monotonic() - started < 8
+
+
+# --- waiting and not waiting --------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def frozen() -> Iterator[Callable[[Server], None]]:
+    """Stops a server process; it goes on at the test's end at the latest."""
+    stopped: list[Server] = []
+
+    def freeze(server: Server) -> None:
+        server.signal(signal.SIGSTOP)
+        stopped.append(server)
+
+    yield freeze
+    for server in stopped:
+        if server.popen.poll() is None:
+            server.signal(signal.SIGCONT)
+
+
+def test_an_overlapped_step_never_blocks(processes: Processes, frozen: Callable[[Server], None]) -> None:
+    server = processes.server("--min-workers", "1")
+    trainer = Trainer()
+    with join(server, trainer) as session:
+        wait_until(lambda: trainer.step(session) or session.contributions["included"] >= 3, "rounds are closed")
+        frozen(server)
+        slowest, steps = 0.0, 0
+        end = time.monotonic() + 1.0
+        while time.monotonic() < end:
+            loss = trainer.train()
+            started = time.perf_counter()
+            session.step(loss=loss)
+            slowest = max(slowest, time.perf_counter() - started)
+            steps += 1
+        assert steps > 50
+        assert slowest < 0.3, "a step waited for the server"
+        assert session.idle_s == 0
+        assert session.contributions["outstanding"] <= 1
+        before = session.contributions["included"]
+        server.signal(signal.SIGCONT)
+        wait_until(lambda: trainer.step(session) or session.contributions["included"] > before + 2, "it goes on")
+        assert session.reconnects == 0
+        assert session.idle_fraction == 0
+    assert departed(server, "w") == "left"
+
+
+def test_a_worker_says_how_far_the_run_is(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("loscar._sync.progress_log.FIRST_S", 0.0)  # after every step
+    server, trainer = processes.server(*QUICK, "--rounds", "4"), Trainer()
+    with caplog.at_level(logging.INFO, "loscar.worker"), join(server, trainer) as session:
+        trainer.run(session)
+    found = [
+        re.fullmatch(r"w: round (\d), step (\d+)(?:, loss [\d.]+)?, (\d+)% of the run, 0:00:\d\d left", text)
+        for text in caplog.messages
+    ]
+    shown = [tuple(map(int, match.groups())) for match in found if match]
+    assert shown == sorted(shown)
+    assert {round_ for round_, _, _ in shown} >= {1, 2, 3}
+    # A round counts for the run when it is committed, a step or more before its average is merged here.
+    assert all(25 * round_ <= share <= 25 * (round_ + 1) for round_, _, share in shown if round_ < 4)
+
+
+def test_a_blocking_step_waits_and_counts_it(processes: Processes, frozen: Callable[[Server], None]) -> None:
+    server = processes.server(*QUICK, "--overlap-steps", "0")
+    trainer = Trainer()
+    with join(server, trainer) as session:
+        for _ in range(6):
+            trainer.step(session)
+        assert session.idle_s > 0
+        before = session.idle_s
+        frozen(server)
+        release = threading.Timer(0.6, server.signal, [signal.SIGCONT])
+        release.start()
+        for _ in range(4):
+            trainer.step(session)
+        release.join()
+        assert session.idle_s - before >= 0.5
+        assert 0 < session.idle_fraction <= 1
+        # A signal handler can end the waiting, so that the loop can end.
+        frozen(server)
+        threading.Timer(0.2, session.interrupt).start()
+        started = time.monotonic()
+        for _ in range(4):
+            trainer.step(session)
+        assert time.monotonic() - started < 5
+        server.signal(signal.SIGCONT)
+
+
+def test_who_waits_says_what_for_and_how_far_it_is(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("loscar._sync.wait_log.FIRST_S", 0.2)
+    monkeypatch.setattr("loscar.session.WAIT_SLICE_S", 0.1)
+    server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "1000")
+    with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
+        coming = pool.submit(join, server, Trainer(), "early")
+        wait_until(lambda: " s for the run's start (workers missing: 1)" in caplog.text, "a line")
+        other = join(server, Trainer(1), "other")
+        with coming.result() as session:
+            assert not session.finish(timeout_s=1.0)
+            assert " s for the run's end (round 0 of 1000, workers still training: 1)" in caplog.text
+            threading.Timer(0.3, session.interrupt).start()
+            assert not session.finish()
+            caplog.clear()  # after that it leaves at once
+        assert caplog.messages == ["early has left before the run's end: its model is its own, not the consensus"]
+        with other:
+            pass  # nobody else is there, so this is the run's end
+    assert [departed(server, name) for name in ("early", "other")] == ["left", "finished"]
+
+
+def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = processes.server(*QUICK, "--overlap-steps", "0")
+    trainer = Trainer()
+    session = join(server, trainer)
+    trainer.step(session)
+
+    def broken(_: object) -> None:
+        raise ZeroDivisionError("the cause")
+
+    monkeypatch.setattr(session.engine, "received", broken)
+    with pytest.raises(SessionFailedError, match="ZeroDivisionError") as caught:
+        trainer.run(session)
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
+    with pytest.raises(SessionFailedError):
+        session.step()
+    session.close()
+    assert departed(server, "w") in ("left", "failed", "stream-closed")
+
+
+# --- between the two threads --------------------------------------------------------------------------------
+
+
+def test_the_end_comes_with_the_last_update(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever the scheduling of the threads, nobody trains on after the last round, or for ever."""
+    deliver = LoopHalf.deliver
+
+    def slow(self: LoopHalf, effects: Sequence[WorkerEffect]) -> None:
+        if any(isinstance(effect, RunEnded) for effect in effects):
+            time.sleep(0.1)
+        deliver(self, effects)
+
+    monkeypatch.setattr(LoopHalf, "deliver", slow)
+    pace = ["--local-steps", "2", "--overlap-steps", "1"]
+    server = processes.server("--density", "0.5", *pace, "--min-workers", "1", "--rounds", "4", "--final-round", "none")
+    trainer = Trainer()
+    with join(server, trainer) as session:
+        trainer.run(session, 15)
+    assert session.steps == 4 * 3
+
+
+def test_a_newcomer_starts_at_its_anchor(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rounds that are closed while a newcomer still loads its first model count once, not twice."""
+    load = ModelView.load_vector
+
+    def slow(self: ModelView, values: np.ndarray) -> None:
+        if self.layout.parameters[0].name == "0.weight" and threading.current_thread().name == "late":
+            time.sleep(0.4)
+        load(self, values)
+
+    sent: list[float] = []
+    snapshot = WorkerEngine.snapshot
+
+    def weighed(self: WorkerEngine, opened: RoundOpen, *args: Any) -> Any:
+        effects = snapshot(self, opened, *args)
+        if self.name == "late" and effects:
+            sent.append(float(np.abs(self.ledger.records[opened.plan.round].sent).max()))
+        return effects
+
+    monkeypatch.setattr(ModelView, "load_vector", slow)
+    monkeypatch.setattr(WorkerEngine, "snapshot", weighed)
+    server = processes.server("--density", "1", "--local-steps", "2", "--min-workers", "1", "--final-round", "none")
+    first, late = Trainer(0), Trainer(1)
+    done = threading.Event()
+
+    def newcomer() -> None:
+        with join(server, late, "late") as session:
+            wait_until(lambda: session.step() or session.contributions["included"] >= 3, "the newcomer takes part")
+        done.set()
+
+    with join(server, first, "first") as session:
+        wait_until(lambda: first.step(session) or session.contributions["included"] >= 2, "rounds are closed")
+        thread = threading.Thread(target=newcomer, name="late")
+        thread.start()
+        wait_until(lambda: first.step(session) or done.is_set(), "the newcomer is through")
+        thread.join()
+    assert len(sent) >= 3
+    assert max(sent) < 1e-6, "a worker that never trains has nothing to contribute"
+
+
+# --- beside forked processes --------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None:
+    """40 epochs with forked workers; in a process of its own, since a crash would take the tests with it. None of them
+    keeps the connection: the server would not notice the death of their parent before the lease is over."""
+    server = processes.server("--density", "0.5", "--local-steps", "2", "--min-workers", "1")
+    script = textwrap.dedent(
+        f"""
+        import gc, os, socket
+        import loscar
+        import torch
+        from torch import nn
+        import warnings
+        from torch.utils.data import DataLoader, TensorDataset
+
+        warnings.filterwarnings("ignore", "This DataLoader will create")  # on a single core
+        model = nn.Linear(6, 2)
+        data = TensorDataset(torch.randn(24, 6), torch.randn(24, 2))
+        loader = DataLoader(data, batch_size=4, num_workers=2, multiprocessing_context="fork")
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        torch.set_num_threads(1)
+        port = {server.address.split(":")[1]}
+
+        def connections():
+            found = 0
+            for number in os.listdir("/dev/fd"):
+                try:
+                    found += socket.socket(fileno=os.dup(int(number))).getpeername()[1] == port
+                except (OSError, IndexError):
+                    pass
+            return found
+
+        class Left:
+            parent = os.getpid()
+
+            def __del__(self):
+                if os.getpid() != self.parent:
+                    os._exit(99)
+
+        with loscar.join("{server.address}", model, name="forking") as session:
+            assert connections() == 1
+            gc.disable()
+            left = Left()
+            left.itself = left
+            del left
+            child = os.fork()
+            if child == 0:
+                gc.collect()
+                os._exit(connections())
+            gc.enable()
+            assert os.waitpid(child, 0)[1] == 0, "the child holds the connection, or frees what its parent has left"
+            for epoch in range(40):
+                batches = 0
+                for x, y in loader:
+                    (model(x) - y).square().mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    session.step()
+                    batches += 1
+                assert batches == 6
+            assert session.reconnects == 0
+            assert session.contributions["included"] > 10
+        print("all epochs done")
+        """
+    )
+    process = processes.python("-c", script)
+    assert process.wait(80) == 0, process.err
+    assert "all epochs done" in process.out
+    # The run has no end, so the worker does not wait for it: that is said, also where no logging is configured.
+    first, second = process.err.splitlines()
+    assert first.startswith("the run has no --rounds, --duration or --max-steps: forking hands over")
+    assert second == "forking has left before the run's end: its model is its own, not the consensus"
+    assert departed(server, "forking") == "left"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["loscar.session", "loscar_cli.main"])
+def test_grpc_is_told_about_forks_before_it_is_imported(processes: Processes, first: str) -> None:
+    script = textwrap.dedent(
+        f"""
+        import os, sys
+        class Spy:
+            def find_spec(self, name, path=None, target=None):
+                if name == "grpc":
+                    print("fork support:", os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
+        sys.meta_path.insert(0, Spy())
+        import {first}
+        import loscar.session
+        """
+    )
+    process = processes.python("-c", script)
+    assert process.wait() == 0, process.err
+    assert process.out.strip() == "fork support: 0"
+
+
+def test_reconnecting_leaves_the_training_loops_randomness_alone() -> None:
+    """Its pauses are random, and a seeded loop goes on as if nothing had been tried."""
+    before = random.getstate()
+    with pytest.raises(ConnectError):
+        loscar.join("127.0.0.1:1", nn.Linear(2, 2), connect_timeout_s=0.8)
+    assert random.getstate() == before

@@ -1,0 +1,192 @@
+"""What the final model contains after restarts, and how a run reports progress that it lacks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from cluster import Cluster, SimWorker
+from scripted_server import RUN, Desk
+from slow_link import QUICK_S, Road, Steady
+from unstable_links import Weather
+
+from loscar_core.compression.dtypes import ValueType
+from loscar_core.errors import RefusedError, WrongRoundError
+from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
+from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
+from loscar_core.protocol.round_plan import RoundKind
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.server import effects as fx
+from loscar_core.server.machine import ServerMachine
+from loscar_core.server.membership.members import Caller
+from loscar_core.server.status import status_of
+
+
+def included_steps(run: Road) -> np.ndarray:
+    """Return how many of the straggler's steps each coordinate of the global model contains."""
+    assert run.book is not None
+    return run.book.hold(run.machine).content.of(run.thin.engine.incarnation)
+
+
+def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
+    run = Road()
+    run.retried = (WrongRoundError, RefusedError)
+    run.thin.rng = Steady(1.0)
+    run.until_aside()
+    run.slow_s, run.heard = 4.0, run.now  # Far more than 32 rounds lie between two of its contributions.
+    for _ in range(23):
+        run.go(0.5)
+        run.train(run.thin)
+    run.thin.rng, steps = Steady(0.0), run.thin.steps
+    run.stop()
+    run.drain(*run.quick)
+    run.kill_server()
+    run.start_server()
+    for worker in run.quick:
+        run.connect(worker)
+    run.go(8)
+    run.connect(run.thin)
+    run.slow_s = 1.0
+    run.until_finished()
+    assert included_steps(run).mean() > 0.9 * steps
+    assert not run.machine.lost_progress
+
+
+def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None:
+    sizes = Sizes(part=8, least_part=4, unit=4, partial_catch_up=10, large=10)
+    run = Weather(161, sizes=sizes, value_type=ValueType.FLOAT32)
+    run.slow_s = 1.0
+    run.change("a thin link")
+    run.thin.rng = Steady(1.0)
+    run.until_aside()
+    run.go(4)
+
+    def until(effect: type[fx.TakenIn | fx.RoundCommitted], kind: RoundKind, count: int) -> None:
+        while sum(isinstance(event, effect) and event.plan.kind is kind for event in run.events) < count:
+            run.go(QUICK_S)
+
+    run.stop()
+    until(fx.TakenIn, RoundKind.LAST_ASIDE, 5)
+    run.change("the server is paused")
+    until(fx.RoundCommitted, RoundKind.FINAL, 2)
+    run.change("the server dies")
+    run.until_finished()
+    np.testing.assert_allclose(included_steps(run), run.thin.progress, atol=0.5)
+
+
+def trained_desk() -> Desk:
+    """Return a run of two workers that have trained, and whose next round is the final one."""
+    desk = Desk(config={"rounds": 1}).start(1, 2)
+    for peer in (1, 2):
+        desk.send(peer, Heartbeat(1, 0, WorkerReport(steps=10, run_s=1.0)))
+        desk.send(peer, desk.contribution(total_steps=10, update_steps=10))
+    return desk
+
+
+def test_complete_run_reports_no_lost_progress() -> None:
+    desk = trained_desk()
+    desk.contribute(1)
+    desk.contribute(2)
+    assert desk.machine.phase == "finished"
+    assert not desk.machine.lost_progress
+
+
+def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_log() -> None:
+    desk = trained_desk()
+    desk.contribute(1)
+    desk.tick(desk.now + desk.machine.limits.round_timeout_s)
+    text = (
+        "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-timeout"
+    )
+    assert [notice.is_warning for notice in desk.logged(fx.Notice) if notice.text.startswith(text)] == [True]
+    assert [message.text.startswith(text) for message in desk.got(2, LogMessage)] == [True]
+    assert not desk.got(1, LogMessage)
+    assert status_of(desk.machine, desk.now).lost_progress.keys() == {"w2"}
+    *_, saved = desk.machine.saved_state()
+    assert ServerMachine(desk.machine.config, desk.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {"w2"}
+
+
+@pytest.mark.parametrize(("absent_s", "reason"), [(0, "it was disconnected"), (100, "it returned after the end")])
+def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(absent_s: float, reason: str) -> None:
+    desk = Desk().start(1, 2)
+    desk.contribute(1)
+    desk.contribute(2)
+    assert desk.machine.replica is not None
+    state = desk.machine.replica.copy()
+    desk.drop(2)
+    desk.now += absent_s
+    desk.contribute(1)
+    desk.stop()
+    desk.contribute(1)
+    desk.contribute(1)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
+    assert desk.machine.phase == "finished"
+    desk.hello(3, "w2", position=state.position, digest=state.digest, lineage=state.lineage, term=1)
+    assert desk.machine.lost_progress == {"w2": reason}
+    assert [reason in message.text for message in desk.got(3, LogMessage)] == [True]
+
+
+def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
+    run = Road()
+    run.until_aside()
+    run.go(4)
+    run.stop()
+    run.slow_s = 1e9
+    run.go(1)
+    for worker in run.workers:  # All stay connected while the round's time runs out.
+        run.machine.members.heard(run.member(worker), run.now + run.limits.round_timeout_s)
+    run.tick(run.limits.round_timeout_s)
+    assert run.machine.lost_progress.keys() == {run.thin.name}
+
+
+def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
+    desk = Desk().start(1)
+    desk.contribute(1)
+    desk.drop(1)
+    desk.stop("enough")
+    *_, saved = desk.machine.saved_state()
+    assert saved is not None
+    desk.machine = ServerMachine(desk.machine.config, desk.machine.limits, RUN, desk.now, saved)
+    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
+    assert (desk.machine.phase, desk.machine.stop_reason, desk.round) == ("finished", "enough", 1)
+
+
+@pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, False), (1, 2, True)])
+def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
+    term: int, num_relaying: int, stops: bool
+) -> None:
+    """None of the workers has a ticket that may stop the run."""
+    desk = Desk()
+    hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, desk.layout, 0, term=term)
+    desk.machine.terms.own += term
+    for peer in range(3):
+        named = replace(hello, name=f"w{peer}", incarnation=bytes([peer + 1] * 16))
+        desk.machine.received(peer, named, desk.now, Caller("192.0.2.1", "anna", may_stop=False))
+    for peer in range(num_relaying):
+        desk.send(peer, StopRun("enough", relayed=True))
+    assert (desk.machine.stop_reason is not None) is stops
+
+
+def test_long_pause_adds_no_progress_that_nobody_made() -> None:
+    """A bfloat16 sum would stop growing at 256 times its terms. The worker that trains on is no outlier."""
+    size, sizes = 64, Sizes(large=16, rounded=1)
+    run = Cluster(2, RunConfig(density=0.5), dimension=size, sizes=sizes, booked=False)
+    busy, paused = run.workers
+    busy.rng, paused.rng = Steady(0.01), Steady(0.0)
+    run.connect_all()
+
+    def train(rounds: int, *workers: SimWorker) -> None:
+        last_round = busy.merged_round + rounds
+        while busy.merged_round < last_round:
+            run.pass_time(0.05)
+            run.drain()
+            for worker in workers:
+                run.train(worker)
+
+    train(20, busy, paused)
+    before = paused.engine.anchor.vector.copy()
+    train(800, busy)
+    paused.merge()
+    anchor = paused.engine.anchor.vector
+    assert np.abs(paused.live - anchor).max() < 0.005 * (anchor - before).min()

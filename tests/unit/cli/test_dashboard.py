@@ -1,0 +1,322 @@
+"""`--dashboard` over HTTP: a real run's figures, who may read them, bad requests, and what browsers cannot take."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import json
+import re
+import signal
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+from certificates import make_certificates
+from paths import HARNESS
+from processes import DEADLINE_S, Processes, wait_until
+
+from loscar_cli.monitor.dashboard import http as pages
+from loscar_cli.monitor.dashboard.app import Dashboard, dashboard_at
+from loscar_cli.monitor.dashboard.history import History
+from loscar_cli.monitor.dashboard.http import MOST_CONNECTIONS
+from loscar_cli.tls.certificates import make_identity
+from loscar_cli.tls.join_urls import how_to_reach
+from loscar_core.errors import ConfigError, PortInUseError
+from loscar_proto.rpc.channel import ServerSecurity, parse_address
+from loscar_proto.rpc.join_url import Issuer, Ticket
+from loscar_server.process import ServerOptions, ServerProcess
+
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
+FILES = ["/", "/page.js", "/page.css"]
+
+
+@dataclass(frozen=True)
+class Got:
+    """An answer."""
+
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+def get(url: str, path: str, method: str = "GET", tls: ssl.SSLContext | None = None, **headers: str) -> Got:
+    address = urlsplit(url).netloc
+    kind = http.client.HTTPConnection if tls is None else http.client.HTTPSConnection
+    connection = kind(address, timeout=DEADLINE_S, **({} if tls is None else {"context": tls}))
+    try:
+        connection.request(method, path, headers=headers)
+        answer = connection.getresponse()
+        return Got(answer.status, {k.lower(): v for k, v in answer.getheaders()}, answer.read())
+    finally:
+        connection.close()
+
+
+def state_of(url: str, since: int = 0) -> dict[str, Any]:
+    got = get(url, f"/state.json?since={since}")
+    assert got.status == 200, got
+    found: dict[str, Any] = json.loads(got.body)
+    return found
+
+
+def raw(url: str, said: bytes) -> bytes:
+    """What is answered to these bytes until the server ends the connection."""
+    with socket.create_connection(parse_address(urlsplit(url).netloc, "test"), timeout=DEADLINE_S) as client:
+        client.sendall(said)
+        answer = b""
+        with contextlib.suppress(ConnectionResetError):
+            while more := client.recv(1 << 16):
+                answer += more
+        return answer
+
+
+@contextlib.contextmanager
+def served(security: ServerSecurity | None = None) -> Iterator[tuple[str, asyncio.AbstractEventLoop]]:
+    """The page of a server that nobody can reach, on a thread of this process, and the loop of both."""
+    security = security or ServerSecurity()
+    loop = asyncio.new_event_loop()
+    with dashboard_at("127.0.0.1:0", security) as dashboard:
+        assert dashboard is not None
+
+        async def live() -> None:
+            dashboard.watch(ServerProcess(ServerOptions(run_name="shown-run", security=security)).service, loop)
+            await asyncio.Event().wait()
+
+        def run() -> None:
+            with asyncio.Runner(loop_factory=lambda: loop) as runner, contextlib.suppress(asyncio.CancelledError):
+                runner.run(live())
+
+        thread = threading.Thread(target=run)
+        thread.start()
+        try:
+            yield dashboard.url, loop
+        finally:
+            loop.call_soon_threadsafe(lambda: [task.cancel() for task in asyncio.all_tasks(loop)])
+            thread.join(DEADLINE_S)
+
+
+@pytest.fixture(scope="module")
+def idle() -> Iterator[str]:
+    """The page's address."""
+    with served() as (url, _):
+        yield url
+
+
+# --- a real run ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_run_with_a_fault_and_the_server_s_end_while_pages_are_open(processes: Processes) -> None:
+    flags = ["--min-workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
+    server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
+    url = json.loads(server.out)["dashboard"]
+    assert state_of(url)["tiles"]["members"] == "none; round 1 waits for 2"
+    workers = [processes.loscar(*WORKER, "--server", server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
+
+    def reported() -> dict[str, Any] | None:
+        found = state_of(url)
+        return found if sum(len(t["losses"]) > 1 for t in found["traces"].values()) == 2 else None
+
+    found = wait_until(reported, "both have reported")
+    assert found["tiles"]["members"] == "2 active"
+    assert {m["name"] for m in found["members"]} == {"w0", "w1"}
+    assert all(m["doing"].startswith("computing ") for m in found["members"])
+    later = wait_until(lambda: s if (s := state_of(url, found["look"]))["look"] > found["look"] else None, "a look")
+    for trace in later["traces"].values():
+        assert trace["marks"]
+        assert all(point[0] > found["look"] for points in trace.values() if points is not True for point in points)
+    workers[1].signal(signal.SIGKILL)
+    gone = wait_until(lambda: s if (s := state_of(url, later["look"]))["events"] else None, "the departure")
+    [left] = gone["events"]
+    assert (left["kind"], left["name"], left["reason"], left["expected"]) == ("left", "w1", "stream-closed", False)
+    address = parse_address(urlsplit(url).netloc, "test")
+    with socket.create_connection(address, timeout=DEADLINE_S) as half:
+        half.sendall(b"GET / HTTP/1.1\r\nHost:")
+        server.signal(signal.SIGTERM)
+        assert server.wait() == 143
+        with contextlib.suppress(ConnectionResetError):
+            assert half.recv(1) == b""
+    assert "Traceback" not in server.err
+    with socket.create_server(address):
+        pass
+
+
+# --- what leads to it, and from it ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
+def test_the_page_s_address_is_one_that_browsers_open(host: str) -> None:
+    with dashboard_at(f"{host}:0", ServerSecurity(insecure=True)) as dashboard:
+        assert dashboard is not None
+        assert urlsplit(dashboard.url).hostname not in ("0.0.0.0", "::")
+
+
+def test_the_line_that_lets_others_join(tmp_path: Path) -> None:
+    """No secret is in it."""
+    make_identity(tmp_path / Issuer.IDENTITY)
+    issuer = Issuer(tmp_path)
+    issuer.moved_to("a:1", "a:1")
+    options, remark = how_to_reach("0.0.0.0:1", ServerSecurity(issuer, issuer.identity, issuer.identity))
+    assert options == "--join TICKET"
+    assert remark.endswith(f"loscar invite {tmp_path} does so too.")
+    assert how_to_reach("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path, tmp_path)) == (
+        "--server 10.1.2.3:5 --tls-ca ca.pem --tls-cert NAME.pem --tls-key NAME-key.pem --token-file token", ""
+    )  # fmt: skip
+    options, remark = how_to_reach("127.0.0.1:5", ServerSecurity())
+    assert options == "--server 127.0.0.1:5"
+    assert "or a tunnel" in remark
+
+
+# --- who may see it -----------------------------------------------------------------------------------------
+
+
+def test_a_run_s_token_protects_its_page() -> None:
+    with served(ServerSecurity(token="s3cret")) as (url, _):
+        for path in FILES:  # they say nothing of the run
+            got = get(url, path)
+            assert got.status == 200
+            assert b"shown-run" not in got.body
+        for wrong in ("", "Bearer ", "Bearer s3cre", "Bearer s3cret2", "s3cret", "Basic s3cret", "Bearer \xff"):
+            got = get(url, "/state.json", **({"Authorization": wrong} if wrong else {}))
+            assert got.status == 401, wrong
+            assert got.headers["www-authenticate"] == "Bearer"
+            assert b"s3cret" not in got.body
+        assert get(url, "/state.json?token=s3cret").status == 401, "addresses end up in logs"
+        assert json.loads(get(url, "/state.json", Authorization="Bearer s3cret").body)["run"]["name"] == "shown-run"
+
+
+def test_a_ticket_opens_its_server_s_page(tmp_path: Path) -> None:
+    make_identity(tmp_path / Issuer.IDENTITY)
+    issuer = Issuer(tmp_path)
+    issuer.moved_to("a:1", "a:1")
+    context = ssl.create_default_context(cafile=str(issuer.identity))
+    context.check_hostname = False
+    shown = {"Authorization": f"Bearer {Ticket.read(issuer.ticket('anna')).token}"}
+    with served(ServerSecurity(issuer, issuer.identity, issuer.identity)) as (url, _):
+        assert get(url, "/state.json", tls=context).status == 401
+        assert get(url, "/state.json", tls=context, **shown).status == 200
+        issuer.withdraw("anna")
+        assert get(url, "/state.json", tls=context, **shown).status == 401
+
+
+def test_a_run_with_tls_has_its_page_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "HANDSHAKE_S", 10 * DEADLINE_S)
+    make_certificates(tmp_path, ["127.0.0.1"], ["w"])
+    files = {"certificate": "server.pem", "key": "server-key.pem", "client_ca": "ca.pem"}
+    with served(ServerSecurity(**{name: tmp_path / file for name, file in files.items()})) as (url, _):  # type: ignore[arg-type]
+        assert url.startswith("https://")
+        context = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
+        with pytest.raises((ssl.SSLError, ConnectionError)):  # mutual TLS: a certificate is wanted
+            get(url, "/", tls=context)
+        context.load_cert_chain(tmp_path / "w.pem", tmp_path / "w-key.pem")
+        assert get(url, "/", tls=context).status == 200
+        assert raw(url, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == b"", "no page in the clear"
+        with contextlib.ExitStack() as held:
+            for _ in range(MOST_CONNECTIONS):  # none of them shakes hands
+                held.enter_context(socket.create_connection(parse_address(urlsplit(url).netloc, "test")))
+            assert raw(url, b"") == b"", "one too many"
+
+
+def test_what_cannot_be_served_is_refused_before_the_run(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="can be reached from outside: give --tls-cert and --tls-key and --token"):
+        Dashboard("0.0.0.0:0", ServerSecurity())
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        with pytest.raises(PortInUseError, match=f"--dashboard: cannot listen on {address}: Address already in use"):
+            Dashboard(address, ServerSecurity())
+    for wrong in ("8080", ":8080", "127.0.0.1:99999"):
+        with pytest.raises(ConfigError, match="--dashboard '"):
+            Dashboard(wrong, ServerSecurity())
+    for name in ("cert", "key"):
+        (tmp_path / name).write_text("no PEM")
+    with pytest.raises(ConfigError, match="--dashboard: the TLS files cannot be used"):
+        Dashboard("127.0.0.1:0", ServerSecurity(certificate=tmp_path / "cert", key=tmp_path / "key"))
+
+
+def test_another_site_s_name_does_not_lead_to_a_page_without_token(idle: str) -> None:
+    for host in ("evil.example", "evil.example:80", "127.0.0.1.evil.example", "10.0.0.1", "[2001:db8::1]:80"):
+        assert get(idle, "/state.json", Host=host).status == 421, host
+    for host in ("localhost", "LOCALHOST:80", "127.0.0.1", "[::1]:80", "[::1]"):
+        assert get(idle, "/state.json", Host=host).status == 200, host
+
+
+# --- requests -----------------------------------------------------------------------------------------------
+
+
+def test_every_answer_forbids_what_the_page_does_not_need(idle: str) -> None:
+    for path in (*FILES, "/state.json", "/nothing", "/state.json?since=x"):
+        headers = get(idle, path).headers
+        policy = dict(rule.split(" ", 1) for rule in headers["content-security-policy"].split("; "))
+        assert policy.pop("img-src") == "data:"
+        assert {k: v for k, v in policy.items() if v != "'none'"} == dict.fromkeys(
+            ("script-src", "style-src", "connect-src"), "'self'"
+        )
+        assert {"default-src", "base-uri", "form-action", "frame-ancestors"} <= policy.keys()
+        assert headers["x-content-type-options"] == "nosniff"
+        assert headers["cache-control"] == "no-store"
+        assert "access-control-allow-origin" not in headers
+
+
+def test_the_page_is_self_contained(idle: str) -> None:
+    page, script, style = (get(idle, path).body.decode() for path in FILES)
+    assert set(re.findall(r'\b(?:src|href)="([^"]*)"', page)) == {"page.js", "page.css", "data:,"}
+    assert not re.search(r"<script(?![^>]*\bsrc=)|<style|\bstyle=|\bon\w+=", page), "the policy would stop it"
+    assert "url(" not in style
+    assert "@import" not in style
+    assert set(re.findall(r"https?://[^\"'` ]+", page + script + style)) == {"http://www.w3.org/2000/svg"}
+    assert not re.search(r"innerHTML|insertAdjacentHTML|document\.write|\beval\(", script), "names come from strangers"
+
+
+def test_there_is_nothing_but_the_page(idle: str) -> None:
+    for path in ("/page.py", "/app.py", "/../app.py", "/%2e%2e/app.py", "//etc/passwd", "/page.js/../app.py", "*"):
+        got = raw(idle, f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+        assert re.match(rb"HTTP/1\.[01] 40[04] ", got), (path, got)
+    for query in ("since=", "since=-1", "since=1e3", "since=1&since=2", "since=" + "9" * 40, "x"):
+        assert get(idle, f"/state.json?{query}").status == 400, query
+    assert get(idle, "/", "POST").status == 405
+    assert get(idle, "/page.js", "HEAD").body == b""
+    assert raw(idle, b"GET / HTTP/1.1\r\nX: " + b"x" * 20_000 + b"\r\n\r\n").startswith(b"HTTP/1.0 400 ")
+
+
+def test_what_cannot_be_answered_is_503(
+    idle: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with monkeypatch.context() as broken:
+        broken.setattr(History, "since", lambda *_: 1 / 0)
+        assert get(idle, "/state.json").status == 503
+    assert [r.getMessage() for r in caplog.records] == [
+        "the dashboard could not answer: ZeroDivisionError('division by zero')"
+    ]
+    assert get(idle, "/state.json").status == 200
+
+
+def test_browsers_cannot_hold_up_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Silent, slow and greedy ones: each is bounded, and the run's loop has its time."""
+    monkeypatch.setattr(pages, "LONGEST_S", 0.5)
+    with served() as (url, loop), contextlib.ExitStack() as held:
+        address = parse_address(urlsplit(url).netloc, "test")
+        wait_until(lambda: raw(url, b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"), "it is served")
+        silent = [
+            held.enter_context(socket.create_connection(address, timeout=DEADLINE_S)) for _ in range(MOST_CONNECTIONS)
+        ]
+        silent[0].sendall(b"GET / HTTP/1.1\r\nHost:")
+        assert raw(url, b"") == b"", "one too many"
+        for client in silent:
+            with contextlib.suppress(ConnectionResetError):
+                assert client.recv(1) == b"", "it has lasted long enough"
+        greedy = held.enter_context(socket.create_connection(address, timeout=DEADLINE_S))
+        greedy.sendall(100 * b"GET /state.json HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        turned = threading.Event()
+        began = time.monotonic()
+        for _ in range(20):
+            turned.clear()
+            loop.call_soon_threadsafe(turned.set)
+            assert turned.wait(DEADLINE_S)
+        assert time.monotonic() - began < 2.0

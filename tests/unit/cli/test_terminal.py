@@ -1,0 +1,264 @@
+"""What people see of a run's status: the history that the page and the terminal share, and the terminal's view."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import signal
+from dataclasses import fields, replace
+
+import pytest
+from paths import HARNESS
+from processes import Processes, status_of, wait_until
+from pseudo_terminal import Terminal
+from rich.console import Console
+
+from loscar_cli import stdio  # noqa: F401  # registers "plainly"
+from loscar_cli.monitor.dashboard.history import (
+    LANE_LOOKS,
+    MOST_EVENTS,
+    MOST_MEMBERS,
+    MOST_POINTS,
+    MOST_TRACES,
+    History,
+)
+from loscar_cli.monitor.progress_table import status_table
+from loscar_cli.monitor.status_printer import _print_details
+from loscar_cli.monitor.status_text import COLUMNS, REASONS
+from loscar_cli.monitor.terminal import LEGEND, view
+from loscar_core.protocol.messages import Reason
+from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
+from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.channel import ClientSecurity
+
+WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
+RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
+MEMBER = MemberStatus(
+    name="w0", slot=0, state="active", contributed=7, missed=3, deadline_s=90.0, latency_s=0.5, local_steps=4,
+    overlap_steps=2, upload_state="pending", stream=1,
+)  # fmt: skip
+UPLOAD_STATES = ["none", "pending", "arriving", "complete"]
+
+
+def at(second: int, *members: MemberStatus, gone: tuple[DepartureStatus, ...] = (), departed: int = 0) -> RunStatus:
+    """The run so many seconds after its beginning."""
+    return replace(
+        RUN, progress=second / 20, eta_s=20.0 - second, elapsed_s=float(second), round=second,
+        members=members, departures=gone[-256:], departure_counts={"left": departed or len(gone)},
+        bytes_in=2_000_000 * second, bytes_out=1_000_000 * second,
+    )  # fmt: skip
+
+
+def drawn(history: History, width: int = 160, height: int | None = None) -> str:
+    """What somebody sees."""
+    console = Console(width=width, force_terminal=False, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
+    with console.file:
+        console.print(view(history.since(0), width, height))
+    return console.export_text()
+
+
+# --- the history --------------------------------------------------------------------------------------------
+
+
+def test_shares_of_the_time_between_two_reports() -> None:
+    kept = History()
+    for second, run_s, idle_s, merged in ((0, 0, 0, 0), (1, 1, 0.5, 2), (2, 1, 0.5, 2), (3, 3, 1, 5)):
+        kept.add(at(second, replace(MEMBER, run_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second)
+    assert kept.since(0)["traces"]["w0"]["segments"] == [[4, 1.0, 3.0, 0.25, 3]]
+    assert kept.since(4)["traces"]["w0"]["segments"] == []
+    assert kept.since(10**9)["traces"] == kept.since(0)["traces"], "a page of another process starts afresh"
+
+
+def test_a_silent_worker_is_said_to_be_silent() -> None:
+    kept = History()
+    kept.add(at(0, MEMBER), 0.0)
+    kept.add(at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
+    found = kept.since(0)
+    assert [mark[2] for mark in found["traces"]["w0"]["marks"]] == ["pending", "silent"]
+    assert found["members"][0]["doing"] == "silent for 7 s"
+
+
+def test_every_reason_has_words() -> None:
+    assert set(REASONS) == set(Reason)
+
+
+def test_memory_is_bounded_whatever_comes_and_goes() -> None:
+    kept = History(clock=lambda: 0.0)
+    gone: list[DepartureStatus] = []
+    for second in range(3 * MOST_POINTS):
+        passer_by = replace(MEMBER, stream=second + 2, name=f"passer-by {second}", slot=1)
+        steady = replace(MEMBER, run_s=second + 1.0, idle_s=0.5, loss=1.0)
+        kept.add(at(second, steady, passer_by, gone=tuple(gone[-256:]), departed=len(gone)), float(second))
+        gone.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
+    found = kept.since(0)
+    assert len(found["traces"]) == MOST_TRACES
+    assert f"passer-by {second}" in found["traces"]
+    assert len(found["events"]) == MOST_EVENTS
+    assert MOST_POINTS / 2 <= len(found["traffic"]) <= MOST_POINTS
+    trace = found["traces"]["w0"]
+    assert MOST_POINTS / 2 <= len(trace["losses"]) <= MOST_POINTS
+    assert len({b[1] - a[1] for a, b in zip(trace["losses"], trace["losses"][1:], strict=False)}) == 1, "equal steps"
+    assert len(trace["segments"]) == len(trace["marks"]) == LANE_LOOKS
+
+
+def test_the_last_loss_stays_when_the_workers_have_gone() -> None:
+    kept = History()
+    kept.add(at(1, replace(MEMBER, loss=0.25)), 1.0)
+    kept.add(replace(at(2), phase="finished"), 2.0)
+    assert kept.since(0)["tiles"]["loss"] == "0.25"
+
+
+def test_many_departures_between_two_looks_are_all_told() -> None:
+    kept = History()
+    gone = tuple(DepartureStatus(name=f"w{i}", reason="lease-expired") for i in range(5))
+    for second, there in enumerate(((), gone, gone)):
+        kept.add(at(second, gone=there), float(second))
+    assert [e["name"] for e in kept.since(0)["events"] if e["kind"] == "left"] == [f"w{i}" for i in range(5)]
+
+
+def test_of_a_crowd_some_are_shown_and_the_others_counted() -> None:
+    kept = History()
+    kept.add(at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MOST_MEMBERS + 2))), 0.0)
+    found = kept.since(0)
+    assert found["tiles"]["members"] == f"{MOST_MEMBERS + 2} active"
+    assert len(found["members"]) == len(found["traces"]) == MOST_MEMBERS
+    assert found["hidden"] == 2
+
+
+# --- the terminal -------------------------------------------------------------------------------------------
+
+
+def test_the_status_names_each_worker_once_that_is_not_back(capsys: pytest.CaptureFixture[str]) -> None:
+    back, lost = replace(MEMBER, name="back"), DepartureStatus(name="lost", reason="stream-closed", ago_s=40.0)
+    failed = DepartureStatus(name="failed", reason="failed", detail="no disk", ago_s=5.0)
+    gone = replace(lost, name="back"), lost, replace(lost, ago_s=20.0), failed
+    _print_details(Console(width=200), at(1, back, gone=gone))
+    assert capsys.readouterr().out.splitlines() == [
+        "lost left 20 s ago: the connection broke, or the process died; it may come back",
+        "failed left 5 s ago: it reported an error of its own (no disk)",
+    ]
+
+
+@pytest.fixture
+def history() -> History:
+    """Ten seconds of two workers, one of which goes."""
+    kept = History(clock=lambda: 0.0)
+    for second in range(10):
+        w0 = replace(
+            MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, run_s=second + 1.0,
+            idle_fraction=0.225, rtt_s=0.0123, merged_round=second, upload_state=UPLOAD_STATES[second % 4],
+        )  # fmt: skip
+        w1 = replace(w0, stream=2, name="[w1]", slot=1)
+        left = DepartureStatus(name="[w1]", slot=1, reason="stream-closed", detail="reset by peer", ago_s=second - 7.5)
+        kept.add(at(second, w0, w1) if second < 8 else at(second, w0, gone=(left,)), 100.0 + second)
+    return kept
+
+
+def test_a_terminal_without_our_characters_shows_the_same(history: History) -> None:
+    plain = drawn(history, 80).encode("ascii", "plainly").decode().partition("\nw0 ")[2]
+    assert "?" not in plain
+    assert max(map(len, plain.splitlines())) <= 80
+    assert "1...8 computing, - waiting;" in plain
+
+
+def test_every_part_of_the_page_is_there(history: History) -> None:
+    text = re.sub(r"\s+", " ", drawn(history))
+    assert "run mine phase running members 1 active loss 0.2 progress 45.0% time left 11 s run time 9 s round 9" in text
+    assert "to workers 9.0 MB rounds/s 1 " in text
+    assert "━━━" in text
+    assert "computing 75%, waiting 25% · 9 merged in 1 min · contribution pending" in text
+    assert re.sub(r"\s+", " ", LEGEND) in text
+    assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
+    assert "w0 active 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
+    assert re.search(r"traffic 2\.0 MB/s in [▁-█]+, 1\.0 MB/s out [▁-█]+", text)
+    assert f"1.5 s ago: [w1] left: stream-closed, {REASONS[Reason.STREAM_CLOSED]} (reset by peer)" in text
+    assert "9 s ago: w0 joined at slot 0" in text
+
+
+def test_a_lane_has_a_character_for_each_second(history: History) -> None:
+    lines = drawn(history).splitlines()
+    [upper] = [i for i, line in enumerate(lines) if re.match(r"w0 +▆{9} computing", line)]
+    assert ".+# .+# ." in lines[upper + 1], "the last nine looks: pending, arriving, complete, none by turns"
+
+
+@pytest.mark.parametrize("workers", [1, 8, 40])
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
+def test_it_fits_into_the_terminal(history: History, workers: int, width: int, height: int) -> None:
+    """Departures and traffic are there, however many workers are."""
+    members = [replace(MEMBER, stream=10 + i, name=f"worker-{i}", slot=i) for i in range(workers)]
+    gone = (DepartureStatus(name="[w1]", reason="stream-closed"), DepartureStatus(name="worker-0", reason="left"))
+    history.add(at(10, *members, gone=gone[:1]), 110.0)
+    history.add(at(11, *members[1:], gone=gone), 111.0)
+    lines = drawn(history, width, height).rstrip("\n").splitlines()
+    assert len(lines) <= height
+    assert max(map(len, lines)) <= width
+    assert any(line.startswith("traffic ") for line in lines)
+    assert any("worker-0 left: left" in line for line in lines)
+    if workers > 1:
+        assert any(line.startswith("worker-1 ") and "active" in line for line in lines)
+
+
+def test_the_last_columns_are_left_out_where_there_is_no_room() -> None:
+    def headings(width: int) -> str:
+        console = Console(width=width, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
+        with console.file:
+            console.print(status_table(at(1, MEMBER), width))
+        return next(line for line in console.export_text().splitlines() if line.startswith("worker"))
+
+    assert all(heading in headings(250) for heading in COLUMNS.values())
+    assert "contributed" not in headings(80)
+    assert all(heading in headings(80) for heading in ("state", "steps", "loss", "idle", "missed", "RTT"))
+
+
+def test_every_figure_says_what_it_is() -> None:
+    for kind in (RunStatus, MemberStatus, DepartureStatus):
+        assert all(each.metadata["text"].endswith(".") for each in fields(kind))
+
+
+async def _stop(address: str) -> None:
+    client = Client(address, ClientSecurity())
+    try:
+        await client.stop("enough")
+    finally:
+        await client.close()
+
+
+@pytest.mark.slow
+def test_a_server_that_goes_is_missed_by_name(processes: Processes) -> None:
+    server = processes.server("--min-workers", "2")
+    watcher = processes.loscar("status", "--server", server.address, "--watch")
+    watcher.says("the run is waiting")
+    server.popen.kill()
+    assert watcher.wait() == 4
+    said = watcher.err.strip().splitlines()
+    assert said[0].startswith(
+        "loscar: the server does not answer any more (the run was waiting at round 0 a moment ago): "
+    )
+    assert len(said) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+def test_a_run_with_a_death_is_watched(processes: Processes) -> None:
+    run = ("--min-workers", "2", "--local-steps", "3", "--density", "0.5")
+    server = processes.server(
+        *run, "--linger", "5m", "--recovery-timeout", "0s"
+    )  # the end waits for nobody who is dead
+    names = ("w0", "w1")
+    workers = [processes.loscar(*WORKER, "--server", server.address, "--name", n, cwd=HARNESS) for n in names]
+    plain = processes.loscar("status", "--server", server.address, "--watch")
+    with Terminal("status", "--server", server.address, "--watch", columns=160, lines=50) as terminal:
+        terminal.read_until(r"computing \d+%, waiting \d+%")
+        terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
+        workers[1].signal(signal.SIGKILL)
+        terminal.read_until(r"ago: w1 left: stream-closed, the connection broke")
+        plain.says("w1 left: stream-closed, the connection broke")
+        wait_until(lambda: len(status_of(server.address).members) == 1, "the server has noticed")
+        asyncio.run(_stop(server.address))
+        terminal.read_until(r"finished: enough")
+        assert terminal.wait() == 0
+    assert plain.wait() == 0
+    assert "the run is finished: enough" in plain.out
+    assert "\x1b" not in plain.out
+    assert re.search(r"^ +\d+\.\d s  round \d+  loss ", plain.out, re.MULTILINE)
+    assert workers[0].wait() == 0

@@ -1,0 +1,420 @@
+"""Selections: what each kind promises, their checksums, top-k, unions, and the document's test vectors."""
+
+from __future__ import annotations
+
+import math
+import re
+import tracemalloc
+import zlib
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from numpy.typing import NDArray
+
+from loscar_core.compression.dtypes import ValueType
+from loscar_core.errors import ConfigError, MalformedError, NonFiniteError
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.permutation import derive_key, permute
+from loscar_core.selection.selectors import (
+    SelectionKind,
+    as_indices,
+    count_for,
+    select,
+    selection_checksum,
+    selection_size,
+    size_of,
+    sweep_length,
+    union,
+)
+from loscar_core.selection.sweep import one_of_each
+from loscar_core.selection.topk import top_k
+
+DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "selection.md"
+SEEDED = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]
+MAX64 = (1 << 64) - 1
+
+
+@st.composite
+def shapes(draw: st.DrawFn, limit: int = 5000) -> tuple[int, int]:
+    dimension = draw(st.integers(1, limit))
+    return dimension, draw(st.integers(1, dimension))
+
+
+# --- counts
+
+
+@pytest.mark.parametrize(
+    ("density", "dimension", "count"),
+    [(1.0, 7, 7), (0.5, 5, 3), (0.07, 100, 7), (0.01, 25_000_000, 250_000), (1e-9, 10, 1), (0.05, 4810, 241)],
+)
+def test_count_for(density: float, dimension: int, count: int) -> None:
+    assert count_for(density, dimension) == count
+
+
+@pytest.mark.parametrize("density", [0.0, -0.1, 1.0000001, math.nan, math.inf])
+def test_density_out_of_range(density: float) -> None:
+    with pytest.raises(ConfigError, match="density"):
+        count_for(density, 10)
+
+
+@pytest.mark.parametrize("dimension", [0, -3, (1 << 40) + 1])
+def test_dimension_out_of_range(dimension: int) -> None:
+    with pytest.raises(ConfigError, match="dimension"):
+        count_for(0.5, dimension)
+
+
+@given(kind=st.sampled_from(SEEDED), density=st.floats(1e-6, 1), dimension=st.integers(1, 10_000))
+def test_what_is_carried_is_what_is_selected(kind: SelectionKind, density: float, dimension: int) -> None:
+    asked = count_for(density, dimension)
+    count = kind.selector.carried(dimension, asked)
+    assert count == kind.selector.carried(dimension, count)
+    sizes = {selection_size(kind, 1, round_, dimension, count) for round_ in range(1, 5)}
+    assert count - 1 <= min(sizes) <= max(sizes) <= count
+    if kind in (SelectionKind.SWEEP, SelectionKind.RANGE):
+        assert count <= asked
+
+
+@pytest.mark.parametrize("density", [0.5, 0.25, 0.2, 0.1, 0.05, 0.01])
+def test_a_sweep_carries_the_usual_densities_whatever_the_model(density: float) -> None:
+    for dimension in range(1000, 1100):
+        count = SelectionKind.SWEEP.selector.carried(dimension, count_for(density, dimension))
+        assert abs(count - density * dimension) < 1
+
+
+# --- every kind
+
+
+@settings(max_examples=60, deadline=None)
+@given(kind=st.sampled_from(SEEDED), seed=st.integers(0, MAX64), round=st.integers(1, MAX64), shape=shapes())
+def test_sorted_in_range_and_of_the_announced_size(
+    kind: SelectionKind, seed: int, round: int, shape: tuple[int, int]
+) -> None:
+    dimension, count = shape
+    selected = select(kind, seed, round, dimension, count)
+    assert selected.dtype == np.int64
+    assert selected.ndim == 1
+    assert selected.size == selection_size(kind, seed, round, dimension, count)
+    assert selected.size > 0
+    assert selected[0] >= 0
+    assert selected[-1] < dimension
+    assert np.all(np.diff(selected) > 0)
+    assert np.array_equal(selected, select(kind, seed, round, dimension, count))
+    if kind is SelectionKind.RANDOM:
+        assert selected.size == count
+    elif kind is SelectionKind.SWEEP:
+        shortest = dimension // sweep_length(dimension, count)
+        assert selected.size in (shortest, shortest + 1)
+        assert selected.size <= count
+
+
+@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
+def test_depends_on_seed_and_round(kind: SelectionKind) -> None:
+    base = select(kind, 1, 1, 10_000, 500)
+    assert not np.array_equal(base, select(kind, 2, 1, 10_000, 500))
+    assert not np.array_equal(base, select(kind, 1, 2, 10_000, 500))
+
+
+@pytest.mark.parametrize("kind", SEEDED)
+@pytest.mark.parametrize(
+    ("seed", "round", "dimension", "count", "word"),
+    [
+        (-1, 1, 10, 2, "seed"),
+        (1 << 64, 1, 10, 2, "seed"),
+        (0, 0, 10, 2, "round"),
+        (0, 1 << 64, 10, 2, "round"),
+        (0, 1, 0, 1, "dimension"),
+        (0, 1, (1 << 40) + 1, 1, "dimension"),
+        (0, 1, 10, 0, "count"),
+        (0, 1, 10, 11, "count"),
+    ],
+)
+def test_arguments_out_of_range(
+    kind: SelectionKind, seed: int, round: int, dimension: int, count: int, word: str
+) -> None:
+    for function in (select, selection_size, selection_checksum):
+        with pytest.raises(ConfigError, match=word):
+            function(kind, seed, round, dimension, count)
+
+
+def test_topk_is_no_function_of_the_seed() -> None:
+    with pytest.raises(ConfigError, match="topk"):
+        select(SelectionKind.TOPK, 1, 1, 10, 2)
+    assert selection_size(SelectionKind.TOPK, 1, 1, 10, 2) == 2
+
+
+@pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
+def test_a_huge_dimension_costs_what_the_count_costs(kind: SelectionKind) -> None:
+    tracemalloc.start()
+    try:
+        selected = select(kind, 7, 3, 10**9, 1000)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert selected.size == 1000
+    assert peak < 300_000
+    assert selected[-1] > 10**8
+
+
+# --- random
+
+
+def test_random_is_the_image_of_the_first_positions() -> None:
+    for dimension, count in ((10_000, 37), (10_000, 5000), ((1 << 33) + 1, 50)):
+        images = permute(np.arange(count), dimension, derive_key(4, 1, 9))
+        expected = np.sort(images)
+        assert np.array_equal(select(SelectionKind.RANDOM, 4, 9, dimension, count), expected)
+
+
+def test_random_takes_each_coordinate_and_each_pair_equally_often() -> None:
+    dimension, count, rounds = 20, 6, 1500
+    picked = np.zeros((rounds, dimension))
+    for round in range(1, rounds + 1):
+        picked[round - 1, select(SelectionKind.RANDOM, 1, round, dimension, count)] = 1
+    share = count / dimension
+    pair_share = share * (count - 1) / (dimension - 1)
+    together = picked.T @ picked / rounds
+    deviation = math.sqrt(share * (1 - share) / rounds)
+    assert np.all(np.abs(np.diag(together) - share) < 4.5 * deviation)
+    pairs = together[np.triu_indices(dimension, 1)]
+    assert np.all(np.abs(pairs - pair_share) < 4.5 * math.sqrt(pair_share * (1 - pair_share) / rounds))
+
+
+def test_shared_prefix_of_counts() -> None:
+    # A larger count of the same round only adds coordinates.
+    small = select(SelectionKind.RANDOM, 1, 1, 10_000, 100)
+    large = select(SelectionKind.RANDOM, 1, 1, 10_000, 3000)
+    assert np.isin(small, large).all()
+
+
+# --- sweep
+
+
+@settings(max_examples=50, deadline=None)
+@given(shape=shapes(400), seed=st.integers(0, MAX64), first=st.integers(1, 10**6))
+def test_consecutive_rounds_cover_each_coordinate_exactly_once(shape: tuple[int, int], seed: int, first: int) -> None:
+    dimension, count = shape
+    length = sweep_length(dimension, count)
+    assert length == math.ceil(dimension / count)
+    chosen = [select(SelectionKind.SWEEP, seed, first + i, dimension, count) for i in range(length + 1)]
+    assert np.array_equal(np.sort(np.concatenate(chosen[:-1])), np.arange(dimension))
+    assert np.array_equal(chosen[-1], chosen[0])
+    sizes = {part.size for part in chosen}
+    assert max(sizes) <= count
+    assert max(sizes) - min(sizes) <= 1
+
+
+def scalar_place(run: int, length: int, seed: int, round: int) -> int:
+    """The algorithm of docs/selection.md in plain integers."""
+    key = derive_key(seed, 2, 0)
+    t = (run * key.multipliers[0] + key.addends[0]) % (1 << 32)
+    t = (t ^ (t >> 16)) * 0x7FEB352D % (1 << 32)
+    t = (t ^ (t >> 15)) * 0x846CA68B % (1 << 32)
+    return (((t >> 16) * length >> 16) + round) % length
+
+
+@settings(max_examples=50, deadline=None)
+@given(
+    length=st.one_of(st.integers(1, 300), st.integers(1, 1 << 40)),
+    seed=st.integers(0, MAX64),
+    round=st.integers(1, MAX64),
+    data=st.data(),
+)
+def test_a_sweep_equals_the_scalar_algorithm(length: int, seed: int, round: int, data: st.DataObject) -> None:
+    last = (1 << 40) // length
+    first = data.draw(st.integers(0, last))
+    runs = range(first, min(first + 5, last + 1))
+    expected = [run * length + scalar_place(run, length, seed, round) for run in runs]
+    assert one_of_each(runs, length, seed, round).tolist() == expected
+
+
+def test_a_sweep_is_the_same_in_several_chunks() -> None:
+    whole = one_of_each(range(40_000), 7, 3, 5)
+    single = np.concatenate([one_of_each(range(i, i + 1000), 7, 3, 5) for i in range(0, 40_000, 1000)])
+    assert np.array_equal(whole, single)
+
+
+@pytest.mark.parametrize("length", [2, 10, 100, 1000])
+def test_places_are_uniform_and_unrelated(length: int) -> None:
+    """Among themselves, between neighbours, and between seeds."""
+    runs, seeds, cells = 20_000, 40, min(length, 20)
+    single, close, across = np.zeros(cells), np.zeros((3, cells, cells)), np.zeros((cells, cells))
+    before: NDArray[np.int64] | None = None
+    for seed in range(seeds):
+        cell = (one_of_each(range(runs), length, seed, 1) % length) * cells // length
+        single += np.bincount(cell, minlength=cells)
+        for i, distance in enumerate((1, 2, 64)):
+            np.add.at(close[i], (cell[:-distance], cell[distance:]), 1)
+        if before is not None:
+            np.add.at(across, (before, cell), 1)
+        before = cell
+    for counts in (single, *close, across):
+        expected, freedom = counts.sum() / counts.size, counts.size - 1
+        chi_square = float(((counts - expected) ** 2).sum()) / expected
+        assert abs(chi_square - freedom) < 4.5 * math.sqrt(2 * freedom)
+
+
+# --- checksums
+
+
+def test_selection_checksum_tells_all_arguments_apart() -> None:
+    base = (SelectionKind.RANDOM, 1, 2, 100, 10)
+    others = [(kind, *base[1:]) for kind in SelectionKind if kind is not base[0]]
+    others += [(base[0], 2, 2, 100, 10), (base[0], 1, 3, 100, 10)]
+    others += [(base[0], 1, 2, 101, 10), (base[0], 1, 2, 100, 11)]
+    sums = {selection_checksum(*arguments) for arguments in [base, *others]}
+    assert len(sums) == 1 + len(others)
+    assert all(0 <= value < 1 << 32 for value in sums)
+
+
+# --- top-k
+
+
+def naive_top_k(values: NDArray[np.float32], count: int) -> list[int]:
+    order = sorted(range(values.size), key=lambda i: (-abs(float(values[i])), i))
+    return sorted(order[:count])
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    values=st.lists(
+        st.one_of(st.sampled_from([0.0, -0.0, 1.0, -1.0, 1e-45]), st.floats(width=32, allow_nan=False)),
+        min_size=1,
+        max_size=60,
+    ),
+    data=st.data(),
+)
+def test_top_k_equals_sorting(values: list[float], data: st.DataObject) -> None:
+    array = np.array([v if math.isfinite(v) else 3.0 for v in values], dtype=np.float32)
+    count = data.draw(st.integers(1, array.size))
+    assert top_k(array, count).tolist() == naive_top_k(array, count)
+
+
+@pytest.mark.parametrize("count", [1, 700, 20_000, 100_000])
+@pytest.mark.parametrize("shape", ["normal", "steps", "constant", "few-large", "misleading-sample", "mostly-zero"])
+def test_top_k_of_many(shape: str, count: int) -> None:
+    size = 200_000
+    rng = np.random.default_rng(2)
+    values = rng.standard_normal(size).astype(np.float32)
+    if shape == "steps":
+        values = np.round(values * 2)
+    elif shape == "constant":
+        values = np.full(size, -2.5, dtype=np.float32)
+    elif shape == "few-large":
+        values[::1000] *= 1e6
+    elif shape == "misleading-sample":
+        values[::61] *= 1e6
+    elif shape == "mostly-zero":
+        values[rng.random(size) < 0.9] = 0
+    chosen = top_k(values, count)
+    expected = np.sort(np.argsort(-np.abs(values), kind="stable")[:count])
+    assert chosen.dtype == np.int64
+    assert np.array_equal(chosen, expected)
+
+
+@pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
+def test_top_k_refuses_what_is_not_finite(bad: float) -> None:
+    with pytest.raises(NonFiniteError):
+        top_k(np.array([1.0, bad, 2.0], dtype=np.float32), 1)
+
+
+@pytest.mark.parametrize("count", [0, -1, 4])
+def test_top_k_count_out_of_range(count: int) -> None:
+    with pytest.raises(ConfigError, match="count"):
+        top_k(np.zeros(3, dtype=np.float32), count)
+
+
+@pytest.mark.parametrize("values", [np.zeros(3), np.zeros((1, 3), dtype=np.float32)])
+def test_top_k_of_another_form(values: NDArray[np.float32]) -> None:
+    with pytest.raises(MalformedError, match="float32"):
+        top_k(values, 1)
+
+
+def test_top_k_of_a_strided_view() -> None:
+    values = np.array([9, 1, 8, 5, 7, 3], dtype=np.float32)[1::2]
+    assert top_k(values, 2).tolist() == [1, 2]
+
+
+# --- union
+
+
+@settings(max_examples=50, deadline=None)
+@given(sets=st.lists(st.sets(st.integers(0, 60), max_size=20), max_size=5))
+def test_union(sets: list[set[int]]) -> None:
+    arrays = [np.array(sorted(members), dtype=np.int64) for members in sets]
+    merged = union(arrays)
+    assert merged.dtype == np.int64
+    assert merged.tolist() == sorted(set().union(*sets))
+
+
+# --- the document
+
+
+def table(heading: str) -> list[list[str]]:
+    """The rows of the first table below a heading of the document, without its two header lines."""
+    section = DOCUMENT.read_text(encoding="utf-8").split(f"### {heading}\n", 1)[1].split("\n#", 1)[0]
+    rows = [line for line in section.splitlines() if line.startswith("|")]
+    return [[cell.strip().strip("`") for cell in row.strip("|").split("|")] for row in rows[2:]]
+
+
+def numbers(cell: str) -> list[int]:
+    return [int(word, 0) for word in re.findall(r"0x[0-9a-fA-F]+|\d+", cell)]
+
+
+def test_documented_keys() -> None:
+    rows = table("Keys")
+    assert len(rows) >= 3
+    for purpose, seed, number, multipliers, addends in rows:
+        key = derive_key(int(seed, 0), int(purpose), int(number, 0))
+        assert list(key.multipliers[:3]) == numbers(multipliers)
+        assert list(key.addends[:3]) == numbers(addends)
+
+
+def test_documented_permutations() -> None:
+    rows = table("Permutations")
+    assert len(rows) >= 8
+    for n, purpose, seed, number, positions, images in rows:
+        key = derive_key(int(seed, 0), int(purpose), int(number, 0))
+        assert permute(np.array(numbers(positions)), int(n), key).tolist() == numbers(images)
+
+
+def test_documented_selections() -> None:
+    rows = table("Selections")
+    assert len(rows) >= 10
+    assert {row[0] for row in rows} == {kind.value for kind in SelectionKind if kind is not SelectionKind.TOPK}
+    for kind, seed, round, dimension, count, first, size, crc in rows:
+        selected = select(SelectionKind(kind), int(seed, 0), int(round), int(dimension), int(count))
+        assert selected[: len(numbers(first))].tolist() == numbers(first)
+        assert selected.size == int(size)
+        assert zlib.crc32(selected.astype("<i8")) == int(crc, 16)
+
+
+def test_documented_checksums() -> None:
+    rows = table("Checksums")
+    assert {row[0] for row in rows} == {kind.value for kind in SelectionKind}
+    for kind, seed, round, dimension, count, checksum in rows:
+        arguments = (int(seed, 0), int(round), int(dimension), int(count))
+        assert selection_checksum(SelectionKind(kind), *arguments) == int(checksum, 16)
+
+
+def test_those_who_ask_for_the_same_selection_share_it() -> None:
+    """A process that plays a thousand workers does not make it a thousand times."""
+    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, ValueType.FLOAT32)
+    again = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, ValueType.BFLOAT16)
+    first = plan.indices(7, 1000)
+    assert again.indices(7, 1000) is first
+    np.testing.assert_array_equal(first, select(SelectionKind.RANDOM, 7, 3, 1000, 50))
+    assert not np.array_equal(plan.indices(8, 1000), first)
+    assert not np.array_equal(replace(plan, round=4).indices(7, 1000), first)
+
+
+@pytest.mark.parametrize("kind", [SelectionKind.ALL, SelectionKind.RANGE, SelectionKind.RANDOM])
+def test_a_range_is_the_same_selection(kind: SelectionKind) -> None:
+    plan = RoundPlan(3, RoundKind.TRAIN, kind, 1000 if kind is SelectionKind.ALL else 300, ValueType.FLOAT32)
+    where = plan.where(5, 1000)
+    assert isinstance(where, slice) == (kind is not SelectionKind.RANDOM)
+    np.testing.assert_array_equal(as_indices(where), plan.indices(5, 1000))
+    assert size_of(where) == plan.size(5, 1000)

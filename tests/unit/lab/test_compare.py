@@ -1,0 +1,487 @@
+"""`loscar compare`: what it prints, writes and draws, with a virtual clock and once with real processes."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import math
+import re
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean, median, stdev
+from typing import Any
+
+import pytest
+import torch
+from paths import HARNESS
+from processes import Processes
+from rich.console import Console
+
+from loscar_cli.main import main
+from loscar_cli.run_dir.reader import RunData
+from loscar_core.errors import ConfigError, InterruptedRunError, NonFiniteError
+from loscar_lab.compare import comparison as c
+from loscar_lab.compare.table import print_tables
+from loscar_lab.report.plots import figure_by_density
+
+SLOW = "rtt=300ms,rate=100kbit"
+TINY = ["compare", "--simulate", "--task", "tiny_task:Tiny", "--workers", "2", "--slowdown", "1,2"]
+SETTING = [*TINY, "--duration", "3s", "--local-steps", "10", "--target-loss", "0.5"]
+NUMBERS = {"seconds_to_target", "steps_to_target", "bytes_to_target", "seconds", "rounds", "steps", "loss", "accuracy"}
+NUMBERS |= {"bytes_up", "bytes_down", "idle_max", "idle_mean", "lost", "seed"}
+PICTURES = {"loss-seconds.png", "loss-steps.png", "loss-bytes.png", "final-loss.png"}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _threads_as_before() -> Iterator[None]:
+    before = torch.get_num_threads()
+    yield
+    torch.set_num_threads(before)
+
+
+@dataclass(frozen=True)
+class Compared:
+    """A comparison that is done: its folder, and what was printed."""
+
+    folder: Path
+    printed: str
+
+    @property
+    def rows(self) -> list[dict[str, Any]]:
+        """compare.csv, with numbers for numbers and None for what is empty."""
+        with (self.folder / "compare.csv").open(encoding="utf-8", newline="") as file:
+            return [
+                {k: (None if v == "" else float(v)) if k in NUMBERS else v for k, v in row.items()}
+                for row in csv.DictReader(file)
+            ]
+
+    @property
+    def told(self) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads((self.folder / "compare.json").read_text())
+        return found
+
+    def of(self, density: str, variant: str) -> list[dict[str, Any]]:
+        return [r for r in self.rows if (r["density"], r["variant"]) == (density, variant)]
+
+
+def run(folder: Path, *flags: str) -> Compared:
+    printed = io.StringIO()
+    with redirect_stdout(printed):
+        assert main([*SETTING, *flags, "--output", str(folder)]) == 0
+    return Compared(folder, printed.getvalue())
+
+
+@pytest.fixture(scope="module")
+def compared(tmp_path_factory: pytest.TempPathFactory) -> Compared:
+    """Two densities over a slow link, two repetitions."""
+    folder = tmp_path_factory.mktemp("comparison") / "out"
+    return run(folder, "--repeat", "2", "--densities", "0.25, 1", "--links", SLOW)
+
+
+def trace(folder: Path) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = json.loads((folder / "timeline.json").read_text())["traceEvents"]
+    return found
+
+
+def tables(printed: str) -> dict[str, dict[str, dict[str, str]]]:
+    """Title → variant → heading → cell."""
+    found: dict[str, dict[str, dict[str, str]]] = {}
+    headings: list[str] = []
+    for block in printed.split("\n\n"):
+        title, *lines = block.strip().splitlines()
+        if title.startswith("density "):
+            headings, *rows = (re.split(r"  +", line.strip()) for line in lines)
+            found[title] = {name: dict(zip(headings[1:], cells, strict=True)) for name, *cells in rows}
+    return found
+
+
+# --- results ------------------------------------------------------------------------------------------------
+
+
+def test_the_table_is_made_of_the_lines_of_the_csv(compared: Compared) -> None:
+    shown = tables(compared.printed)
+    assert list(shown) == [f"density {d} · link {SLOW} · 2 × each" for d in ("0.25", "1")]
+
+    for title, rows in shown.items():
+        density = title.split()[1]
+        assert list(rows) == ["overlapped", "overwrite", "blocking", "alone"]
+        for variant, cells in rows.items():
+            own = compared.of(density, variant)
+            assert [r["seed"] for r in sorted(own, key=lambda r: r["seed"])] == [0, 1]
+            times = [r["seconds_to_target"] for r in own]
+            reached = "never" if None in times else f"{fmean(times):.2f} ± {stdev(times):.2f}"
+            losses = [r["loss"] for r in own]
+            places = len(cells["loss"].partition(".")[2].split()[0])
+            assert cells["s to 0.5"] == reached
+            assert places >= 3
+            assert cells["loss"] == f"{fmean(losses):.{places}f} ± {stdev(losses):.{places}f}"
+            assert cells["accuracy"] == f"{fmean(r['accuracy'] for r in own):.1%}"
+            assert cells["kB"] == f"{fmean(r['bytes_up'] + r['bytes_down'] for r in own) / 1e3:.1f}"
+            assert cells["idle"] == f"{fmean(r['idle_max'] for r in own):.1%}"
+
+
+def test_the_speedup_is_over_the_fastest_machine_alone(compared: Compared, tmp_path: Path) -> None:
+    folders = [Path(row["folder"]) for variant in ("overlapped", "alone") for row in compared.of("1", variant)[:1]]
+    alone = json.loads((folders[1] / "summary.json").read_text())
+    assert alone["step_seconds_median"] == [0.01]
+    speedups = {e["variant"]: e["speedup"]["values"] for e in compared.told["results"] if e["density"] == "1"}
+    assert speedups["alone"] == [1, 1]
+    assert max(speedups["blocking"]) < 0.5 < min(speedups["overlapped"])
+    assert f"LOSCAR is {fmean(speedups['overlapped']):.2f}× as fast as the fastest machine alone" in compared.printed
+
+    assert main(["report", *map(str, folders), "--output", str(tmp_path)]) == 0
+    assert f">{speedups['overlapped'][0]:.2f}×<" in (tmp_path / "report.html").read_text(encoding="utf-8")
+
+
+def test_the_machine_that_trains_alone_is_the_fastest_one() -> None:
+    common = Namespace(workers="3", slowdown="4,2,3", device="cpu,cuda,cpu", batch_size="8,16,32")
+    [case] = c.cases_of(common, ["1"], [f"none;{SLOW};none"], [c.ALONE], [0], 1, Path("o"))
+    args = case.args
+    assert (args.workers, args.slowdown, args.device, args.batch_size, args.link) == ("1", "2", "cuda", "16", SLOW)
+
+
+def test_what_is_not_reached_says_so_everywhere(compared: Compared) -> None:
+    for density, variant in (("1", "overwrite"), ("1", "blocking"), ("0.25", "blocking")):
+        for row in compared.of(density, variant):
+            assert row["seconds_to_target"] is row["steps_to_target"] is row["bytes_to_target"] is None
+            assert row["stopped"] == "the duration is over"
+        entry = next(e for e in compared.told["results"] if (e["density"], e["variant"]) == (density, variant))
+        assert (entry["reached"], entry["runs"]) == (0, 2)
+        assert entry["seconds_to_target"] == {
+            **dict.fromkeys(("mean", "deviation", "least", "most")),
+            "values": [None, None],
+        }
+        assert entry["time_ratio"]["values"] == [None, None]
+        cells = tables(compared.printed)[f"density {density} · link {SLOW} · 2 × each"][variant]
+        assert cells["s to 0.5"] == "never"
+        assert re.search(rf"{variant} +density {density}  .*: target not reached, loss 0\.\d+ ", compared.printed)
+    for row in compared.of("1", "overlapped"):
+        assert 0 < row["seconds_to_target"] <= row["seconds"]
+        assert f"target at {row['seconds_to_target']:.2f} s, loss {row['loss']:.4f} after" in compared.printed
+
+
+def test_json_and_csv_hold_the_same_runs(compared: Compared) -> None:
+    told = compared.told
+    assert [r["variant"] for r in told["runs"][:8]] == ["overlapped", "overwrite", "blocking", "alone"] * 2
+    assert [r["variant"] for r in told["runs"][8:]] == ["overwrite", "blocking", "alone", "overlapped"] * 2, "in turn"
+    assert [{k: v for k, v in r.items() if k in NUMBERS} for r in told["runs"]] == [
+        {k: v for k, v in r.items() if k in NUMBERS} for r in compared.rows
+    ]
+    assert [(r["link"], r["folder"], r["stopped"]) for r in told["runs"]] == [
+        (r["link"], r["folder"], r["stopped"]) for r in compared.rows
+    ]
+    assert told["settings"] == {
+        "task": "tiny_task:Tiny",
+        "simulated": True,
+        "target_loss": 0.5,
+        "past_target": False,
+        "blocking_steps": 10,
+        "out": str(compared.folder),
+        "own_density": [],
+    }
+
+
+def test_the_rows_are_those_of_the_run_folders(compared: Compared) -> None:
+    for row in compared.rows:
+        folder = Path(row["folder"])
+        assert folder.parent == compared.folder / "runs"
+        summary = json.loads((folder / "summary.json").read_text())
+        assert row["seconds_to_target"] == summary["seconds_to_target"]
+        every = list(map(json.loads, (folder / "evaluations.jsonl").read_text().splitlines()))
+        late = [e for e in every if e["elapsed_s"] >= 0.9 * summary["virtual_seconds"]]
+        late = late if len(late) >= 3 else every[-3:]
+        assert row["loss"] == median([*(e["loss"] for e in late), summary["loss"]])
+        assert row["seconds"] == summary["virtual_seconds"]
+        assert row["bytes_up"] == sum(summary["bytes_up"])
+        assert row["idle_max"] == max(summary["idle_fraction"])
+        assert (summary["seed"], str(summary["density"])) == (row["seed"], str(float(row["density"])))
+        assert summary["merge"] == ("overwrite" if row["variant"] == "overwrite" else "delay-corrected")
+        if row["variant"] == "blocking":
+            assert (summary["overlap_steps"], summary["local_steps"]) == (0, 10)
+            assert row["idle_max"] > 0.5
+        else:
+            assert summary["overlap_steps"] == "auto"
+            assert row["idle_max"] < 0.3, "it waits for the final round only"
+        if row["seconds_to_target"] is not None:
+            evaluations = map(json.loads, (folder / "evaluations.jsonl").read_text().splitlines())
+            first = next(e for e in evaluations if e["loss"] <= 0.5)
+            assert row["steps_to_target"] == fmean(first["steps"])
+            texts = [p.read_text().splitlines() for p in folder.glob("workers/*.rounds.jsonl")]
+            sent = [json.loads(line) for lines in texts for line in lines]
+            at = [r["bytes_up"] + r["bytes_down"] for r in sent if r["round"] == first["round"]]
+            assert row["bytes_to_target"] == sum(at)
+
+
+@pytest.mark.slow
+def test_the_same_seed_gives_the_same_figures(
+    compared: Compared, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """In another order, beside other runs, told as JSON."""
+    flags = ["--repeat", "1", "--seed", "1", "--links", f"none|{SLOW}", "--densities", "1"]
+    assert main([*SETTING, *flags, "--variants", "blocking,overlapped", "--json", "--output", str(tmp_path / "o")]) == 0
+    out, err = capsys.readouterr()
+    told = json.loads(out)
+    assert "4/4" in err
+    assert told == json.loads((tmp_path / "o" / "compare.json").read_text())
+    again = {r["variant"]: r for r in told["runs"] if r["link"] == SLOW}
+    assert again.keys() == {"blocking", "overlapped"}
+    for variant, row in again.items():
+        before = next(r for r in compared.told["runs"] if (r["variant"], r["density"], r["seed"]) == (variant, "1", 1))
+        assert {**row, "folder": ""} == {**before, "folder": ""}
+    processes = {e["args"]["name"] for e in trace(tmp_path / "o") if e["name"] == "process_name"}
+    assert processes == {f"{v}, density 1, link {link}" for v in again for link in ("none", SLOW)}
+
+
+def test_pictures_of_a_comparison(compared: Compared) -> None:
+    drawn = {p.name: p.read_bytes() for p in compared.folder.glob("*.png")}
+    assert drawn.keys() == PICTURES | {"time-to-target.png"}
+    for content in drawn.values():
+        assert content.startswith(b"\x89PNG")
+
+
+@pytest.mark.slow
+def test_past_the_target(compared: Compared, tmp_path: Path) -> None:
+    flags = ["--densities", "1", "--repeat", "1", "--links", SLOW, "--variants", "overlapped"]
+    beyond = run(tmp_path / "out", "--past-target", *flags)
+    (row,) = beyond.rows
+    assert row["stopped"] == "the duration is over"
+    assert row["seconds_to_target"] < row["seconds"] - 1
+    with_end = next(r for r in compared.of("1", "overlapped") if r["seed"] == 0)
+    assert row["seconds_to_target"] == with_end["seconds_to_target"]
+    assert with_end["stopped"] == c.TARGET_REACHED
+    assert tables(beyond.printed)[f"density 1 · link {SLOW} · 1 × each"]["overlapped"].keys().isdisjoint({"× blocking"})
+
+
+def test_without_a_target(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*TINY, "--rounds", "3", "--repeat", "1", "--output", str(tmp_path / "out")]) == 0
+    (rows,) = tables(capsys.readouterr().out).values()
+    losses = {r["variant"]: r["loss"] for r in Compared(tmp_path / "out", "").rows}
+    for variant, cells in rows.items():
+        assert "× blocking" not in cells
+        assert cells["× overlapped"] == f"{losses[variant] / losses['overlapped']:.2f}"
+    assert not (tmp_path / "out" / "time-to-target.png").exists()
+
+
+def test_a_training_that_diverges_is_an_outcome(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ["--task", "tiny_task:Diverging", "--rounds", "3", "--repeat", "1", "--variants", "overlapped"]
+    assert main([*TINY, *flags, "--output", str(tmp_path / "out")]) == 0
+    (rows,) = tables(capsys.readouterr().out).values()
+    assert rows["overlapped"]["loss"] == "diverged"
+    (row,) = Compared(tmp_path / "out", "").rows
+    assert (row["loss"], row["stopped"]) == (None, c.DIVERGED)
+
+
+@pytest.mark.slow
+def test_real_processes(tmp_path: Path, processes: Processes) -> None:
+    flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "5", "--repeat", "1", "--links", "none"]
+    flags += ["--variants", "blocking", "--local-steps", "5", "--target-loss", "1e-9", "--slowdown", "1,3"]
+    process = processes.loscar("compare", *flags, "--output", str(tmp_path / "out"), PYTHONPATH=str(HARNESS))
+    assert process.wait() == 0, process.err
+    done = Compared(tmp_path / "out", process.out)
+    (row,) = done.rows
+    assert (row["variant"], row["rounds"], row["seconds_to_target"], row["lost"]) == ("blocking", 5, None, 0)
+    assert row["seconds"] > 0
+    assert row["idle_max"] > 0.1
+    (rows,) = tables(process.out).values()
+    assert rows["blocking"]["loss"] == f"{row['loss']:.3f}"
+    assert rows["blocking"]["s to 1e-09"] == "never"
+    assert done.told["settings"]["simulated"] is False
+    assert any(event["name"] == "wait" for event in trace(tmp_path / "out"))
+
+
+# --- ends that nobody wants ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        (
+            ["--variants", "overlapped,fast"],
+            "--variants 'fast' is not one of overlapped, overwrite, blocking, alone, nor a method: loscar, dppf,",
+        ),
+        (["--variants", "dppf:beta=1"], "method dppf: 'beta=1' is not one of its options"),
+        (["--method", "dppf:beta=2"], "method dppf: 'beta=2' is not one of its options"),
+        (["--variants", ""], "--variants '' has an empty item"),
+        (["--densities", ""], "--densities '' has an empty item"),
+        (["--densities", "0.1,"], "--densities '0.1,' has an empty item"),
+        (["--densities", "0.1,2"], "--density 2 is outside (0, 1]"),
+        (["--densities", "1,1"], "--densities '1,1' has 1 twice"),
+        (["--links", "none|"], "--links 'none|' has an empty item"),
+        (["--links", "none|rtt=fast"], "'fast'"),
+        (["--repeat", "0"], "--repeat '0' is below 1"),
+        (["--target-loss", "low"], "--target-loss 'low' is not a number"),
+        (["--past-target"], "--past-target says nothing without --target-loss"),
+        (["--overlap-steps", "0"], "--overlap-steps 0 would block"),
+        (["--local-steps", "0"], "--local-steps 0 says nothing about the blocking runs"),
+        (["--step-time", "0s"], "--blocking-steps is needed"),
+        (["--slowdown", "1,2,3"], "--slowdown '1,2,3' has 3 values for 2 workers"),
+    ],
+)
+def test_wrong_options(flags: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*TINY, "--rounds", "1", *flags, "--output", str(tmp_path / "out")]) == 3
+    out, err = capsys.readouterr()
+    assert out == ""
+    first, hint, *rest = err.splitlines()
+    assert first.startswith("loscar: ")
+    assert said in first
+    assert hint.startswith("  correct the option")
+    assert rest == []
+    assert not (tmp_path / "out").exists(), "nothing was begun"
+
+
+@pytest.mark.parametrize(
+    ("held", "what"), [("compare.json", "comparison"), ("runs", "comparison"), ("config.toml", "run")]
+)
+def test_a_folder_that_is_taken(held: str, what: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / held).mkdir()
+    assert main([*TINY, "--rounds", "1", "--output", str(tmp_path)]) == 3
+    assert capsys.readouterr().err.splitlines()[0] == (
+        f"loscar: --output {tmp_path} holds a {what} already: give another folder"
+    )
+    assert [p.name for p in tmp_path.iterdir()] == [held]
+
+
+def test_a_folder_that_cannot_be_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "file").write_text("in the way")
+    assert main([*TINY, "--rounds", "1", "--output", str(tmp_path / "file" / "out")]) == 3
+    first, _ = capsys.readouterr().err.splitlines()
+    assert first == f"loscar: --output {tmp_path / 'file' / 'out'} cannot be written: Not a directory"
+
+
+def test_interrupted(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The runs that were done before are kept."""
+    from loscar_lab.simulator import simulator as simulate
+
+    whole, done = simulate.execute, []
+
+    def execute(plan: Any, args: Namespace) -> dict[str, Any]:
+        if done:
+            raise KeyboardInterrupt
+        done.append(plan)
+        return whole(plan, args)
+
+    monkeypatch.setattr(simulate, "execute", execute)
+    assert main([*TINY, "--rounds", "2", "--repeat", "1", "--output", str(tmp_path / "out")]) == 130
+    assert [r["variant"] for r in Compared(tmp_path / "out", "").rows] == ["overlapped"]
+    assert "Traceback" not in capsys.readouterr().err
+
+
+def a_case(folder: Path) -> c.Case:
+    return c.Case("overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(output=folder))
+
+
+def test_a_run_that_fails_is_named(tmp_path: Path) -> None:
+    def failing(case: c.Case) -> dict[str, Any]:
+        raise ConfigError("something is wrong")
+
+    with pytest.raises(ConfigError, match=r"^link1-density1-seed0-overlapped: something is wrong\n"):
+        list(c.run_all([a_case(tmp_path)], failing, None))
+
+
+def test_a_run_that_a_signal_ended_is_no_result(tmp_path: Path) -> None:
+    with pytest.raises(InterruptedRunError, match="interrupted in link1-density1-seed0-overlapped"):
+        list(c.run_all([a_case(tmp_path)], lambda case: {"stopped": "interrupted"}, None))
+
+
+def test_a_diverging_run_may_leave_only_its_options(tmp_path: Path) -> None:
+    (tmp_path / "config.toml").write_text("")
+
+    def diverging(case: c.Case) -> dict[str, Any]:
+        raise NonFiniteError("w0 holds NaN")
+
+    (row,) = c.run_all([a_case(tmp_path)], diverging, 0.1)
+    assert (row.loss, row.seconds_to_target, row.stopped, row.lost) == (None, None, c.DIVERGED, 0)
+
+
+# --- the parts ----------------------------------------------------------------------------------------------
+
+
+def test_every_variant_comes_first_in_turn() -> None:
+    cases = c.cases_of(Namespace(task="t"), ["0.1", "1"], ["none", SLOW], c.VARIANTS[:3], range(4, 7), 7, Path("o"))
+    assert len(cases) == len({case.name for case in cases}) == 2 * 2 * 3 * 3
+    assert [case.seed for case in cases] == [4] * 12 + [5] * 12 + [6] * 12
+    assert [case.variant for case in cases[::12]] == ["overlapped", "overwrite", "blocking"]
+    for case in cases:
+        assert case.args.output == Path("o/runs") / case.name
+        assert (case.args.density, case.args.link, case.args.seed) == (case.density, case.link, str(case.seed))
+        blocks = getattr(case.args, "overlap_steps", None) == "0" and case.args.local_steps == "7"
+        assert blocks == (case.variant == "blocking")
+
+
+def row(variant: str, seed: int, seconds: float | None, loss: float | None) -> c.Row:
+    return c.Row(
+        *(variant, "1", "none", seed, seconds, seconds, None, 9.0, 3, 30.0, loss, loss),
+        *(100, 200, 0.5, 0.25, 0, c.DIVERGED if loss is None else "", "folder"),
+    )
+
+
+def test_ratios_come_from_pairs() -> None:
+    rows = [row("blocking", 0, 10.0, 0.2), row("blocking", 1, None, 0.4), row("blocking", 2, 30.0, 0.8)]
+    rows += [row("overlapped", 2, 3.0, 0.4), row("overlapped", 0, 5.0, 0.1), row("overlapped", 1, 2.0, None)]
+    blocking, overlapped = c.results_of(rows, 0.5)
+    assert (overlapped["variant"], blocking["variant"]) == ("overlapped", "blocking")
+    assert overlapped["time_ratio"]["values"] == [0.5, None, 0.1]
+    assert overlapped["time_ratio"]["mean"] == pytest.approx(0.3)
+    assert blocking["loss_ratio"]["values"] == [2.0, None, 2.0]
+    assert (overlapped["reached"], blocking["reached"]) == (3, 2)
+    assert (overlapped["diverged"], blocking["diverged"]) == (1, 0)
+    assert overlapped["bytes"] == {"mean": 300.0, "deviation": 0.0, "least": 300, "most": 300, "values": [300] * 3}
+    without = c.results_of(rows, None)[1]
+    assert without["reached"] is without["seconds_to_target"] is without["time_ratio"] is None
+
+
+def test_the_table_fits_into_80_columns_and_says_what_is_missing() -> None:
+    stream = io.StringIO()
+    rows = [row("overlapped", 0, 1.0, 0.25), row("overlapped", 1, None, 0.75), row("overlapped", 2, 3.0, None)]
+    rows += [row("blocking", 0, 4.0, 0.5), row("package.module:Method:option=0.5", 0, 140.0, 0.5)]
+    print_tables(Console(file=stream, width=80), c.results_of(rows, 0.5), 0.5)
+    assert max(map(len, stream.getvalue().splitlines())) <= 80
+    assert "s to 0.5: run time to the first evaluation at or below it.\nMean" in stream.getvalue()
+    first = stream.getvalue().splitlines()[3]
+    assert re.split("  +", first.strip())[:4] == ["overlapped", "2.00 (2/3)", "0.25 (1/3)", "0.500 (2/3)"]
+
+
+def test_a_spike_at_the_end_does_not_decide() -> None:
+    def run(*losses: float, final: float) -> tuple[float | None, float | None]:
+        evaluations = [{"elapsed_s": float(i), "loss": x, "accuracy": None} for i, x in enumerate(losses, 1)]
+        summary = {"wall_seconds": len(losses), "final": "dense", "loss": final, "accuracy": None}
+        return c.late(RunData(Path(), "", {}, summary, evaluations, [], {}))
+
+    assert run(*[9.0] * 35, *[1.0] * 4, 2.0, final=7.0) == (1.0, None)
+    assert run(5.0, 1.0, 1.0, final=7.0) == (3.0, None), "of few evaluations the last three and the saved model"
+    assert run(1.0, 1.0, 1.0, final=math.nan) == (None, None)
+
+
+@pytest.mark.slow
+def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """With the same seeds, their own density, and without what they do not allow."""
+    flags = ["--variants", "overlapped,dppf:alpha=0.2,lambda=0.1,cocod", "--method", "tiny_method:Still"]
+    flags += ["--rounds", "4", "--repeat", "2", "--local-steps", "10", "--output", str(tmp_path / "out")]
+    assert main([*TINY, *flags]) == 0
+    printed = capsys.readouterr().out
+    assert "with a density of their own: dppf:alpha=0.2,lambda=0.1, cocod\n" in printed
+    (rows,) = tables(printed).values()
+    assert list(rows) == ["overlapped", "dppf:alpha=0.2,lambda=0.1", "cocod", "tiny_method:Still"]
+    done = Compared(tmp_path / "out", "").rows
+    assert sorted((r["variant"], r["seed"]) for r in done) == sorted((v, s) for v in rows for s in (0, 1))
+    summaries = {r["variant"]: json.loads((Path(r["folder"]) / "summary.json").read_text()) for r in done}
+    assert [s["method"] for s in summaries.values()] == ["loscar", "dppf", "cocod", "tiny_method:Still"]
+    assert [s["density"] for s in summaries.values()] == [0.05, 1.0, 1.0, 0.05]
+    assert [s["local_steps"] for s in summaries.values()] == [10, 10, 0, 10]
+
+
+@pytest.mark.parametrize(("figure", "missing"), [("loss", "diverged"), ("seconds_to_target", "not reached")])
+def test_a_picture_says_how_many_are_missing(figure: str, missing: str) -> None:
+    rows = [row("overlapped", 0, 1.0, 0.25), row("overlapped", 1, None, None), row("blocking", 0, 2.0, 0.5)]
+    drawn = figure_by_density(c.results_of(rows, 0.5), figure, "label / s", missing)
+    assert drawn is not None
+    (axes,) = drawn.axes
+    assert [text.get_text() for text in axes.texts] == [f"{missing} in 1 of 2"]
+    assert axes.get_ylabel() == "label / s"
+    assert [t.get_text() for t in drawn.legends[0].get_texts()] == ["overlapped", "blocking"]
+    nothing = c.results_of([row("overlapped", 0, None, None)], 0.5)
+    assert figure_by_density(nothing, figure, "label / s", missing) is None

@@ -1,0 +1,298 @@
+"""`loscar plan`: its predictions against the protocol's sizes and whole simulated runs, and what it prints."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import tracemalloc
+from typing import Any
+
+import numpy as np
+import pytest
+from paths import ROOT
+
+from benchmarks import figures
+from benchmarks.races import speedup
+from loscar.tasks import load_task
+from loscar_cli import options
+from loscar_cli.main import build_parser, main
+from loscar_core.compression.dtypes import ValueType, encode
+from loscar_core.protocol.config import FinalRound, RunConfig
+from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
+from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, parts_of, slices
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.aggregation.update_rule import BucketWeights
+from loscar_core.server.config import ServerLimits
+from loscar_lab.commands.plan import question_of
+from loscar_lab.plan.planner import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
+from loscar_lab.plan.report import round_timeout_s
+from loscar_lab.simulator.simulator import FRAME_BYTES
+from loscar_lab.speedup import expected_speedup
+from loscar_netem.link_spec import LinkSpec
+from loscar_proto.convert.messages import encode_server_message, encode_worker_message
+
+MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "--workers", "8"]
+SLOW = LinkSpec.parse("rtt=60ms,rate=400kbit")
+
+
+def planned(link: str, **config: Any) -> Plan:
+    """For a million parameters, steps of 200 ms, and 4 workers."""
+    return make_plan(Question(1_000_000, (Seat(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
+
+
+# --- the choice ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_fast_link_carries_more_than_a_slow_one() -> None:
+    fast, slow = planned("rtt=2ms,rate=1gbit"), planned("rtt=60ms,rate=400kbit")
+    assert (fast.count, fast.value_type) == (250_000, ValueType.FLOAT32)
+    assert slow.count < fast.count
+    assert slow.value_type is ValueType.INT2
+    for plan in fast, slow:
+        assert plan.courses[0].idle == 0
+        to_the_boundary_s = 0.1  # half a step, on average
+        assert 4 * (plan.flight_s - to_the_boundary_s) <= 1.3 * plan.rounds_per_coordinate * plan.round_s
+
+
+@pytest.mark.slow
+def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> None:
+    """Eight workers of 20 Mbit/s behind a server with 50 each way: as if each had 6.25."""
+    large = ["plan", "--params", "124M", "--step-time", "2s", "--workers", "8", "--json"]
+    assert main([*large, "--link", "50ms,20mbit", "--server-link", "50mbit"]) == 0
+    shared = json.loads(capsys.readouterr().out)
+    assert main([*large, "--link", "50ms,6.25mbit"]) == 0
+    alike = json.loads(capsys.readouterr().out)
+    assert shared | {"commands": None} == alike | {"commands": None}
+    assert 20 < shared["server_bytes_in_per_day"] * 8e-6 / 86_400 < 50
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        pytest.param(
+            "--workers 4 --link rtt=50ms,rate=100mbit",
+            r"\d\.\d× to \d\.\d× over the fastest machine alone",
+            marks=pytest.mark.slow,
+        ),
+        ("--workers 2 --slowdown 1,10 --link rtt=50ms,rate=100mbit", "none"),
+        pytest.param("--workers 4 --link rtt=50ms,rate=1mbit", "none", marks=pytest.mark.slow),
+    ],
+    ids=["equal machines", "a slow second machine", "slow links"],
+)
+def test_the_expected_speedup_is_a_range_or_none(flags: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", "--params", "124M", "--step-time", "200ms", *flags.split()]) == 0
+    assert re.match(f"expected speedup +{expected}", capsys.readouterr().out)
+
+
+def test_the_expected_speedups_contain_the_measured_ones() -> None:
+    for task, fleets in figures.load("speedup")["speedups"].items():
+        for name, measured in fleets.items():
+            fleet = speedup.FLEETS[name]
+            if fleet.pause is None and fleet.leaves_at is None:
+                low, high = expected_speedup(fleet.speeds)
+                assert all(low <= value <= high for value in measured), (task, name)
+
+
+def test_what_is_decided_is_kept() -> None:
+    plan = planned("rtt=60ms,rate=4mbit", density=0.03, value_type=ValueType.FLOAT16, selection=SelectionKind.RANDOM)
+    assert (plan.count, plan.value_type, plan.payload) == (30_000, ValueType.FLOAT16, 60_000)
+    blocking = planned("rtt=60ms,rate=4mbit", density=0.03, local_steps=2, overlap_steps=0)
+    flight_s = 0.06 + 2 * 120_000 / 500_000
+    assert blocking.courses[0].idle == pytest.approx(flight_s / (flight_s + 0.4), rel=0.05)
+
+
+@pytest.mark.slow
+def test_the_start_and_the_end_move_the_whole_model() -> None:
+    plan = make_plan(Question(100_000_000, (Seat(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1)))
+    assert plan.start_s == pytest.approx(800, rel=0.1), "up, then down"
+    assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "in parts, one behind the other"
+
+
+# --- memory -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("value_type", [ValueType.FLOAT32, ValueType.INT8])
+def test_the_servers_memory_is_what_a_round_allocates(value_type: ValueType) -> None:
+    """With all contributions waiting for the one in the lowest slot, which is the worst case."""
+    dimension, workers, count = 2_000_000, 5, 500_000
+    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.SWEEP, count, value_type)
+    payloads = {
+        size: encode(np.ones(size, np.float32), value_type)
+        for p in parts_of(plan.size(0, dimension))
+        for _, size in slices(p, int(Sizes().message_bytes / value_type.itemsize))
+    }
+    tracemalloc.start()
+    try:
+        replica = Replica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))
+        fetched = replica.vector.copy()  # as for `FetchModel`
+        remainder = None if value_type is ValueType.FLOAT32 else np.zeros(dimension, np.float32)
+        slots = {i: bytes([i]) * 16 for i in range(workers)}
+        weights = BucketWeights((1.0,) * workers, workers, (1.0,) * workers, extrapolates=True)
+        opened = ServerRound(plan, 0, replica, remainder, slots, ServerLimits(), lambda *_: weights)
+        for slot in reversed(range(workers)):
+            for part in opened.parts:
+                for offset, size in slices(part, int(Sizes().message_bytes / value_type.itemsize)):
+                    values = bytes(bytearray(payloads[size]))
+                    opened.add(slot, Contribution(1, 1, part.index, offset, values, opened.checksum))
+        answers = [opened.close(part.index, Sizes().message_bytes) for part in opened.parts]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(answers) == len(opened.parts)
+    assert fetched.size == dimension
+    config = RunConfig(value_type=value_type, final_round=FinalRound.NONE)
+    asked = Question(dimension, (Seat(1.0, SLOW, workers),), config)
+    course = Course(steps=1.0, overlap_steps=1.0, idle=0.0, wire_up=0.0, wire_down=0.0, up=0.0, down=0.0, round_s=1.0)
+    _, expected = Plan(asked, count, value_type, 0.0, 1.0, 1.0, (course,), 0.0, 0.0).memory()
+    assert 0.7 * expected < peak <= 1.05 * expected
+
+
+# --- against the protocol under a virtual clock -------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "--workers 3 --link rtt=60ms,rate=400kbit --overlap-steps 0 --local-steps 10",
+        "--workers 2 --link rtt=200ms,up=300kbit,down=1mbit --overlap-steps 6 --density 0.5 --local-steps 3",
+        "--workers 2 --link rtt=60ms,rate=400kbit --density 0.5 --wire-dtype float32 --sync-interval 100ms",
+    ],
+    ids=["blocking", "fixed", "prompt"],
+)
+def test_a_simulated_run_is_as_planned(setting: str, capsys: pytest.CaptureFixture[str]) -> None:
+    model = load_task("digits").make_model(0)
+    size = sum(p.numel() for p in model.parameters())
+    assert (
+        main(
+            ["plan", "--task", "digits", "--params", str(size), "--step-time", "20ms", *shlex.split(setting), "--json"]
+        )
+        == 0
+    )
+    plan = json.loads(capsys.readouterr().out)
+    command = ["simulate", *shlex.split(plan["commands"]["try"])[2:]]
+    assert main([*command, "--rounds", "40", "--final-round", "none", "--json"]) == 0
+    run = json.loads(capsys.readouterr().out)
+    days = run["virtual_seconds"] / 86_400
+    expected = days * plan["worker_payload_bytes_per_day"]
+    for sent in (*run["bytes_up"], *run["bytes_down"]):
+        assert sent == pytest.approx(expected, rel=0.1)
+    for way in ("up", "down"):
+        wire = run[f"bytes_wire_{way}"]
+        if way == "up":
+            wire[0] -= plan["start_bytes"]  # the first worker hands over the initial model, which the others have
+        for sent in wire:
+            # Joining and leaving take some bytes more.
+            assert sent == pytest.approx(days * plan[f"worker_bytes_{way}_per_day"][0], rel=0.1, abs=300)
+    for measured, idle in zip(run["idle_fraction"], plan["idle_fraction"], strict=True):
+        assert measured == pytest.approx(idle, rel=0.1, abs=0.01)
+    for steps, expected in zip(run["steps"], plan["steps_per_round"], strict=True):
+        assert steps / run["rounds"] == pytest.approx(expected, rel=0.1)
+
+
+def test_long_rounds_are_waited_for() -> None:
+    config = RunConfig(density=0.5)
+    asked = Question(1_000_000, (Seat(1.0, SLOW, 2),), config)
+    plans = [Plan(asked, 500_000, ValueType.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
+    assert [round_timeout_s(plan) for plan in plans] == [None, 400]
+
+
+# --- the command --------------------------------------------------------------------------------------------
+
+
+def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[str]) -> None:
+    ours = ["--server", "train.example.org:50051", "--task", "my_task:make", "--density", "0.02", "--json"]
+    assert main([*MODEL, *ours]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    lines = plan["commands"]
+    server = build_parser().parse_args(shlex.split(lines["server"])[1:])
+    attempt = build_parser().parse_args(shlex.split(lines["try"])[1:])
+    for args in (server, attempt):
+        assert options.run_config(args) == RunConfig(density=0.02)
+        assert options.server_limits(args) == ServerLimits(min_workers=options.server_limits(args).min_workers)
+    assert plan["round_cap_seconds"] is None
+    assert (server.listen, server.advertise, server.min_workers) == ("0.0.0.0:50051", "train.example.org", "8")
+    assert (attempt.link, attempt.step_time, attempt.slowdown) == ("4g", "350ms", "1")
+    workers = [build_parser().parse_args(shlex.split(line)[1:]) for line in lines["workers"]]
+    assert [w.slot for w in workers] == [str(i) for i in range(8)]
+    for worker in workers:
+        assert (worker.server, worker.task, worker.num_partitions) == ("TICKET", "my_task:make", "8")
+    assert lines["loop"] == 'with loscar.join("TICKET", model) as session:'
+
+    assert plan["server_bytes_in_per_day"] == pytest.approx(sum(plan["worker_bytes_up_per_day"]))
+    assert plan["server_bytes_out_per_day"] == pytest.approx(sum(plan["worker_bytes_down_per_day"]))
+    per_day = plan["round_wire_bytes_up"] * 86_400 / plan["round_seconds"]
+    assert 0 < plan["worker_bytes_up_per_day"][0] - per_day < 1e7  # heartbeats
+    assert len(plan["idle_fraction"]) == len(plan["overlap_steps"]) == 8
+
+
+def test_heartbeats_are_counted_with_all_that_they_may_tell() -> None:
+    report = WorkerReport(10**6, 1.0, 1.0, 1.0, 10**4, 10**4, 1, 10**9, 10**9, 0.1, done=True, overhead_s=1.0)
+    reply = HeartbeatReply(1 << 55, 0, 10**6)
+    beat = encode_worker_message(Heartbeat(1 << 55, 1000, report)), encode_server_message(reply)
+    per_day = [(len(message) + FRAME_BYTES) * 86_400 / ServerLimits().heartbeat_s for message in beat]
+    assert per_day == pytest.approx(list(HEARTBEATS_PER_DAY), rel=0.1)
+
+
+def test_units_can_be_written_in_several_ways() -> None:
+    short = ["--params", "124M", "--step-time", "0.35", "--link", "rtt=0.06,jitter=15ms,up=1MB/s,down=20mbit"]
+    wordy = question_of(build_parser().parse_args(["plan", *short, "--workers", "8"]))
+    assert wordy == question_of(build_parser().parse_args(MODEL))
+
+
+WRONG = [
+    (["--params", "0"], "--params '0' is below 1"),
+    (["--params", "big"], "--params 'big' is not a whole number"),
+    (["--step-time", "0ms"], "--step-time '0ms' must be above 0"),
+    (["--step-time", "5w"], "--step-time '5w' is not a duration"),
+    (["--link", "5g"], "link: unknown item '5g'"),
+    (["--link", "4g;wan"], "2 specs given"),
+    (["--workers", "0"], "--workers '0' is below 1"),
+    (["--slowdown", "1,2"], "--slowdown '1,2' has 2 values for 8 workers"),
+    (["--density", "1.5"], "--density 1.5 is outside (0, 1]"),
+    (["--density", "0"], "--density 0 is outside (0, 1]"),
+    (["--density", "nan"], "--density 'nan' is not a finite number"),
+    (["--selection", "topk"], "--selection topk cannot be planned: use sweep"),
+    (["--selection", "some"], "--selection 'some' is not one of"),
+    (["--local-steps", "0", "--overlap-steps", "0"], "would average without ever training"),
+    (["--overlap-steps", "some"], "--overlap-steps 'some' is neither a number of steps nor auto"),
+    (["--server", "nowhere"], "--server"),
+]
+
+
+@pytest.mark.parametrize(("wrong", "text"), WRONG, ids=[" ".join(w) for w, _ in WRONG])
+def test_wrong_values_are_one_line(wrong: list[str], text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*MODEL, *wrong]) == 3
+    printed = capsys.readouterr()
+    assert printed.out == ""
+    assert text in printed.err
+    assert "Traceback" not in printed.err
+
+
+@pytest.mark.slow
+def test_the_pages_example_prints_what_the_page_shows(capsys: pytest.CaptureFixture[str]) -> None:
+    page = (ROOT / "docs" / "plan.md").read_text(encoding="utf-8")
+    blocks = re.findall(r"^```console\n\$ (loscar plan [^\n]*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert blocks
+    for command, shown in blocks:
+        assert main(shlex.split(command)[1:]) == 0
+        printed = [line.rstrip() for line in capsys.readouterr().out.strip().splitlines()]
+        assert printed == shown.strip().splitlines()
+
+
+@pytest.mark.parametrize("slowdown", ["1,1.5,10", pytest.param("1,1,100", marks=pytest.mark.slow)])
+def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.CaptureFixture[str]) -> None:
+    links = "lan;rtt=30ms,up=10mbit,down=100mbit;lan"
+    arguments = ["--params", "135e6", "--step-time", "0.3s", "--workers", "3", "--slowdown", slowdown, "--link", links]
+    assert main(["plan", *arguments, "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert plan["flight_seconds"] <= plan["round_seconds"]
+    fast, remote, slow = plan["worker_bytes_up_per_day"]
+    assert 0.5 < remote / (10e6 / 8 * 86_400) <= 1
+    assert slow < fast / 2, "a worker sends values only if it has taken a step since the last time"
+    assert plan["server_bytes_in_per_day"] == pytest.approx(fast + remote + slow)

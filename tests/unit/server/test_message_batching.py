@@ -1,0 +1,47 @@
+"""The server sends small messages together with the message before them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+import numpy as np
+import pytest
+from processes import Processes, Server
+from raw_client import HandWorker, RawStream, engine_of
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    processes = Processes(tmp_path)
+    try:
+        flags = ("--density", "0.5", "--selection", "random", "--wire-dtype", "float32")
+        yield processes.server("--min-workers", "2", "--rounds", "50", *flags)
+    finally:
+        processes.kill_all()
+
+
+def test_commit_is_sent_together_with_its_answer(server: Server) -> None:
+    def live(worker: HandWorker) -> list[int]:
+        digests = []
+        for value in range(1, 7):
+            outcome = worker.round(float(value))
+            assert outcome.members == 2
+            np.testing.assert_allclose(outcome.change, value, rtol=1e-5)
+            digests.append(worker.engine.anchor.digest)
+        return digests
+
+    with (
+        grpc.insecure_channel(server.address) as channel,
+        RawStream(channel) as first,
+        RawStream(channel) as second,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        workers = [HandWorker(first, engine_of("first", 64)), HandWorker(second, engine_of("second", 64))]
+        one, other = threads.map(live, workers)
+        assert one == other
+        assert len(set(one)) == 6
+        assert max(first.together) > 1
+        assert max(second.together) > 1
