@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from loscar.tasks.base import Evaluation, Task
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, Reason
 from loscar_core.server.effects import Notice, ServerEffect
@@ -82,15 +82,15 @@ class FleetSimulation(Simulation):
     def evaluate(self) -> Evaluation:
         """Run the simulation to its end, and return the test metrics of the final global model."""
         result = self.run()
-        self._evaluation_view.load_vector(result.consensus)
-        self._evaluation_view.load_statistics(result.statistics)
+        self._evaluation_view.load_parameters(result.consensus)
+        self._evaluation_view.load_buffers(result.statistics)
         return self._plan.task.evaluate(self._evaluation_model)
 
     def logged(self, text: str) -> list[str]:
         """Return the server's log lines that contain `text`."""
         return [line for line in self.log if text in line]
 
-    def _make_batches(self, index: int, incarnation: int) -> Batches:
+    def _make_batches(self, index: int, incarnation: int) -> BatchIterator:
         if self._shared_data:
             self._shares[index] = partition(self._plan.task.labels(), "iid", 1, 0, self._plan.config.seed)
         return super()._make_batches(index, incarnation)

@@ -16,10 +16,10 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.methods import parse_method, settle
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
@@ -58,22 +58,22 @@ def simulate(
     step_s: Sequence[float] | None = None,
     link: str = "none",
     train_loss: bool = True,
-    value_type: str = "float32",
-    evaluate_every: int = 0,
+    wire_dtype: str = "float32",
+    eval_every: int = 0,
 ) -> Outcome:
     """Run to the end and test the average of the live models; there is no final round."""
     config = RunConfig(
         seed=seed,
         density=density,
         selection=SelectionKind(selection),
-        value_type=ValueType(value_type),
+        wire_dtype=WireDtype(wire_dtype),
         merge=MergeKind(merge),
         aggregation=Aggregation.MEAN,
         local_steps=local_steps,
         overlap_steps=overlap_steps,
         rounds=rounds,
         final_round=FinalRound.NONE,
-        evaluate_every=evaluate_every,
+        eval_every=eval_every,
     )
     links = (LinkSpec.parse(link),) * workers
     result = Simulation(SimulationPlan(task, config, workers, links, tuple(step_s or [1.0] * workers), partition)).run()
@@ -87,7 +87,7 @@ def simulate_method(
     workers: int,
     seed: int,
     rounds: int | None = None,
-    evaluate_every: int = 0,
+    eval_every: int = 0,
     **settings: Any,
 ) -> SimulationResult:
     """A run of a method on equal machines without links, whatever settings it needs; there is no final round.
@@ -98,13 +98,13 @@ def simulate_method(
     values = {
         "seed": seed,
         "rounds": rounds,
-        "evaluate_every": evaluate_every,
+        "eval_every": eval_every,
         "final_round": FinalRound.NONE,
-        "method": chosen.text(),
+        "method": chosen.to_spec(),
         "aggregation": Aggregation.MEAN,
         **settings,
     }
-    config = RunConfig(**settle(chosen, values, list(settings)))
+    config = RunConfig(**apply_method_config(chosen, values, list(settings)))
     links = (LinkSpec.parse("none"),) * workers
     return Simulation(SimulationPlan(task, config, workers, links, (1e-3,) * workers)).run()
 
@@ -113,9 +113,9 @@ def average(task: Task, result: SimulationResult, train_loss: bool = True) -> tu
     """Test loss, test accuracy and training loss of the average of a run's vectors."""
     mean = np.mean([v.astype(np.float64) for v in result.vectors], axis=0).astype(np.float32)
     model = task.make_model(0)
-    view = ModelView(model)
-    view.load_vector(mean[: view.layout.dimension])
-    view.load_statistics(mean[view.layout.dimension :])
+    view = FlatModel(model)
+    view.load_parameters(mean[: view.layout.num_parameters])
+    view.load_buffers(mean[view.layout.num_parameters :])
     test = task.evaluate(model)
     if not train_loss:
         return test.loss, test.accuracy, float("nan")

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from benchmarks import _bench, figures
 from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
 from loscar_cli.run_dir.reader import RunData, load_run
-from loscar_core.selection.selectors import SelectionKind, count_for, select, sweep_length
+from loscar_core.selection.selectors import SelectionKind, count_for_density, select, sweep_length
 from loscar_lab.report import plots
 from loscar_lab.report.timeline import in_flight, training
 
@@ -107,7 +107,7 @@ def losses(scratch: Path) -> Figure:
 
 def selection(_: Path) -> Figure:
     dimension = 4810  # of the task digits
-    count = count_for(DENSITY, dimension)
+    count = count_for_density(DENSITY, dimension)
     rounds = sweep_length(dimension, count)
     figure = plots.new_figure(3.3)
     panels = figure.subplots(1, 2, sharey=True)

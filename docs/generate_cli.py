@@ -18,7 +18,7 @@ from pathlib import Path
 
 from loscar_cli.main import build_parser
 from loscar_core.errors import all_errors
-from loscar_core.server.status import AverageStatus, DepartureStatus, MemberStatus, RefusalStatus, RunStatus
+from loscar_core.server.status import AllReduceStatus, DepartureStatus, MemberStatus, RejectionStatus, RunStatus
 
 TARGET = Path(__file__).with_name("cli.md")
 
@@ -172,8 +172,8 @@ def figures() -> str:
         (RunStatus, "The run"),
         (MemberStatus, "Each of `members`"),
         (DepartureStatus, "Each of `departures`"),
-        (RefusalStatus, "Each of `rejections`"),
-        (AverageStatus, "Each of `averages`"),
+        (RejectionStatus, "Each of `rejections`"),
+        (AllReduceStatus, "Each of `averages`"),
     ):
         rows = [f"| `{each.name}` | {each.metadata['heading']} | {each.metadata['text']} |" for each in fields(kind)]
         pieces.append("\n".join([f"**{title}**", "", "| field | shown as | |", "|---|---|---|", *rows]))

@@ -38,7 +38,7 @@ def main() -> None:
     train, test_images, test_labels = digits()
 
     with loscar.join(args.server, model) as session:
-        scheduler = loscar.schedule(optimizer, session)
+        scheduler = loscar.lr_scheduler(optimizer, session)
         own = Subset(train, range(session.slot, 1500, args.workers))  # this worker's part of the data
         loader = DataLoader(own, batch_size=32, shuffle=True, drop_last=True, num_workers=1 if args.short else 2)
         batches = 0

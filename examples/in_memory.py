@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.server import effects
 from loscar_core.server.config import ServerLimits
@@ -21,7 +21,7 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.worker import effects as updates
 from loscar_core.worker.machine import WorkerEngine
 
-LAYOUT = Layout((Segment("x", (20,), "float32"),))
+LAYOUT = Layout((TensorSpec("x", (20,), "float32"),))
 NONE = np.empty(0, np.float32)  # this model has no statistics
 
 
@@ -32,15 +32,15 @@ class Worker:
 
     def hear(self, message: ServerMessage) -> Iterator[WorkerMessage]:
         """Do what a message asks for; yields the answers."""
-        for effect in self.engine.received(message):
+        for effect in self.engine.on_message(message):
             match effect:
-                case updates.Emit(answer):
+                case updates.SendMessage(answer):
                     yield answer
-                case updates.RoundOpen(where=where):
+                case updates.RoundOpened(indexer=where):
                     for _ in range(10):
                         self.x += 0.05 * (self.goal - self.x)
-                    yield from self.engine.snapshot(effect, self.x[where], NONE, 10, 0) or ()
-                case updates.Averaged(indices=where, anchor=old, new_anchor=new, sent=sent):
+                    yield from self.engine.make_contribution(effect, self.x[where], NONE, 10, 0) or ()
+                case updates.AggregateUpdate(indices=where, anchor=old, new_anchor=new, sent=sent):
                     self.x[slice(None) if where is None else where] += new - old - (0 if sent is None else sent)
                 case updates.RunEnded(vector=vector):
                     self.x[:] = vector
@@ -50,11 +50,11 @@ def run(workers: list[Worker], rounds: int) -> float:
     """Returns how many seconds it would take if messages arrived every 10 ms."""
     now = 0.0
     server = ServerMachine(RunConfig(rounds=rounds), ServerLimits(min_workers=len(workers)), b"a run in memory!", now)
-    messages = deque((peer, worker.engine.hello()) for peer, worker in enumerate(workers))
+    messages = deque((peer, worker.engine.make_hello()) for peer, worker in enumerate(workers))
     while messages:
         peer, message = messages.popleft()
         now += 0.01
-        for effect in server.received(peer, message, now) + server.drained(peer, now):
+        for effect in server.on_message(peer, message, now) + server.on_drained(peer, now):
             match effect:
                 case effects.Send(peers, answer):
                     messages += [(to, reply) for to in peers for reply in workers[to].hear(answer)]

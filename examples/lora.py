@@ -18,7 +18,7 @@ from transformers import (
 )
 
 from loscar.integrations.huggingface import LoscarCallback
-from loscar.integrations.peft import freeze_a
+from loscar.integrations.peft import freeze_lora_a
 
 CONTEXT = 64
 
@@ -42,7 +42,7 @@ def main() -> None:
         tokenizer = AutoTokenizer.from_pretrained(args.model)
         model = AutoModelForCausalLM.from_pretrained(args.model)
     model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", r=8, fan_in_fan_out=True))
-    freeze_a(model)
+    freeze_lora_a(model)
 
     tokens = tokenizer(args.text.read_text(encoding="utf-8"), return_tensors="pt", verbose=False)["input_ids"][0]
     blocks = tokens[: len(tokens) // CONTEXT * CONTEXT].view(-1, CONTEXT)
@@ -62,7 +62,7 @@ def main() -> None:
     session = callback.session
     assert session is not None
     print(f"{session.name}: the run is over after {session.steps} steps")
-    print(f"{session.layout.dimension:,} of {model.num_parameters():,} parameters were trained")
+    print(f"{session.layout.num_parameters:,} of {model.num_parameters():,} parameters were trained")
     if args.save:
         torch.save(get_peft_model_state_dict(model), args.save)
 

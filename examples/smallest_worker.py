@@ -22,13 +22,13 @@ import numpy as np
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 MOST = 1 << 18  # values in one message, and selected positions in one part
-COME_BACK = {"server-stopped", "stepped-down", "cut-off", "lease-expired", "stream-closed"}
+COME_BACK = {"server-stopped", "stepped-down", "no-quorum", "lease-expired", "stream-closed"}
 TRANSIENT = {"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "UNKNOWN", "RESOURCE_EXHAUSTED"}
 INPUTS = 64
 LAYOUT = pb.Layout(
     parameters=[
-        pb.Segment(name="weight", shape=[1, INPUTS], dtype="float32"),
-        pb.Segment(name="bias", shape=[1], dtype="float32"),
+        pb.TensorSpec(name="weight", shape=[1, INPUTS], dtype="float32"),
+        pb.TensorSpec(name="bias", shape=[1], dtype="float32"),
     ]
 )
 
@@ -152,12 +152,12 @@ def decode(data: bytes, kind: str, most: int) -> np.ndarray:
     return LEVELS[kind][codes.reshape(-1)[:most]] * np.repeat(decode(scales, "bfloat16", 0), 128)[:most]
 
 
-def unpack(chunk: pb.VectorChunk) -> np.ndarray:
+def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:
     """Return the float32 values of a chunk. On a slow link the server sends them as byte planes."""
-    if not chunk.deflated:
+    if not chunk.deflated_size:
         return np.frombuffer(chunk.values, "<f4")
-    highest = zlib.decompress(chunk.values[: chunk.deflated], -zlib.MAX_WBITS)
-    planes = (highest + chunk.values[chunk.deflated :]).ljust(4 * len(highest), b"\0")
+    highest = zlib.decompress(chunk.values[: chunk.deflated_size], -zlib.MAX_WBITS)
+    planes = (highest + chunk.values[chunk.deflated_size :]).ljust(4 * len(highest), b"\0")
     return np.frombuffer(np.frombuffer(planes, "u1").reshape(4, -1)[::-1].T.tobytes(), "<f4")
 
 
@@ -186,7 +186,7 @@ class Member:
             try:
                 message = self.outgoing.get(timeout=2)
             except queue.Empty:
-                message = pb.WorkerMessage(heartbeat=pb.Heartbeat(stamp_ns=time.monotonic_ns()))
+                message = pb.WorkerMessage(heartbeat=pb.Heartbeat(timestamp_ns=time.monotonic_ns()))
             if message is None:
                 return
             yield message
@@ -195,7 +195,7 @@ class Member:
         body = message.WhichOneof("body")
         if hasattr(self, f"on_{body}"):  # heartbeats' replies tell it nothing
             getattr(self, f"on_{body}")(getattr(message, body))
-        for following in message.more:
+        for following in message.batched:
             self.hear(following)
 
     def on_welcome(self, m: pb.Welcome) -> None:  # may come twice: the last one counts
@@ -206,18 +206,18 @@ class Member:
             self.roster += [b""] * (taken.slot + 1 - len(self.roster))
             self.roster[taken.slot] = taken.incarnation
 
-    def on_send_state(self, m: pb.SendState) -> None:  # the initial model
+    def on_snapshot_request(self, m: pb.SnapshotRequest) -> None:  # the initial model
         for i in range(0, self.x.size, MOST):
             piece = self.x[i : i + MOST].tobytes()
-            self.say(vector=pb.VectorChunk(purpose=m.purpose, offset=i, total=self.x.size, values=piece))
+            self.say(snapshot_chunk=pb.SnapshotChunk(kind=m.kind, offset=i, total=self.x.size, values=piece))
 
     def on_catch_up(self, m: pb.CatchUp) -> None:
         self.position, self.digest, self.caught_up, self.plan = m.position, m.digest, False, None
         if not m.full:  # the run begins with this worker's own model
             self.ready()
 
-    def on_vector(self, m: pb.VectorChunk) -> None:
-        if m.purpose == pb.PURPOSE_CATCH_UP:
+    def on_snapshot_chunk(self, m: pb.SnapshotChunk) -> None:
+        if m.kind == pb.SNAPSHOT_KIND_CATCH_UP:
             values = unpack(m)
             self.anchor[m.offset : m.offset + values.size] = values
             if m.offset + values.size == m.total:
@@ -261,19 +261,19 @@ class Member:
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
         size = part_of(self.sent.size)
         for part, start in enumerate(range(0, self.sent.size, size)):
-            values = encode(self.sent[start : start + size], plan.value_type)
+            values = encode(self.sent[start : start + size], plan.wire_dtype)
             # Only what arrives counts as sent: the rest stays in x - a.
-            self.sent[start : start + size] = decode(values, plan.value_type, min(size, self.sent.size - start))
-            message = pb.Contribution(term=self.term, round=plan.round, part=part, values=values, checksum=checksum)
+            self.sent[start : start + size] = decode(values, plan.wire_dtype, min(size, self.sent.size - start))
+            message = pb.Contribution(term=self.term, round=plan.round, bucket=part, values=values, checksum=checksum)
             if part == 0:
                 message.total_steps, message.update_steps = self.steps, unsent_steps
             self.say(contribution=message)
 
-    def on_answer(self, m: pb.Answer) -> None:
+    def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:
         size = part_of(self.sent.size)
-        start, left = m.part * size, min(size, self.sent.size - m.part * size) - m.offset
+        start, left = m.bucket * size, min(size, self.sent.size - m.bucket * size) - m.offset
         if m.values:  # empty if the snapshot that is being received will cover this part
-            values = decode(m.values, self.plan.value_type, left)
+            values = decode(m.values, self.plan.wire_dtype, left)
             self.average[start + m.offset : start + m.offset + values.size] = values
         if m.offset == 0:  # a slot's bit is this worker's only while the roster says so
             bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
@@ -316,7 +316,7 @@ def main(address: str, name: str) -> None:
                 member.hear(message)
         except grpc.RpcError as error:
             details = error.details() or ""
-            if error.code().name not in TRANSIENT and not details.startswith("WrongRoundError"):
+            if error.code().name not in TRANSIENT and not details.startswith("RoundMismatchError"):
                 raise SystemExit(details) from None
         finished = member.finished
         if not finished:

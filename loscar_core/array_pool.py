@@ -15,9 +15,9 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-MOST_SPARE = 2
+MAX_FREE_ARRAYS = 2
 
-SPARED = 1
+MAX_SIZE_SLACK = 1
 """How many values larger an array may be than what is asked for: the parts of a sweep differ by one."""
 
 
@@ -31,42 +31,42 @@ def _fresh(size: int) -> mmap.mmap:
     return memory
 
 
-class Buffers:
+class ArrayPool:
     """Hands out float32 arrays and takes their memory back when the last reference is gone, in any thread.
 
     It keeps spare memory only until a large array of another size is asked for.
 
     Args:
-        in_file: returns an array of so many float32 that lies in a file, or None if there is no room.
+        file_allocator: returns an array of so many float32 that lies in a file, or None if there is no room.
 
     Attributes:
-        least: the smallest array that is reused, in values. The allocator itself keeps memory for smaller ones.
+        min_pooled_size: the smallest array that is reused, in values. The allocator itself keeps memory for smaller ones.
     """
 
-    least = 1 << 18
+    min_pooled_size = 1 << 18
 
-    def __init__(self, in_file: Callable[[int], NDArray[np.float32] | None] = lambda _: None) -> None:
-        self._in_file = in_file
-        self._spare: deque[NDArray[np.float32]] = deque(maxlen=MOST_SPARE)
+    def __init__(self, file_allocator: Callable[[int], NDArray[np.float32] | None] = lambda _: None) -> None:
+        self._in_file = file_allocator
+        self._spare: deque[NDArray[np.float32]] = deque(maxlen=MAX_FREE_ARRAYS)
 
     def clear(self) -> None:
         """Release the spare memory."""
         self._spare.clear()
 
-    def spill(self, size: int) -> NDArray[np.float32]:
+    def allocate_on_disk(self, size: int) -> NDArray[np.float32]:
         """As `take`, for many values that wait for long: in a file if that is possible."""
         found = self._in_file(size)
         return np.empty(size, np.float32) if found is None else found
 
-    def take(self, size: int) -> NDArray[np.float32]:
+    def allocate(self, size: int) -> NDArray[np.float32]:
         """A 1-D float32 array with arbitrary values. Any thread may call it."""
-        if size < self.least:
+        if size < self.min_pooled_size:
             return np.empty(size, np.float32)
         owner = None
         with contextlib.suppress(IndexError):  # none is left; other threads take some, too
-            while owner is None or not size <= owner.size <= size + SPARED:
+            while owner is None or not size <= owner.size <= size + MAX_SIZE_SLACK:
                 owner = self._spare.pop()
-        if owner is None or not size <= owner.size <= size + SPARED:
+        if owner is None or not size <= owner.size <= size + MAX_SIZE_SLACK:
             owner = np.frombuffer(_fresh(4 * size), np.float32)
         # Every view refers to this array, and it refers to a memoryview, not to `owner`: it lives as long as its views.
         array = np.frombuffer(owner.data, np.float32, size)

@@ -12,24 +12,24 @@
     │       └── StopDeniedError     the ticket is valid, but may not stop the run
     ├── ProtocolError            a message breaks the protocol's rules
     │   ├── VersionMismatchError
-    │   ├── WrongRunError
-    │   │   └── RunOverError     the run has ended
-    │   ├── WrongModelError      the peer's model differs; names the first tensor that does
+    │   ├── RunMismatchError
+    │   │   └── RunFinishedError     the run has ended
+    │   ├── ModelMismatchError      the peer's model differs; names the first tensor that does
     │   │   └── MetadataMismatchError  equal tensors, but another configuration, tokenizer or label order
-    │   ├── WrongRoundError
-    │   ├── WrongSelectionError
-    │   ├── MalformedError       counts, indices, sizes, order
+    │   ├── RoundMismatchError
+    │   ├── SelectionMismatchError
+    │   ├── MalformedMessageError       counts, indices, sizes, order
     │   └── DivergedError        the worker's updates are far too large
     │       └── NonFiniteError   NaN or infinity among the values
-    ├── RefusedError             the server refuses a member: full, slot taken, too many peers
+    ├── RejectedError             the server refuses a member: full, slot taken, too many peers
     ├── SupersededError          a newer process went on from the same saved state
     ├── ReplicaDivergedError     the anchor's digest left the server's chain twice in a row
     ├── ModelChangedError        the model's storage was replaced after joining
     ├── SessionFailedError       the background task died; raised by the next step()
     ├── ServerLostError          the server stayed away longer than allowed
-    ├── NoModelError             the server has no model to give away yet
+    ├── ModelUnavailableError             the server has no model to give away yet
     ├── WorkerFailedError        a worker process of a run ended with an error
-    ├── SystemRefusedError       the operating system refused: disk full, no permission, too many open files
+    ├── ResourceError       the operating system refused: disk full, no permission, too many open files
     └── InterruptedRunError      the user forced the end
 
 `summary` says in a few words what happened, `exit_code` is the process's exit status, `grpc_status` the name of the
@@ -129,7 +129,7 @@ class VersionMismatchError(ProtocolError):
     hint = "install the same loscar version on the worker and the server"
 
 
-class WrongRunError(ProtocolError):
+class RunMismatchError(ProtocolError):
     summary = "the server holds another run"
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
@@ -139,8 +139,8 @@ class WrongRunError(ProtocolError):
     )
 
 
-class RunOverError(WrongRunError):
-    been_there = False
+class RunFinishedError(RunMismatchError):
+    participated = False
     """Whether this worker was in the run, and has its end."""
 
     hint = (
@@ -149,33 +149,33 @@ class RunOverError(WrongRunError):
     )
 
 
-class WrongModelError(ProtocolError):
+class ModelMismatchError(ProtocolError):
     summary = "the worker's model is not the run's"
     exit_code = 5
     grpc_status = "FAILED_PRECONDITION"
     hint = (
         "every worker builds the same model, and loads the same pretrained weights before it joins; a frozen tensor "
-        "that training changes, or that each process makes for itself, has to be named in join(statistics=…); if the "
+        "that training changes, or that each process makes for itself, has to be named in join(extra_buffers=…); if the "
         "base of adapters is of other types, all workers join with own_base=True"
     )
 
 
-class MetadataMismatchError(WrongModelError):
+class MetadataMismatchError(ModelMismatchError):
     hint = (
         "give all workers the same value, or their equal weights would compute different functions. If the difference "
         "is harmless, exclude the key with join(metadata={KEY: None}) or `loscar worker --metadata KEY=`"
     )
 
 
-class WrongRoundError(ProtocolError):
+class RoundMismatchError(ProtocolError):
     grpc_status = "FAILED_PRECONDITION"
 
 
-class WrongSelectionError(ProtocolError):
+class SelectionMismatchError(ProtocolError):
     grpc_status = "FAILED_PRECONDITION"
 
 
-class MalformedError(ProtocolError):
+class MalformedMessageError(ProtocolError):
     pass
 
 
@@ -196,7 +196,7 @@ class NonFiniteError(DivergedError):
     )
 
 
-class RefusedError(LoscarError):
+class RejectedError(LoscarError):
     summary = "the server is full, or the name or the slot is taken"
     exit_code = 14
     grpc_status = "RESOURCE_EXHAUSTED"
@@ -238,7 +238,7 @@ class ServerLostError(LoscarError):
     hint = "restart the server with the same --run-name; workers hold the state and hand it back"
 
 
-class NoModelError(LoscarError):
+class ModelUnavailableError(LoscarError):
     summary = "the server has no model yet"
     exit_code = 22
     grpc_status = "UNAVAILABLE"
@@ -252,7 +252,7 @@ class WorkerFailedError(LoscarError):
     hint = "the processes' own messages are in the folder `logs` of the run folder"
 
 
-class SystemRefusedError(LoscarError):
+class ResourceError(LoscarError):
     summary = "the operating system refused something"
     exit_code = 21
     hint = "check the free space, the permissions and the limits (ulimit -a) of this machine"

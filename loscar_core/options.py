@@ -22,46 +22,52 @@ class Option:
 
     Attributes:
         help: one line.
-        value: placeholder for the value in the help, such as TIME.
+        metavar: placeholder for the value in the help, such as TIME.
         name: the option's name, if it is not the field's name without its unit.
-        least, most: bounds of a number, both allowed.
-        above: a bound that is not allowed itself.
-        auto: the text "auto" is a value, and means None unless the field takes text.
+        minimum, maximum: bounds of a number, both allowed.
+        exclusive_minimum: a bound that is not allowed itself.
+        allows_auto: the text "auto" is a value, and means None unless the field takes text.
         parse: parses the text; raises ConfigError.
     """
 
     help: str
-    value: str | None = None
+    metavar: str | None = None
     name: str = ""
-    least: float | None = None
-    above: float | None = None
-    most: float | None = None
-    auto: bool = False
+    minimum: float | None = None
+    exclusive_minimum: float | None = None
+    maximum: float | None = None
+    allows_auto: bool = False
     parse: Callable[[str], Any] | None = None
 
     def allows(self, number: float) -> bool:
         """NaN is never allowed."""
         return (
             number == number
-            and (self.least is None or number >= self.least)
-            and (self.above is None or number > self.above)
-            and (self.most is None or number <= self.most)
+            and (self.minimum is None or number >= self.minimum)
+            and (self.exclusive_minimum is None or number > self.exclusive_minimum)
+            and (self.maximum is None or number <= self.maximum)
         )
 
     @property
     def bounds(self) -> str:
-        low = f"({self.above:g}" if self.above is not None else "(-∞" if self.least is None else f"[{self.least:g}"
-        return f"{low}, {self.most:g}]" if self.most is not None else f"{low}, ∞)"
+        low = (
+            f"({self.exclusive_minimum:g}"
+            if self.exclusive_minimum is not None
+            else "(-∞"
+            if self.minimum is None
+            else f"[{self.minimum:g}"
+        )
+        return f"{low}, {self.maximum:g}]" if self.maximum is not None else f"{low}, ∞)"
 
 
-def option(default: T, help: str, value: str | None = None, **more: Any) -> T:
+def option(default: T, help: str, metavar: str | None = None, **more: Any) -> T:
     """A dataclass's field that is an option; see `Option` for the arguments."""
-    return field(default=default, metadata={_KEY: Option(help, value, **more)})
+    return field(default=default, metadata={_KEY: Option(help, metavar, **more)})
 
 
-def options_of(kind: Any) -> Iterator[tuple[str, Field[Any], Option]]:
+def iter_options(cls: Any) -> Iterator[tuple[str, Field[Any], Option]]:
     """(name, field, option) of a dataclass's options in their order; names are written with underscores."""
-    for each in fields(kind):
+    for each in fields(cls):
         found = each.metadata.get(_KEY)
         if found is not None:
             yield found.name or each.name.removesuffix("_s").removesuffix("_bytes"), each, found
@@ -69,7 +75,7 @@ def options_of(kind: Any) -> Iterator[tuple[str, Field[Any], Option]]:
 
 def check_bounds(config: Any) -> None:
     """Raises ConfigError for a number that is outside its option's bounds."""
-    for name, each, found in options_of(config):
+    for name, each, found in iter_options(config):
         number = getattr(config, each.name)
         if isinstance(number, int | float) and not found.allows(number):
             raise ConfigError(f"{name.replace('_', ' ')} {number} is outside {found.bounds}")

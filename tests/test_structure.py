@@ -48,8 +48,14 @@ REPLACED = re.compile(
 def test_sizes_are_handed_in() -> None:
     """Nothing replaces a constant of another module, since those that have imported it would not notice: see `Sizes`.
     Times may be replaced, and these, which only their own module reads."""
-    others = {"LEAST_BYTES", "LEAST_DISK_BYTES", "LEAST_TABLE_ENTRIES", "PROTOCOL_VERSION", "RETRIES"}
-    others |= {"ROUNDING", "SHARED_MEMORY"}
+    others = {
+        "MIN_ZERO_COPY_BYTES",
+        "LEAST_DISK_BYTES",
+        "MIN_INCLUSION_TABLE_CAPACITY",
+        "PROTOCOL_VERSION",
+        "MAX_DOWNLOAD_RETRIES",
+    }
+    others |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES"}
     folders = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]
     found = set()
     for path in (path for folder in folders for path in (ROOT / folder).rglob("*.py")):

@@ -18,7 +18,7 @@ import torch
 
 from benchmarks import _bench
 from loscar.tasks import load_task
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
@@ -31,7 +31,7 @@ CLOSE = 1e-4
 
 def timed(workers: int, rounds: int, interval_s: float, *, separate: bool) -> tuple[float, float, SimulationResult]:
     """Processor seconds until the first merge and after it, and the result."""
-    config = RunConfig(rounds=rounds, density=1.0, value_type=ValueType.FLOAT32, sync_interval_s=interval_s)
+    config = RunConfig(rounds=rounds, density=1.0, wire_dtype=WireDtype.FLOAT32, sync_interval_s=interval_s)
     links = parse_links("rtt=100ms,rate=20mbit", workers)
     limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=2.0, max_workers=4096)
     plan = SimulationPlan(

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks import _bench, _simulated
 from benchmarks.learning.convergence import task_of
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
@@ -25,7 +25,7 @@ RACES = {"digits": (30.0, 0.01), "a9a": (30.0, 0.01), "cifar10": (60.0, 0.05)}
 """Virtual seconds of the run, and of a step."""
 WORKERS, LINK = 4, "rtt=100ms,rate=20mbit"
 WAYS: dict[str, dict[str, Any]] = {
-    "fixed": {"density": 0.05, "value_type": ValueType.FLOAT32, "sync_interval_s": 0.25},
+    "fixed": {"density": 0.05, "wire_dtype": WireDtype.FLOAT32, "sync_interval_s": 0.25},
     "automatic": {},
 }
 LOSS = 0.005

@@ -73,25 +73,25 @@ def offered(selection: str) -> bool:
     return True
 
 
-def measure(task: Task, selection: str, value_type: str, seed: int, rounds: int) -> dict[str, Any]:
+def measure(task: Task, selection: str, wire_dtype: str, seed: int, rounds: int) -> dict[str, Any]:
     outcome = _simulated.simulate(
         task,
         workers=WORKERS,
         rounds=rounds,
         density=DENSITY,
         selection=selection,
-        value_type=value_type,
+        wire_dtype=wire_dtype,
         local_steps=LOCAL,
         overlap_steps=OVERLAP,
         seed=seed,
         partition=PARTITION,
         train_loss=False,
-        evaluate_every=max(1, rounds // POINTS),
+        eval_every=max(1, rounds // POINTS),
     )
     bytes_up = outcome.result.bytes_up[0]
     return {
         "selection": selection,
-        "value_type": value_type,
+        "wire_dtype": wire_dtype,
         "seed": seed,
         "accuracy": outcome.accuracy,
         "loss": outcome.loss,
@@ -142,7 +142,7 @@ def draw(name: str, runs: list[dict[str, Any]], target: float) -> Path:
     }
     for axes, (title, group) in zip(panels, groups.items(), strict=True):
         for number, case in enumerate(group):
-            curves = [r["curve"] for r in runs if (r["selection"], r["value_type"]) == case]
+            curves = [r["curve"] for r in runs if (r["selection"], r["wire_dtype"]) == case]
             if not curves:
                 continue
             sent = [statistics.fmean(point[0] for point in points) / 1e6 for points in zip(*curves, strict=True)]
@@ -177,18 +177,18 @@ def main() -> int:
     task = task_of(arguments.task, arguments.data_dir)
     name = f"convergence_{arguments.task}"
     runs = kept(arguments.output or _bench.RESULTS / f"{name}.json", rounds) if arguments.resume else []
-    there = {(r["selection"], r["value_type"], r["seed"]) for r in runs}
+    there = {(r["selection"], r["wire_dtype"], r["seed"]) for r in runs}
     cases = [case for case in CASES if offered(case[0])]
     for seed in seeds:
-        for selection, value_type in cases:
-            if (selection, value_type, seed) in there:
+        for selection, wire_dtype in cases:
+            if (selection, wire_dtype, seed) in there:
                 continue
-            runs.append(measure(task, selection, value_type, seed, rounds))
+            runs.append(measure(task, selection, wire_dtype, seed, rounds))
             found = runs[-1]["accuracy"]
-            print(f"{selection} {value_type}, seed {seed}: {found:.4f}", file=sys.stderr, flush=True)
+            print(f"{selection} {wire_dtype}, seed {seed}: {found:.4f}", file=sys.stderr, flush=True)
 
     def of(case: tuple[str, str], what: str) -> list[float]:
-        return [r[what] for r in runs if (r["selection"], r["value_type"]) == case]
+        return [r[what] for r in runs if (r["selection"], r["wire_dtype"]) == case]
 
     targets = []
     for selection in ("sweep", "all"):
@@ -196,7 +196,7 @@ def main() -> int:
         targets.append(_bench.Target(f"{selection}, int8 against float32's worst seed", mean, "at least", worst))
     rows = []
     for case in cases:
-        mine = [r for r in runs if (r["selection"], r["value_type"]) == case]
+        mine = [r for r in runs if (r["selection"], r["wire_dtype"]) == case]
         needed = [found for r in mine if (found := bytes_to(r, target)) is not None]
         reached = f"{statistics.fmean(needed) / 1e6:.2f}" if len(needed) == len(mine) else "not reached"
         rows.append(

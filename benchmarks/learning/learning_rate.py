@@ -29,7 +29,7 @@ from benchmarks import _bench, _simulated
 from loscar.tasks import Task, load_task
 from loscar.tasks.charlm import CharLm, WindowDataset
 from loscar.tasks.models import Gpt
-from loscar_core.compression.dtypes import RUN
+from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 
 WORKERS = [(1, 4), (2, 4), (4, 4), (8, 4), (8, 32)]
@@ -86,7 +86,7 @@ def train(
     gradients, run, parameters = gradients_of(task, model), SimpleNamespace(progress=0.0), list(tensors.values())
     anchors = [p[:, 0].clone() for p in parameters]
     stepper = OPTIMIZERS[optimizer](parameters)
-    scheduler = loscar.schedule(stepper, run)
+    scheduler = loscar.lr_scheduler(stepper, run)
     draws = torch.Generator().manual_seed(seed)
     for step in range(steps):
         samples = torch.randint(0, len(task.train), (workers * task.batch_size,), generator=draws)
@@ -116,9 +116,11 @@ def average(tensors: Sequence[tuple[Tensor, Tensor]], first: int, every: int) ->
     parts = [(values[..., first::every], anchor[:, first::every]) for values, anchor in tensors]
     sent = torch.cat([values - anchor.unsqueeze(1) for values, anchor in parts], -1)
     size, workers = sent.shape[-1], sent.shape[1]
-    runs = functional.pad(sent, (0, -size % RUN)).view(*sent.shape[:2], -1, RUN)
+    runs = functional.pad(sent, (0, -size % QUANTIZATION_BLOCK_SIZE)).view(*sent.shape[:2], -1, QUANTIZATION_BLOCK_SIZE)
     ratios = runs.norm(dim=-1).sum(1) / runs.sum(1).norm(dim=-1).clamp(min=1e-30)
-    further = (ratios.clamp(1, workers**0.5) ** EXTRAPOLATION_EXPONENT).repeat_interleave(RUN, -1)[:, :size]
+    further = (ratios.clamp(1, workers**0.5) ** EXTRAPOLATION_EXPONENT).repeat_interleave(QUANTIZATION_BLOCK_SIZE, -1)[
+        :, :size
+    ]
     changes = (further * sent.mean(1)).split([anchor.shape[-1] for _, anchor in parts], -1)
     for (values, anchor), change in zip(parts, changes, strict=True):
         anchor += change

@@ -18,7 +18,7 @@ from torch import nn
 from benchmarks import _bench, _simulated
 from loscar.tasks.digits import Digits
 from loscar.tasks.models import mlp
-from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.compression.dtypes import WireDtype, payload_size
 
 WORKERS, ROUNDS, DENSITIES, TYPES = 4, 100, (0.01, 0.05), ("float32", "int4", "int2")
 HEADINGS = ["selection", "density", "values", "kB up a round", "kB down a round", "test loss", "test accuracy"]
@@ -40,7 +40,7 @@ def measure(selection: str, density: float, kind: str, seeds: list[int]) -> dict
             rounds=ROUNDS,
             density=density,
             selection=selection,
-            value_type=kind,
+            wire_dtype=kind,
             local_steps=1,
             overlap_steps=1,
             partition="dirichlet:0.3",
@@ -58,7 +58,7 @@ def measure(selection: str, density: float, kind: str, seeds: list[int]) -> dict
 
 def as_dense(case: dict[str, Any], dimension: int) -> float:
     """The density at which a seeded selection takes as many bytes in both directions together."""
-    kind, each_way = ValueType(case["values"]), (case["up"] + case["down"]) / 2
+    kind, each_way = WireDtype(case["values"]), (case["up"] + case["down"]) / 2
     return round(each_way / payload_size(kind, dimension), 4)
 
 

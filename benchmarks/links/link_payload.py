@@ -24,7 +24,7 @@ from typing import Any
 import uvloop
 
 from benchmarks import _bench
-from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.loadtest.options import LoadPlan
 from loscar_lab.loadtest.runner import LoadTest, SyntheticWorker
@@ -128,7 +128,7 @@ def measure(name: str, selection: str, density: float, dtype: str, coordinates: 
     finally:
         server.kill()
         server.communicate()
-    payload = payload_size(ValueType(dtype), max(1, round(density * coordinates)))
+    payload = payload_size(WireDtype(dtype), max(1, round(density * coordinates)))
     # A sweep's rounds differ by one coordinate at most.
     found: dict[str, list[float]] = {"up": [], "down": [], "up_used": [], "down_used": [], "round_s": []}
     for commits, samples in zip(test.commits, test.samples, strict=True):

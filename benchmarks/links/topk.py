@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar_core.selection.selectors import count_for
+from loscar_core.selection.selectors import count_for_density
 from loscar_core.selection.topk import top_k
 
 DENSITIES = (0.001, 0.01, 0.1)
@@ -55,7 +55,7 @@ def seconds(what: Callable[[], object]) -> float:
 
 
 def measure(name: str, values: np.ndarray, density: float) -> dict[str, Any]:
-    count = count_for(density, values.size)
+    count = count_for_density(density, values.size)
     tensor = torch.from_numpy(values)
 
     def theirs() -> object:

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks import _bench
-from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.server.aggregation.accumulator import MAX_MAGNITUDE
 
 MESSAGES, SECONDS = (1 << 14, 1 << 16, 1 << 20), 1.5
@@ -32,7 +32,7 @@ def seconds(what: Callable[[], object]) -> float:
     return time.perf_counter() - started
 
 
-def measure(kind: ValueType, message: int) -> dict[str, Any]:
+def measure(kind: WireDtype, message: int) -> dict[str, Any]:
     values = np.random.default_rng(0).standard_normal(message, np.float32)
     payload, target = encode(values, kind), np.empty(message, np.float32)
     steps: list[Callable[[], object]] = [
@@ -57,7 +57,7 @@ def measure(kind: ValueType, message: int) -> dict[str, Any]:
 
 def main() -> int:
     arguments = _bench.parser(__doc__).parse_args()
-    cases = [measure(kind, message) for message in MESSAGES for kind in ValueType]
+    cases = [measure(kind, message) for message in MESSAGES for kind in WireDtype]
     usual = [c for c in cases if c["message"] == 1 << 16 and c["type"] in ("int4", "int2")]
     slowest = min(min(c["encode_m_per_s"], c["decode_m_per_s"]) for c in usual)
     rows = [

@@ -67,7 +67,7 @@ def train(address: str, layers: int, lora: bool) -> None:
 
     import loscar
     from loscar import _join  # noqa: F401  its libraries do not count
-    from loscar_proto.system.memory import keep_freed_memory
+    from loscar_proto.system.memory import tune_malloc_for_training
 
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -97,7 +97,7 @@ def train(address: str, layers: int, lora: bool) -> None:
         tokens = torch.randint(32000, (1, TOKENS))
         model(input_ids=tokens, labels=tokens).loss.backward()
 
-    keep_freed_memory()  # as `loscar worker` does: what a step has freed counts as the steps' own
+    tune_malloc_for_training()  # as `loscar worker` does: what a step has freed counts as the steps' own
     step()
     own, started = OwnMemory("self"), time.monotonic()
     for _ in range(BARE_STEPS):

@@ -79,7 +79,7 @@ def worker(address: str, parameters: int, dtype: str, step_s: float) -> None:
 
     import loscar
     from loscar import _join as joining  # noqa: F401  its libraries do not count
-    from loscar_proto.system.memory import return_freed_memory
+    from loscar_proto.system.memory import release_freed_memory
 
     torch.set_num_threads(1)
     each = parameters // TENSORS
@@ -90,7 +90,7 @@ def worker(address: str, parameters: int, dtype: str, step_s: float) -> None:
     for p in model:
         p.grad = torch.full_like(p, 0.01)
     optimizer.step()
-    return_freed_memory()  # what making the model has left
+    release_freed_memory()  # what making the model has left
     own, found, started = OwnMemory("self"), [], time.monotonic()
     with loscar.join(address, model) as session:
         print(json.dumps(time.monotonic() - started), flush=True)

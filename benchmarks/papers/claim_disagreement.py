@@ -46,7 +46,7 @@ class NoisyQuadratic(Task):
         def noise(inputs: Tensor, generator: torch.Generator | None) -> Tensor:
             return torch.randn(len(inputs), DIMENSION, generator=generator)
 
-        data = ArrayDataset(torch.zeros(1024, 1), torch.zeros(1024), noise, random=True)
+        data = ArrayDataset(torch.zeros(1024, 1), torch.zeros(1024), noise, has_random_transform=True)
         super().__init__("noisy quadratic", data, data, batch_size=1, lr=ETA)
 
     def build_model(self) -> nn.Module:

@@ -132,7 +132,7 @@ def local_sgd(task: Convex, workers: int, rounds: int, rate: float, seed: int) -
     task.configure(lr=rate)
     steps = SAMPLES // (workers * rounds)
     _simulated.simulate_method(
-        task, "local-sgd", workers=workers, rounds=rounds, seed=seed, evaluate_every=1, local_steps=steps
+        task, "local-sgd", workers=workers, rounds=rounds, seed=seed, eval_every=1, local_steps=steps
     )
     assert len(task.seen) == rounds
     return task.seen[-1]

@@ -15,7 +15,7 @@ import sys
 
 from benchmarks import _bench, _simulated
 from loscar.tasks import Task
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
@@ -29,8 +29,8 @@ LOSS = 0.36
 
 
 def simulate(task: Task, workers: int, seed: int) -> SimulationResult:
-    fixed = {"density": 1.0, "value_type": ValueType.FLOAT32, "sync_interval_s": 1.0}
-    config = RunConfig(seed=seed, rounds=ROUNDS, evaluate_every=10, **fixed)
+    fixed = {"density": 1.0, "wire_dtype": WireDtype.FLOAT32, "sync_interval_s": 1.0}
+    config = RunConfig(seed=seed, rounds=ROUNDS, eval_every=10, **fixed)
     links = (LinkSpec.parse("rtt=100ms,rate=20mbit"),) * workers
     step_s = tuple(0.1 * (1 + 3 * i / max(1, workers - 1)) for i in range(workers))
     limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=5.0, max_workers=4096)

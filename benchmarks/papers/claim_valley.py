@@ -34,10 +34,10 @@ from scipy.stats import spearmanr
 from torch import Tensor, nn
 
 from benchmarks import _bench, _simulated
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.models import ResNet, mlp
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_lab.sharpness import Landscape, Vector
 
 WORKERS, PERIOD = 4, 8
@@ -96,7 +96,7 @@ class Problem(Task):
         data, transform = base.train, base.train.transform
         self.noise = noise
         labels = self.disturbed(data.targets[chosen], 1)
-        train = ArrayDataset(data.inputs[chosen], labels, transform, random=data.random)
+        train = ArrayDataset(data.inputs[chosen], labels, transform, has_random_transform=data.has_random_transform)
         super().__init__(base.name, train, base.test, batch_size=32, lr=0.05)
         self.validation = ArrayDataset(data.inputs[kept], data.targets[kept], base.test.transform)
         self.noisy_test = ArrayDataset(base.test.inputs, self.disturbed(base.test.targets, 2), base.test.transform)
@@ -147,11 +147,11 @@ def train(task: Problem, setting: Setting, seed: int) -> Found:
         task, method, workers=WORKERS, seed=seed, max_steps=steps, local_steps=period, overlap_steps=0
     )
     model = task.make_model(0)
-    view = ModelView(model)
-    size = view.layout.dimension
+    view = FlatModel(model)
+    size = view.layout.num_parameters
     mean = np.mean(np.stack(result.vectors, dtype=np.float64), axis=0).astype(np.float32)
-    view.load_vector(mean[:size])
-    view.load_statistics(mean[size:])
+    view.load_parameters(mean[:size])
+    view.load_buffers(mean[size:])
     training_loss, training_accuracy = task.accuracy_on(model, task.train)
     _, validation = task.accuracy_on(model, task.validation)
     _, noisy = task.accuracy_on(model, task.noisy_test)
@@ -179,18 +179,18 @@ def valley(task: Problem, model: nn.Module, places: list[Vector]) -> float | Non
 def onward(task: Problem, place: Vector, worker: int, seed: int) -> Vector:
     """Where the steps until the next average take a worker."""
     model = task.make_model(0)
-    view = ModelView(model)
-    size = view.layout.dimension
-    view.load_vector(place[:size])
-    view.load_statistics(place[size:])
+    view = FlatModel(model)
+    size = view.layout.num_parameters
+    view.load_parameters(place[:size])
+    view.load_buffers(place[size:])
     optimizer = task.make_optimizer(model)
     share = partition(task.train.targets.numpy(), "iid", WORKERS, worker, seed)
-    batches = Batches(task.train, share, task.batch_size, seed=seed, slot=worker, incarnation=1)
+    batches = BatchIterator(task.train, share, task.batch_size, seed=seed, slot=worker, incarnation=1)
     for _ in range(PERIOD):
         optimizer.zero_grad()
         task.loss(model, next(batches)).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-    return view.vector().copy()
+    return view.read_parameters().copy()
 
 
 def tell(name: str, seed: int, setting: Setting, found: Found) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from torch.nn.utils import parameters_to_vector
 
 from benchmarks import _bench, _simulated
 from loscar.tasks.base import ArrayDataset
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.selection.selectors import SelectionKind, select
 
@@ -126,7 +126,7 @@ class Adult:
         self.data, self.start, self.lr = data, first, setting.lr
         workers = len(setting.step_times)
         shares = [partition(data.targets.numpy(), setting.data, workers, slot, seed) for slot in range(workers)]
-        self.batches = [Batches(data, share, BATCH, seed=seed, slot=slot) for slot, share in enumerate(shares)]
+        self.batches = [BatchIterator(data, share, BATCH, seed=seed, slot=slot) for slot, share in enumerate(shares)]
 
     def train(self, model: Tensor, worker: int, steps: int) -> None:
         for inputs, targets in islice(self.batches[worker], steps):

@@ -19,7 +19,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from benchmarks import _bench, _simulated
 from benchmarks.papers.paper import BATCH, HEADINGS, MERGES, Setting, rows_of, run
 from loscar.tasks.cifar10 import Cifar10
-from loscar.tasks.partition import Batches
+from loscar.tasks.partition import BatchIterator
 
 SETTINGS = [
     Setting(4, 6, {("accuracy", 24): (None, None, None)}, density=0.25, rounds=24),
@@ -45,7 +45,7 @@ class Images:
         self.task, self.model = task, task.make_model(seed)
         self.start = parameters_to_vector(self.model.parameters()).detach()
         everything = np.arange(len(task.train))
-        self.batches = [Batches(task.train, everything, BATCH, seed=seed, slot=slot) for slot in range(workers)]
+        self.batches = [BatchIterator(task.train, everything, BATCH, seed=seed, slot=slot) for slot in range(workers)]
 
     def train(self, model: Tensor, worker: int, steps: int) -> None:
         vector_to_parameters(model, self.model.parameters())  # as views, so that the optimizer changes `model` itself

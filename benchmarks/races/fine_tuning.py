@@ -103,7 +103,7 @@ def train(lane: Lane) -> dict[str, Any]:
 
     def keep() -> None:
         if lane.number == 0:
-            with session.consensus() if session else contextlib.nullcontext():
+            with session.global_model() if session else contextlib.nullcontext():
                 np.save(folder / f"{lane.out}-{len(times)}.npy", nn.utils.parameters_to_vector(trained(model)).detach())
             times.append(time.monotonic() - started)
 

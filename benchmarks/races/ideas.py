@@ -26,7 +26,7 @@ from benchmarks import _bench
 from benchmarks.races._racer import BATCH, CONTEXT, LEAST_RATE, SYMBOLS, WARM_UP, loss_of, split, windows_of
 from benchmarks.races.gain import WINDOWS, symbols
 from loscar.tasks.models import Gpt
-from loscar_core.compression.dtypes import ValueType, decode_into, encode, payload_size
+from loscar_core.compression.dtypes import WireDtype, decode_into, encode, payload_size
 
 SECONDS, STEP_S, WORKERS = 150.0, 0.2, 4
 
@@ -57,7 +57,7 @@ class Way:
     share: float = 1 / 4
     parts: int = 4
     flights: int = 1
-    values: ValueType = ValueType.INT4
+    values: WireDtype = WireDtype.INT4
     lr: float = 4e-3
     every: int = 0
     at_boundary: bool = False
@@ -87,7 +87,7 @@ WAYS = {
     "200 ms: a quarter a round": replace(BASE, round_trip_s=FAR_S),
     "200 ms: four rounds of a sixteenth at a time": replace(SMALL, flights=4, round_trip_s=FAR_S),
     "2 Mbit/s: a quarter a round": THIN,
-    "2 Mbit/s: int2": replace(THIN, values=ValueType.INT2),
+    "2 Mbit/s: int2": replace(THIN, values=WireDtype.INT2),
     "2 Mbit/s: κ = 0.5": replace(THIN, damping=0.5),
     "2 Mbit/s: outer rate 1, momentum 0.3": replace(THIN, outer=(1.0, 0.3)),
     "2 Mbit/s: outer rate 0.7, momentum 0.9": replace(THIN, outer=DILOCO),
@@ -103,7 +103,7 @@ def new_model() -> Gpt:
     return Gpt(SYMBOLS, context=CONTEXT, width=64, layers=2, heads=2)
 
 
-def coded(values: Tensor, kind: ValueType) -> Tensor:
+def coded(values: Tensor, kind: WireDtype) -> Tensor:
     """What arrives of float32 values."""
     out = torch.empty_like(values)
     decode_into(encode(values.numpy(), kind), kind, out.numpy())

@@ -48,11 +48,11 @@ from loscar.tasks import Task
 from loscar.tasks.base import Batch, Evaluation
 from loscar.tasks.charlm import CharLm, WindowDataset
 from loscar.tasks.models import Gpt
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.methods import LoscarSgd
 from loscar_netem.link_spec import LinkSpec, parse_links
-from loscar_proto.system.memory import keep_freed_memory
+from loscar_proto.system.memory import tune_malloc_for_training
 
 SIZES = {
     "small": {"vocabulary": 1024, "context": 64, "width": 128, "layers": 2, "heads": 4},
@@ -88,7 +88,7 @@ class NarrowWindows(WindowDataset):
 class Text(CharLm):
     """Predict the next token. The folder has the text and the settings, and gets each worker's peak memory."""
 
-    evaluation_chunk = 4
+    eval_batch_size = 4
 
     def __init__(self, data_dir: Path) -> None:
         self._folder = data_dir
@@ -177,14 +177,14 @@ def without_network(
     """Train in this process. The workers take turns; after `every` steps their progress is averaged, and all take a
     Nesterov step with it, of this rate and momentum. With (1, 0) they continue from the average."""
     torch.set_num_threads(1)
-    keep_freed_memory()  # as workers do
+    tune_malloc_for_training()  # as workers do
     task = Text(folder)
     task.configure(lr=lr, batch_size=batch)
     models = [task.make_model(0).to(task.device) for _ in range(workers)]
     trainers = []
     for slot, model in enumerate(models):
         share = partition(task.labels(), "iid", workers, slot, 0)
-        trainers.append(Trainer(task, model, LoscarSgd(), Batches(task.train, share, batch, seed=0, slot=slot)))
+        trainers.append(Trainer(task, model, LoscarSgd(), BatchIterator(task.train, share, batch, seed=0, slot=slot)))
 
     def values(model: nn.Module) -> Tensor:
         return nn.utils.parameters_to_vector(model.parameters()).detach()

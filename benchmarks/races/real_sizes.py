@@ -38,8 +38,8 @@ from benchmarks.races._racer import new_model
 from benchmarks.races.gain import reached_s
 from benchmarks.races.virtual_race import EVALUATED, Characters, Curve, simulated, steps_of
 from loscar._runner.trainer import Trainer
-from loscar.tasks.partition import Batches, partition
-from loscar_core.compression.dtypes import ValueType, decode_into, encode
+from loscar.tasks.partition import BatchIterator, partition
+from loscar_core.compression.dtypes import WireDtype, decode_into, encode
 from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.sizes import Sizes
@@ -74,7 +74,10 @@ PICTURE = _bench.PICTURES / "real-sizes.png"
 
 def sizes_of(weight: float) -> Sizes:
     """The protocol's limits of size, as the large model would meet them."""
-    usual, names = Sizes(), ("part", "least_part", "explicit_part", "partial_catch_up", "large")
+    usual, names = (
+        Sizes(),
+        ("max_bucket_size", "min_bucket_size", "top_k_bucket_size", "max_partial_catch_up", "large_model_size"),
+    )
     return Sizes(**{name: max(256, int(getattr(usual, name) / weight)) for name in names})
 
 
@@ -82,12 +85,12 @@ def product(options: argparse.Namespace, aggregation: Aggregation, machines: int
     """One run of LOSCAR, or of one machine."""
     weight = options.params / sum(p.numel() for p in new_model().parameters())
     seconds, steps_s = options.steps * STEP_S, steps_of(machines, STEP_S, SLOW)
-    config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, evaluate_every=options.eval_every)
+    config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, eval_every=options.eval_every)
     limits = ServerLimits(machines, worker_timeout_s=1e9, round_timeout_s=1e9, sizes=sizes_of(weight))
     large = {"limits": limits, "max_virtual_s": 1e9, "value_weight": weight}
     result, curve = simulated(config, options.lr, steps_s, parse_links(options.link, machines), **large)
     assert result.tuning is not None
-    every = result.tuning.length * seconds / max(1, result.rounds) / STEP_S
+    every = result.tuning.sweep_length * seconds / max(1, result.rounds) / STEP_S
     return {"curve": curve, "every": round(every, 1)}
 
 
@@ -108,7 +111,7 @@ class Rival:
             values = nn.utils.parameters_to_vector(model.parameters()).detach()
             nn.utils.vector_to_parameters(values, model.parameters())  # views of it
             share = partition(labels, "iid", machines, slot, seed)
-            batches = Batches(self._task.train, share, self._task.batch_size, seed=seed, slot=slot)
+            batches = BatchIterator(self._task.train, share, self._task.batch_size, seed=seed, slot=slot)
             self._trainers.append(Trainer(self._task, model, method, batches))
             self._values.append(values)
         self._common = self._values[0].clone()
@@ -137,7 +140,7 @@ class Rival:
         if not self._streaming:
             return values
         out = torch.empty_like(values)
-        decode_into(encode(values.numpy(), ValueType.INT4), ValueType.INT4, out.numpy())
+        decode_into(encode(values.numpy(), WireDtype.INT4), WireDtype.INT4, out.numpy())
         return out
 
     def run(self) -> dict[str, Any]:

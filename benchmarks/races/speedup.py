@@ -49,7 +49,7 @@ from benchmarks.races.virtual_race import Characters
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.cifar10 import Cifar10
 from loscar.tasks.models import ResNet
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_lab.report import plots
@@ -116,7 +116,7 @@ class Lora(Task):
 
     MODEL = "distilbert/distilgpt2"
     CONTEXT = 32
-    evaluation_chunk = 16
+    eval_batch_size = 16
 
     def __init__(self, _: Path | None) -> None:
         from transformers import AutoTokenizer
@@ -198,7 +198,7 @@ def train_synchronously(
     shares = [partition(task.labels(), "iid", count, slot, seed) for slot in range(count)]
     if shared_data:
         shares = [partition(task.labels(), "iid", 1, 0, seed)] * count
-    loaders = [Batches(task.train, shares[slot], task.batch_size, seed=seed, slot=slot) for slot in range(count)]
+    loaders = [BatchIterator(task.train, shares[slot], task.batch_size, seed=seed, slot=slot) for slot in range(count)]
     for step in range(steps):
         finishing = [i for i, speed in enumerate(fleet.speeds) if int((step + 1) * speed) > int(step * speed)]
         batches = [next(loaders[i]) for i in finishing if fleet.is_working(i, step / steps)]

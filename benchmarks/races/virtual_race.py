@@ -107,7 +107,7 @@ def simulated(
 def race(options: argparse.Namespace, workers: int, seed: int) -> dict[str, Any]:
     """The figures of one run, all with the same learning rate."""
     torch.set_num_threads(1)
-    config = RunConfig(seed=seed, duration_s=options.seconds, evaluate_every=EVALUATED)
+    config = RunConfig(seed=seed, duration_s=options.seconds, eval_every=EVALUATED)
     links = parse_links(options.link, options.workers)[:workers]
     result, curve = simulated(config, options.lr, steps_of(workers, options.step_s, options.slow), links)
     return {

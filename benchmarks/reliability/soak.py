@@ -40,10 +40,10 @@ from benchmarks import _bench
 from benchmarks.reliability._soak_echo import Echo
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.errors import LoscarError
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.worker.effects import Averaged, RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
 
 MEMORY = 0.05
@@ -58,7 +58,7 @@ AWAY_S = 1.0
 REFERENCE_EVERY = 40
 TENTHS = 10
 PERCENTILES = (50, 95, 99)
-LAYOUT = Layout((Segment("w", (DIMENSION,), "float32"),))
+LAYOUT = Layout((TensorSpec("w", (DIMENSION,), "float32"),))
 NOTHING = np.empty(0, np.float32)
 
 
@@ -108,7 +108,7 @@ class Worker:
     def _report(self) -> WorkerReport:
         """The figures of a worker that takes steps all the time."""
         assert self._engine is not None
-        seconds, ledger = time.perf_counter() - self._began, self._engine.ledger
+        seconds, ledger = time.perf_counter() - self._began, self._engine.contribution_log
         return WorkerReport(int(seconds / STEP_S), None, 0.0, seconds, ledger.sent, ledger.included, ledger.deferred)
 
     async def _go(self, running: asyncio.Task[None]) -> None:
@@ -141,12 +141,12 @@ class Worker:
         assert self._engine is not None
         assert self._connection is not None
         match effect:
-            case RoundOpen():
+            case RoundOpened():
                 if not effect.contributed:
-                    pause_s = effect.pause_s if effect.plan.kind.ordinary else 0.0
+                    pause_s = effect.pause_s if effect.plan.kind.is_regular else 0.0
                     self._pausing = asyncio.get_running_loop().call_later(pause_s, self._answer, effect)
-            case Averaged(plan=plan):
-                if plan.kind.aside:
+            case AggregateUpdate(plan=plan):
+                if plan.kind.is_async:
                     self._soak.aside += 1
                 elif plan.round == self._sent[0]:
                     self._soak.note(plan.round, time.perf_counter() - self._sent[1])
@@ -159,18 +159,18 @@ class Worker:
             case _:
                 pass
 
-    def _answer(self, opened: RoundOpen) -> None:
+    def _answer(self, opened: RoundOpened) -> None:
         if not self._soak.held(self, opened):
             self.contribute(opened)
 
-    def contribute(self, opened: RoundOpen) -> None:
+    def contribute(self, opened: RoundOpened) -> None:
         """A small step on the open round's coordinates, if it is still open."""
         engine, plan = self._engine, opened.plan
         if engine is None or self._connection is None:
             return
         size = opened.indices.size
         values = engine.anchor.gather(plan, opened.indices, 0, size) + self._noise[:size]
-        messages = engine.snapshot(opened, values, NOTHING, 1, 0)
+        messages = engine.make_contribution(opened, values, NOTHING, 1, 0)
         if messages:
             self._sent = plan.round, time.perf_counter()
             self._connection.send(messages)
@@ -193,7 +193,7 @@ class Soak:
         self.samples: list[tuple[int, float, int, float, int]] = []  # round, time, resident bytes, CPU s, present
         self._echo = Echo(WORKERS)
         self._began = 0.0
-        self._held: list[tuple[Worker, RoundOpen]] = []
+        self._held: list[tuple[Worker, RoundOpened]] = []
         self._held_round = 0
         self._releasing: asyncio.Task[None] | None = None
 
@@ -205,7 +205,7 @@ class Soak:
     def _tenth(self, now: float) -> int:
         return min(TENTHS - 1, int((now - self._began) * TENTHS / self.seconds))
 
-    def held(self, worker: Worker, opened: RoundOpen) -> bool:
+    def held(self, worker: Worker, opened: RoundOpened) -> bool:
         """Whether a contribution has to wait: every so many rounds the reference is measured before anybody sends."""
         round_ = opened.plan.round
         if opened.plan.kind is not RoundKind.TRAIN or round_ % REFERENCE_EVERY or round_ < self._held_round:

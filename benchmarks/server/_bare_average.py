@@ -22,7 +22,7 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_lab.loadtest.echo_baseline import serve_streams
-from loscar_proto.system.memory import keep_freed_memory
+from loscar_proto.system.memory import tune_malloc_for_training
 
 CLIENTS = 4
 PART = 1 << 18
@@ -32,7 +32,7 @@ class Side:
     """What the server and a client have in common: the consensus, in parts."""
 
     def __init__(self, coordinates: int, checks: bool) -> None:
-        keep_freed_memory()
+        tune_malloc_for_training()
         self._checks, self._digest = checks, 0
         self._consensus = np.split(np.ones(coordinates, np.float32), range(PART, coordinates, PART))
 

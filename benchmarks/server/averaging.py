@@ -29,7 +29,7 @@ import numpy as np
 
 from benchmarks import _bench
 from benchmarks.server import _torchft, goodput
-from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 
@@ -57,15 +57,15 @@ def floor_ms(case: tuple[str, float, str], coordinates: int, rounds: int) -> flo
     """Milliseconds of an echo of the same bytes, and of a gather and a scatter of the same coordinates."""
     selection, density, dtype = case
     kind, count = SelectionKind(selection), max(1, round(density * coordinates))
-    plan = RoundPlan(1, RoundKind.TRAIN, kind, count, ValueType(dtype))
-    where = plan.where(1, coordinates)
+    plan = RoundPlan(1, RoundKind.TRAIN, kind, count, WireDtype(dtype))
+    where = plan.indexer(1, coordinates)
     vector = np.zeros(coordinates, np.float32)
     times = []
     for _ in range(5):
         started = time.perf_counter()
         vector[where] = vector[where]
         times.append(time.perf_counter() - started)
-    size = payload_size(ValueType(dtype), count)
+    size = payload_size(WireDtype(dtype), count)
     return goodput.echo(-(-size // 4), rounds)["round_ms"] + 1e3 * statistics.median(times)
 
 

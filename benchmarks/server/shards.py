@@ -28,7 +28,7 @@ import psutil
 import uvloop
 
 from benchmarks import _bench
-from loscar_core.protocol.layout import Layout, Segment, Shard
+from loscar_core.protocol.layout import Layout, Shard, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.machine import WorkerEngine
@@ -68,7 +68,7 @@ class ShardWorker(SyntheticWorker):
 
     def __init__(self, test: ShardTest, name: str, whole: Layout, shard: Shard) -> None:
         super().__init__(test, 0)
-        layout = shard.layout(whole)
+        layout = shard.slice_layout(whole)
         self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NOTHING, shard=shard)
         self._engine.anchor = Anchor(test.zeros, NOTHING, digest=test.digest)
 
@@ -76,12 +76,12 @@ class ShardWorker(SyntheticWorker):
 async def client(number: int, addresses: list[str], pids: list[int], dimension: int, case: str, rounds: int) -> None:
     """One client; prints when its measured rounds began and ended, and what they took of the processors."""
     selection, density, _ = CASES[case]
-    whole = Layout((Segment("w", (dimension,), "float32"),), ())
+    whole = Layout((TensorSpec("w", (dimension,), "float32"),), ())
     servers = [psutil.Process(pid) for pid in pids]
     tests, running = [], []
     for index, address in enumerate(addresses):
         shard = Shard(index, len(addresses))
-        first, end = shard.span(dimension)
+        first, end = shard.coordinate_range(dimension)
         plan = LoadPlan(1, end - first, density, SelectionKind(selection), rounds, server=address, no_reference=True)
         tests.append(ShardTest(plan, servers))
         running.append(ShardWorker(tests[-1], f"client-{number}", whole, shard).live(address))

@@ -23,8 +23,8 @@ from torch import nn
 
 import loscar
 from benchmarks import _bench
-from loscar._attach.attach import Attached
-from loscar._torch.optimizer_hooks import after_steps, before_steps
+from loscar._attach.attach import AttachContext
+from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 
 TARGET = 1.05
 STEPS, TURNS = 100, 120
@@ -38,14 +38,14 @@ class Idle(torch.optim.Optimizer):
         pass
 
 
-def turn(way: str, run: Attached, optimizer: Idle) -> float:
+def turn(way: str, run: AttachContext, optimizer: Idle) -> float:
     """The training thread's processor time for one step, in microseconds."""
     session = run.session
     assert session is not None
     if way == ATTACHED:
-        before_steps.tell(run._before_step)
+        pre_step_hook.add_listener(run._before_step)
     if way == CALLS:
-        after_steps.leave(session._after_step)
+        post_step_hook.remove_listener(session._after_step)
         session._counted = None
     began = time.thread_time()
     for _ in range(STEPS):
@@ -54,9 +54,9 @@ def turn(way: str, run: Attached, optimizer: Idle) -> float:
             session.step()
     took = time.thread_time() - began
     if way == CALLS:
-        session.count_steps_of(optimizer)
+        session.register_optimizer(optimizer)
     if way == ATTACHED:
-        before_steps.leave(run._before_step)
+        pre_step_hook.remove_listener(run._before_step)
     return took / STEPS * 1e6
 
 
@@ -74,7 +74,7 @@ def main() -> int:
         try:
             with loscar.attach(json.loads(server.stdout.readline())["listening"]) as run:
                 optimizer.step()
-                before_steps.leave(run._before_step)
+                pre_step_hook.remove_listener(run._before_step)
                 turns = [{way: turn(way, run, optimizer) for way in WAYS} for _ in range(TURNS)]
                 assert run.session is not None
                 run.session.close()

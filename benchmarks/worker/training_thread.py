@@ -21,12 +21,12 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
-from loscar._sync.mailbox import ReadyUpdate
-from loscar._torch.flat_model import ModelView
-from loscar_core.compression.dtypes import ValueType
+from loscar._sync.mailbox import PreparedUpdate
+from loscar._torch.flat_model import FlatModel
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.effects import Settled
+from loscar_core.worker.effects import RoundResolved
 
 DENSITIES = (0.001, 0.01, 0.05, 0.1)
 KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM)
@@ -40,20 +40,20 @@ def seconds(what: Callable[[], None]) -> float:
     return time.thread_time() - started
 
 
-def measure(view: ModelView, kind: SelectionKind, density: float) -> dict[str, Any]:
-    dimension = view.layout.dimension
-    plan = RoundPlan(3, RoundKind.TRAIN, kind, round(dimension * density), ValueType.FLOAT32)
+def measure(view: FlatModel, kind: SelectionKind, density: float) -> dict[str, Any]:
+    dimension = view.layout.num_parameters
+    plan = RoundPlan(3, RoundKind.TRAIN, kind, round(dimension * density), WireDtype.FLOAT32)
     indices = plan.indices(1, dimension)
     selected, where = view.select(indices), torch.from_numpy(indices)
     storage, change = view.storages[0], torch.randn(indices.size)
-    update = ReadyUpdate(Settled(0), 0.0, selected, (change,))
+    update = PreparedUpdate(RoundResolved(0), 0.0, selected, (change,))
 
     def bare() -> None:
         values = storage.index_select(0, where)
         storage.index_copy_(0, where, values)
 
-    def ours() -> None:  # what `TrainingHalf` does, if it does not pause
-        view.change(selected, update.applied)
+    def ours() -> None:  # what `ModelSync` does, if it does not pause
+        view.update_values(selected, update.apply_to)
 
     bare(), ours()
     pairs = [(seconds(bare), seconds(ours)) for _ in range(TURNS)]
@@ -75,7 +75,7 @@ def main() -> int:
     torch.set_num_threads(1)
     module = nn.Module()
     module.register_parameter("w", nn.Parameter(torch.randn(int(arguments.params))))
-    view = ModelView(module)
+    view = FlatModel(module)
     cases = []
     for density in DENSITIES:
         for kind in KINDS:

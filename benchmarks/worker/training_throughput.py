@@ -107,14 +107,14 @@ def train(case: str, pairs: int, seconds: float) -> None:
     from torch import nn
 
     import loscar
-    from loscar._sync.event_loop import shared_loop
-    from loscar_proto.system.memory import keep_freed_memory
+    from loscar._sync.event_loop import get_shared_loop
+    from loscar_proto.system.memory import tune_malloc_for_training
 
-    keep_freed_memory()  # as with join(tune_allocator=True); the first segments are to be as quick as the later ones
+    tune_malloc_for_training()  # as with join(tune_allocator=True); the first segments are to be as quick as the later ones
     torch.set_num_threads(1)
     torch.manual_seed(0)
     on_cores(TRAINING_CORE, *beside)
-    shared_loop()  # whose thread stays on these cores
+    get_shared_loop()  # whose thread stays on these cores
     on_cores(TRAINING_CORE)
 
     model = make_model()
@@ -149,10 +149,10 @@ def train(case: str, pairs: int, seconds: float) -> None:
                 warm_end = time.perf_counter() + max(1.0, seconds / 5)
                 while time.perf_counter() < warm_end:
                     session.step(loss=step())
-                rounds, service, idle = len(merged), session.service_s, session.idle_s
+                rounds, service, idle = len(merged), session.overhead_s, session.idle_s
                 pair["with"] = segment(session)
                 pair["rounds_per_s"] = (len(merged) - rounds) / seconds
-                pair["overhead_fraction"] = (session.service_s - service) / seconds
+                pair["overhead_fraction"] = (session.overhead_s - service) / seconds
                 pair["idle_fraction"] = (session.idle_s - idle) / seconds
                 session.close()
         pair["after"] = segment()

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any
 
-from loscar._sync.log_handler import LogLines
+from loscar._sync.log_handler import TqdmLogHandler
 from loscar_core.errors import ConfigError, LoscarError
 
 FORMATS = ("auto", "text", "json")
@@ -83,7 +83,7 @@ def configure(level: str, style: str) -> None:
     global _json
     if style not in FORMATS:
         raise ConfigError(f"{VARIABLE}={style}: it must be one of {', '.join(FORMATS)}")
-    handler = LogLines()
+    handler = TqdmLogHandler()
     if style == "text" or (style == "auto" and sys.stderr.isatty()):
         handler.setFormatter(TextLines())
         logging.basicConfig(level=level.upper(), handlers=[handler])

@@ -25,7 +25,7 @@ from loscar_cli.completion import PrintCompletion
 from loscar_cli.interrupts import ended_at_once
 from loscar_cli.options import with_file
 from loscar_cli.stdio import drop_output, lenient, prepare_streams
-from loscar_core.errors import LoscarError, SystemRefusedError, all_errors
+from loscar_core.errors import LoscarError, ResourceError, all_errors
 
 log = logging.getLogger("loscar")
 
@@ -129,7 +129,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log.debug("refused here", exc_info=error)
         drop_output()
         where = f"{error.filename}: " if error.filename else ""
-        return _say(SystemRefusedError(f"{where}{error.strerror or error}"))
+        return _say(ResourceError(f"{where}{error.strerror or error}"))
 
 
 def _say(error: LoscarError) -> int:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from loscar_cli.log_format import FORMATS
 from loscar_core.errors import ConfigError
-from loscar_core.options import Option, options_of
+from loscar_core.options import Option, iter_options
 from loscar_core.units import read_count, read_duration, read_size, write_count, write_duration
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ def given(option: str, text: str | None) -> str | None:
 
 def add(group: Group, kind: type, *names: str, without: Collection[str] = ()) -> None:
     """Declare a dataclass's options, or only those in `names`. Options without a help text are hidden."""
-    for name, field, about in options_of(kind):
+    for name, field, about in iter_options(kind):
         if name in without or (names and name not in names):
             continue
         flag, text, types = f"--{name.replace('_', '-')}", about.help or argparse.SUPPRESS, _types(kind)[field.name]
@@ -143,14 +143,14 @@ def add(group: Group, kind: type, *names: str, without: Collection[str] = ()) ->
             group.add_argument(flag, action="store_true", help=text)
             continue
         if types == (bool, str):  # a flag that may have a value
-            group.add_argument(flag, nargs="?", const=True, default=False, metavar=about.value, help=text)
+            group.add_argument(flag, nargs="?", const=True, default=False, metavar=about.metavar, help=text)
             continue
-        default = "auto" if about.auto and str not in types else _shown(field.name, field.default)
+        default = "auto" if about.allows_auto and str not in types else _shown(field.name, field.default)
         shown = None if default is None else Default(default)
         if types == (Path,):
-            group.add_argument(flag, metavar=about.value, default=shown, help=text, type=Path)
+            group.add_argument(flag, metavar=about.metavar, default=shown, help=text, type=Path)
         else:
-            group.add_argument(flag, metavar=about.value, default=shown, help=text)
+            group.add_argument(flag, metavar=about.metavar, default=shown, help=text)
 
 
 def read(kind: type, args: Namespace, *names: str) -> dict[str, Any]:
@@ -160,7 +160,7 @@ def read(kind: type, args: Namespace, *names: str) -> dict[str, Any]:
         ConfigError: a value cannot be read, or is outside its option's bounds.
     """
     values = {}
-    for name, field, about in options_of(kind):
+    for name, field, about in iter_options(kind):
         if names and name not in names:
             continue
         text, values[field.name] = getattr(args, name, None), field.default
@@ -174,9 +174,9 @@ def _value(flag: str, field: str, about: Option, types: tuple[Any, ...], text: A
     if not isinstance(text, str):  # a path or a flag
         return text
     text = str(text)  # drops the subclass `Default`, which some libraries do not accept as a string
-    if about.auto and text == "auto":
+    if about.allows_auto and text == "auto":
         return text if str in types else None
-    if about.auto and int in types:
+    if about.allows_auto and int in types:
         return steps_or_auto(flag, text)
     if about.parse is not None:
         try:
@@ -184,14 +184,14 @@ def _value(flag: str, field: str, about: Option, types: tuple[Any, ...], text: A
         except ConfigError as error:
             raise ConfigError(f"{flag}: {error}") from None
     if types == (int,):
-        least, most = int(about.least or 0), _LARGEST if about.most is None else int(about.most)
+        least, most = int(about.minimum or 0), _LARGEST if about.maximum is None else int(about.maximum)
         return whole(flag, text, least, most, in_bytes=field.endswith("_bytes"))
     if types == (float,):
         if field.endswith("_s"):
-            return seconds(flag, text, positive=about.above == 0)
+            return seconds(flag, text, positive=about.exclusive_minimum == 0)
         value = number(flag, text)
-        if about.least is not None and value < about.least:
-            raise ConfigError(f"{flag} {text!r} is below {about.least:g}")
+        if about.minimum is not None and value < about.minimum:
+            raise ConfigError(f"{flag} {text!r} is below {about.minimum:g}")
         if not about.allows(value):
             raise ConfigError(f"{flag} {text} is outside {about.bounds}")
         return value
@@ -218,14 +218,14 @@ def _shown(field: str, value: Any) -> str | None:
 
 def chosen(kind: type, args: Namespace) -> dict[str, Any]:
     """The texts of a dataclass's options that the user has given; a method may change the defaults of the others."""
-    found = {name: getattr(args, name, None) for name, _, _ in options_of(kind)}
+    found = {name: getattr(args, name, None) for name, _, _ in iter_options(kind)}
     return {name: text for name, text in found.items() if text is not None and not isinstance(text, Default)}
 
 
 def written(config: Any) -> dict[str, Any]:
     """A dataclass's options for a configuration file, without those that have their default values."""
     found = {}
-    for name, field, _ in options_of(config):
+    for name, field, _ in iter_options(config):
         value = getattr(config, field.name)
         if value != field.default:
             value = value.value if isinstance(value, Enum) else value
@@ -377,19 +377,19 @@ def target_loss(args: Namespace) -> float | None:
 
 def run_config(args: Namespace) -> RunConfig:
     """The run's configuration, adapted to its method. Raises ConfigError for a wrong value."""
-    from loscar_core.methods import settle
+    from loscar_core.methods import apply_method_config
     from loscar_core.protocol.config import RunConfig
     from loscar_proto.system.plugins import load_method
 
     values = read(RunConfig, args)
     method, shard = load_method(values["method"]), values["shard"]
-    values |= {"method": method.text(), "seed": shard.seed(values["seed"])}
-    given = {field.name for name, field, _ in options_of(RunConfig) if name in chosen(RunConfig, args)}
+    values |= {"method": method.to_spec(), "seed": shard.derive_seed(values["seed"])}
+    given = {field.name for name, field, _ in iter_options(RunConfig) if name in chosen(RunConfig, args)}
     if values["coordinates"] is not None:
         given.add("density")
     # Only shard 0 knows when the run ends, which suffices for methods that need to know it.
     ending = {"rounds": 1} if shard.index else {}
-    return RunConfig(**{**settle(method, {**values, **ending}, given), "rounds": values["rounds"]})
+    return RunConfig(**{**apply_method_config(method, {**values, **ending}, given), "rounds": values["rounds"]})
 
 
 def member(kind: type[E], option: str, text: str) -> E:
@@ -411,7 +411,7 @@ def server_limits(args: Namespace) -> ServerLimits:
     return ServerLimits(
         **values,
         heartbeat_s=min(2.0, values["worker_timeout_s"] / 4),
-        consolidation_share=CONSOLIDATION_SHARE if getattr(args, "checkpoint_dir", None) is not None else 0.0,
+        full_sync_fraction=CONSOLIDATION_SHARE if getattr(args, "checkpoint_dir", None) is not None else 0.0,
     )
 
 

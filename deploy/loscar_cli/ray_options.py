@@ -24,8 +24,8 @@ class RayOptions:
     worker_resources: str = option("cpus=1", "what each worker takes: cpus=1,gpus=0.5,NAME=1; ; separates", "LIST")
     server_resources: str = option(f"cpus=0,{HEAD}=0.001", "what the server takes; by default the head node", "LIST")
     working_dir: Path | None = option(None, "a folder with the task's code, for all nodes", "DIR")
-    restarts: int = option(3, "restarts of a lost process by Ray", "N", least=0)
-    placement_timeout_s: float = option(60.0, "longest wait for nodes with room", "TIME", above=0)
+    restarts: int = option(3, "restarts of a lost process by Ray", "N", minimum=0)
+    placement_timeout_s: float = option(60.0, "longest wait for nodes with room", "TIME", exclusive_minimum=0)
 
 
 def ray_options(args: Namespace) -> RayOptions | None:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from safetensors.numpy import load_file
 from torch import nn
 
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import Task
 from loscar_cli.extras import require
 from loscar_cli.run_dir.saved_model import load_model
@@ -63,7 +63,7 @@ class Landscape:
     def __init__(self, task: Task, model: nn.Module, places: Sequence[Vector]) -> None:
         self._task = task
         self._model = model
-        self._view = ModelView(model)
+        self._view = FlatModel(model)
         self.places = list(places)
         self.average: Vector = np.mean(np.stack(self.places, dtype=np.float64), axis=0).astype(np.float32)
 
@@ -83,7 +83,7 @@ class Landscape:
         if not workers:
             raise DataMissingError("the run folder has no workers' models").with_hint("run with --keep-models")
         model = task.make_model(0)
-        names = [segment.name for segment in ModelView(model).layout.parameters]
+        names = [segment.name for segment in FlatModel(model).layout.parameters]
         load_model(path, model)
         places = []
         for worker in workers:
@@ -97,12 +97,12 @@ class Landscape:
     def loss(self, place: Vector) -> float:
         """The mean training loss at some parameters, without penalties; infinite if it is NaN."""
         task, model = self._task, self._model
-        self._view.load_vector(place)
+        self._view.load_parameters(place)
         model.eval()
         total, count = 0.0, 0
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)  # the same random augmentation for every call
-            for inputs, targets in task.train.chunks(task.evaluation_chunk):
+            for inputs, targets in task.train.iter_batches(task.eval_batch_size):
                 total += float(task.criterion(model(inputs), targets)) * targets.numel()
                 count += targets.numel()
         return total / count if np.isfinite(total) else float("inf")

@@ -13,7 +13,7 @@ class Crc32(Protocol):
     def __call__(self, data: bytes | memoryview, value: int = ..., /) -> int: ...
 
 
-def fastest() -> Crc32:
+def load_crc32() -> Crc32:
     """isal's function if it is installed, else zlib's."""
     try:
         from isal import isal_zlib
@@ -23,4 +23,4 @@ def fastest() -> Crc32:
     return found
 
 
-crc32 = fastest()
+crc32 = load_crc32()

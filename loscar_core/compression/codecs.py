@@ -7,16 +7,16 @@ from typing import Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import MalformedError, NonFiniteError
+from loscar_core.errors import MalformedMessageError, NonFiniteError
 
 Floats = NDArray[np.float32]
 Payload = bytes | memoryview
 """Encoded values; a view if no copy is needed."""
 
-RUN: Final = 512
+QUANTIZATION_BLOCK_SIZE: Final = 512
 """Values can be cut at multiples of it into messages: no scale is for more."""
 
-TO_SEND: Final = "values to send"
+OUTGOING_VALUES_LABEL: Final = "values to send"
 """What errors call the values that a sender gives."""
 
 _SCALE_SIZE: Final = 4
@@ -36,7 +36,7 @@ _BFLOAT16_MAX: Final = np.float32(float.fromhex("0x1.fep+127"))
 _SMALLEST_NORMAL: Final = np.finfo(np.float32).smallest_normal
 
 
-def require_finite(values: NDArray[np.float32], what: str) -> None:
+def require_finite(values: NDArray[np.float32], label: str) -> None:
     """Raise NonFiniteError, naming `what` and the first bad position, if `values` holds NaN or infinity.
 
     `values`: 1-D float32. Usually one pass without temporary arrays: a sum that has met NaN or infinity never becomes
@@ -50,11 +50,11 @@ def require_finite(values: NDArray[np.float32], what: str) -> None:
     if bad.size:
         first = int(bad[0])
         raise NonFiniteError(
-            f"{what}: {bad.size} of {values.size} are not finite, the first is {values[first]} at {first}"
+            f"{label}: {bad.size} of {values.size} are not finite, the first is {values[first]} at {first}"
         )
 
 
-class Coding(Protocol):
+class Codec(Protocol):
     """One type's way to bytes and back.
 
     Attributes:
@@ -74,7 +74,7 @@ class Coding(Protocol):
 
         Raises:
             NonFiniteError: the values are not finite.
-            MalformedError: `encode` never writes this.
+            MalformedMessageError: `encode` never writes this.
         """
 
 
@@ -87,13 +87,13 @@ class _Single:
         return int(count * self.itemsize)
 
 
-class Float32(_Single):
+class Float32Codec(_Single):
     """IEEE 754 binary32: exact."""
 
     itemsize = 4.0
 
     def encode(self, values: Floats) -> bytes:
-        require_finite(values, TO_SEND)
+        require_finite(values, OUTGOING_VALUES_LABEL)
         return values.astype("<f4", copy=False).tobytes()
 
     def decode(self, payload: Payload, out: Floats) -> None:
@@ -101,13 +101,13 @@ class Float32(_Single):
         require_finite(out, "received values")
 
 
-class Float16(_Single):
+class Float16Codec(_Single):
     """IEEE 754 binary16, rounded to nearest, ties to even."""
 
     itemsize = 2.0
 
     def encode(self, values: Floats) -> bytes:
-        require_finite(values, TO_SEND)
+        require_finite(values, OUTGOING_VALUES_LABEL)
         return np.clip(values, -_FLOAT16_MAX, _FLOAT16_MAX).astype("<f2").tobytes()
 
     def decode(self, payload: Payload, out: Floats) -> None:
@@ -115,14 +115,14 @@ class Float16(_Single):
         require_finite(out, "received values")
 
 
-class BFloat16(_Single):
+class BFloat16Codec(_Single):
     """The upper half of a float32, rounded to nearest, ties to even."""
 
     itemsize = 2.0
 
     def encode(self, values: Floats) -> bytes:
         """Add 0x7FFF, plus 1 if the last kept bit is set, then cut."""
-        require_finite(values, TO_SEND)
+        require_finite(values, OUTGOING_VALUES_LABEL)
         bits = np.ascontiguousarray(values).view(np.uint32)
         halves = np.empty(bits.size, np.uint16)
         scratch = np.empty(min(_BLOCK, bits.size), np.uint32)
@@ -146,7 +146,7 @@ class BFloat16(_Single):
         require_finite(out, "received values")
 
 
-class Int8:
+class Int8Codec:
     """Runs of 512 values, of which the last may be short: a float32 scale, then a signed byte q for each value.
 
     A value is float32(q) * scale. The scale is the run's max|x| / 127, and q is in [-127, 127].
@@ -158,13 +158,13 @@ class Int8:
     """The largest float32 whose product with the limit is finite."""
 
     def size(self, count: int) -> int:
-        return count + _SCALE_SIZE * -(-count // RUN)
+        return count + _SCALE_SIZE * -(-count // QUANTIZATION_BLOCK_SIZE)
 
     def encode(self, values: Floats) -> bytes:
-        require_finite(values, TO_SEND)
-        full = values.size // RUN
-        cut = full * RUN
-        payload = self._quantised(values[:cut].reshape(full, RUN)).tobytes()
+        require_finite(values, OUTGOING_VALUES_LABEL)
+        full = values.size // QUANTIZATION_BLOCK_SIZE
+        cut = full * QUANTIZATION_BLOCK_SIZE
+        payload = self._quantised(values[:cut].reshape(full, QUANTIZATION_BLOCK_SIZE)).tobytes()
         if cut < values.size:
             payload += self._quantised(values[cut:].reshape(1, -1)).tobytes()
         return payload
@@ -194,9 +194,9 @@ class Int8:
 
     def decode(self, payload: Payload, out: Floats) -> None:
         raw = np.frombuffer(payload, dtype=np.uint8)
-        full, run = out.size // RUN, _SCALE_SIZE + RUN
-        cut = full * RUN
-        self._dequantise(raw[: full * run].reshape(full, run), out[:cut].reshape(full, RUN))
+        full, run = out.size // QUANTIZATION_BLOCK_SIZE, _SCALE_SIZE + QUANTIZATION_BLOCK_SIZE
+        cut = full * QUANTIZATION_BLOCK_SIZE
+        self._dequantise(raw[: full * run].reshape(full, run), out[:cut].reshape(full, QUANTIZATION_BLOCK_SIZE))
         if cut < out.size:
             self._dequantise(raw[full * run :].reshape(1, -1), out[cut:].reshape(1, -1))
 
@@ -206,12 +206,12 @@ class Int8:
         if not np.all(np.isfinite(scales)):
             raise NonFiniteError("received values: a scale is not finite")
         if np.any(np.signbit(scales)):
-            raise MalformedError("a scale is negative")
+            raise MalformedMessageError("a scale is negative")
         if scales.size and scales.max() > self._SCALE_MAX:
             raise NonFiniteError("received values: a scale is so large that its values overflow")
         integers = rows[:, _SCALE_SIZE:].view(np.int8)
         if integers.size and int(integers.min()) < -self._LIMIT:
-            raise MalformedError(f"an integer is below -{self._LIMIT:g}")
+            raise MalformedMessageError(f"an integer is below -{self._LIMIT:g}")
         np.multiply(integers, scales, out=out, dtype=np.float32)
 
 
@@ -285,12 +285,12 @@ class _Packed:
             if not np.isfinite(scales).all():
                 raise NonFiniteError("received values: a scale is not finite")
             if np.signbit(scales).any():
-                raise MalformedError("a scale is negative")
+                raise MalformedMessageError("a scale is negative")
             raise NonFiniteError("received values: a scale is so large that its values overflow")
         return scales[:, np.newaxis]
 
 
-class Int4(_Packed):
+class Int4Codec(_Packed):
     """Integers from -7 to 7, plus 8; the scale is max|x| / 7. The code 0, which no sender writes, is 0 too."""
 
     LEVELS = (0, *range(-7, 8))
@@ -300,14 +300,14 @@ class Int4(_Packed):
         # Magnitudes have the order of their bits, whose maximum is found in half the time.
         peaks = np.maximum.reduce(scratch.view(np.int32), axis=1).view(np.float32)
         if not np.maximum.reduce(peaks) < np.inf:
-            require_finite(shares.reshape(-1), TO_SEND)
+            require_finite(shares.reshape(-1), OUTGOING_VALUES_LABEL)
         np.maximum(peaks, _SMALLEST_PEAK, out=peaks)
         np.multiply(shares, (np.float32(7) / peaks)[:, np.newaxis], out=scratch)
         scratch += np.float32(8.5)  # cut to integers from 1 to 15
         return peaks / np.float32(7), scratch.astype(np.uint8)
 
 
-class Int2(_Packed):
+class Int2Codec(_Packed):
     """A sign and two magnitudes. The scale and the border between the magnitudes are next to the best ones for
     bell-shaped values (Lloyd and Max), and whatever the values are, what is left out is smaller than they were.
     """
@@ -320,7 +320,7 @@ class Int2(_Packed):
         scales *= np.float32(0.5625 / _SHARE)  # of the mean
         scales[-1] *= _SHARE / last
         if not np.maximum.reduce(scales) < _LARGE:
-            require_finite(shares.reshape(-1), TO_SEND)
+            require_finite(shares.reshape(-1), OUTGOING_VALUES_LABEL)
             np.minimum(scales, _LARGE, out=scales)
         large = np.greater(magnitudes, (scales * np.float32(2.25))[:, np.newaxis]).view(np.uint8)
         codes = np.less(shares, 0).view(np.uint8)

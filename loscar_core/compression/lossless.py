@@ -11,7 +11,7 @@ import zlib
 import numpy as np
 
 from loscar_core.compression.dtypes import Payload
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 
 _PLANES = 4
 
@@ -31,26 +31,26 @@ def pack(values: Payload) -> tuple[bytes, int]:
     return b"".join((highest, *(plane.tobytes() for plane in planes[1 : kept + 1]))), len(highest)
 
 
-def unpack(packed: Payload, deflated: int, most: int) -> bytes:
+def unpack(packed: Payload, deflated_size: int, max_values: int) -> bytes:
     """The values that `pack` had.
 
     Args:
-        deflated: length of the deflated part.
-        most: how many values there may be.
+        deflated_size: length of the deflated part.
+        max_values: how many values there may be.
 
     Raises:
-        MalformedError: it was not made by `pack`, or there are more values.
+        MalformedMessageError: it was not made by `pack`, or there are more values.
     """
     inflate = zlib.decompressobj(-zlib.MAX_WBITS)
     try:
-        highest = inflate.decompress(packed[:deflated], most + 1)
+        highest = inflate.decompress(packed[:deflated_size], max_values + 1)
     except zlib.error as error:
-        raise MalformedError(f"packed values: {error}") from None
-    count, rest = len(highest), len(packed) - deflated
-    if not inflate.eof or inflate.unused_data or not 0 < count <= most or rest % count or rest >= _PLANES * count:
-        raise MalformedError(f"{len(packed)} bytes of packed values, of which {deflated} make {count}")
+        raise MalformedMessageError(f"packed values: {error}") from None
+    count, rest = len(highest), len(packed) - deflated_size
+    if not inflate.eof or inflate.unused_data or not 0 < count <= max_values or rest % count or rest >= _PLANES * count:
+        raise MalformedMessageError(f"{len(packed)} bytes of packed values, of which {deflated_size} make {count}")
     planes = np.zeros((count, _PLANES), np.uint8)
     planes[:, -1] = np.frombuffer(highest, np.uint8)
     for i in range(rest // count):
-        planes[:, -2 - i] = np.frombuffer(packed, np.uint8, count, deflated + i * count)
+        planes[:, -2 - i] = np.frombuffer(packed, np.uint8, count, deflated_size + i * count)
     return planes.tobytes()

@@ -25,7 +25,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 
 MAX_SPAN: Final = 1 << 32
 _MAX_PARAMETER: Final = 31
@@ -38,15 +38,15 @@ _STEPS: Final = np.arange(_BLOCK + 8, dtype=np.int64)
 def encode_indices(indices: NDArray[np.int64], span: int) -> bytes:
     """The wire bytes of 1-D int64 `indices`, strictly increasing in [0, span).
 
-    Raises MalformedError for other indices, or a span outside [1, 2^32].
+    Raises MalformedMessageError for other indices, or a span outside [1, 2^32].
     """
     _check_span(span)
     if indices.ndim != 1 or indices.dtype != np.int64:
-        raise MalformedError(f"indices must be 1-D int64, not {indices.ndim}-D {indices.dtype.name}")
+        raise MalformedMessageError(f"indices must be 1-D int64, not {indices.ndim}-D {indices.dtype.name}")
     if not indices.size:
         return b""
     if int(indices[0]) < 0 or int(indices[-1]) >= span:
-        raise MalformedError(f"an index lies outside [0, {span})")
+        raise MalformedMessageError(f"an index lies outside [0, {span})")
     # Both ends are inside, so all others are, if the order increases.
     gaps = np.empty(indices.size, dtype=np.uint32)
     gaps[0] = indices[0]
@@ -54,7 +54,7 @@ def encode_indices(indices: NDArray[np.int64], span: int) -> bytes:
         stop = min(start + _BLOCK, indices.size)
         differences = indices[start:stop] - indices[start - 1 : stop - 1]
         if int(differences.min()) < 1:
-            raise MalformedError("indices are not strictly increasing")
+            raise MalformedMessageError("indices are not strictly increasing")
         np.subtract(differences, 1, out=gaps[start:stop], casting="unsafe")
     return _encode_gaps(gaps)
 
@@ -62,17 +62,17 @@ def encode_indices(indices: NDArray[np.int64], span: int) -> bytes:
 def decode_indices(payload: bytes | memoryview, count: int, span: int) -> NDArray[np.int64]:
     """The `count` indices of a payload: 1-D int64, strictly increasing in [0, span).
 
-    Raises MalformedError for a payload that `encode_indices` cannot have written: a wrong length, an index out of
+    Raises MalformedMessageError for a payload that `encode_indices` cannot have written: a wrong length, an index out of
     range or order, a parameter above 31, padding bits that are set; also for a negative count or a span outside
     [1, 2^32].
     """
     _check_span(span)
     raw = np.frombuffer(payload, dtype=np.uint8)
     if not 0 <= count <= span:
-        raise MalformedError(f"a count of indices in [0, {span}) cannot be {count}")
+        raise MalformedMessageError(f"a count of indices in [0, {span}) cannot be {count}")
     if count == 0:
         if raw.size:
-            raise MalformedError(f"{raw.size} bytes of indices where there are none")
+            raise MalformedMessageError(f"{raw.size} bytes of indices where there are none")
         return np.empty(0, dtype=np.int64)
     return _decode_gaps(raw, count, span)
 
@@ -142,16 +142,16 @@ def _best_parameter(gaps: NDArray[np.uint32]) -> int:
 def _decode_gaps(raw: NDArray[np.uint8], count: int, span: int) -> NDArray[np.int64]:
     parameter = int(raw[0]) if raw.size else -1
     if not 0 <= parameter <= _MAX_PARAMETER:
-        raise MalformedError("coded indices lack a valid parameter")
+        raise MalformedMessageError("coded indices lack a valid parameter")
     whole, planes, plane_size = parameter // 8, parameter % 8, -(-count // 8)
     unary_start = 1 + whole * count + planes * plane_size
     # The one bits, and a zero for each 2^r that the indices advance.
     most = -(-(count + ((span - 1) >> parameter)) // 8)
     fewest = plane_size
     if not unary_start + fewest <= raw.size <= unary_start + most:
-        raise MalformedError(f"{raw.size} bytes cannot hold {count} indices in [0, {span})")
+        raise MalformedMessageError(f"{raw.size} bytes cannot hold {count} indices in [0, {span})")
     if raw[-1] == 0:
-        raise MalformedError("coded indices end in an empty byte")
+        raise MalformedMessageError("coded indices end in an empty byte")
     indices = _decode_ends(raw[unary_start:], count)
     _check_padding(raw, count, 1 + whole * count, planes)
     # With ends[i] = q_0 + .. + q_i + i, the indices are the running sum of the gaps plus i: the quotients'
@@ -172,20 +172,20 @@ def _decode_gaps(raw: NDArray[np.uint8], count: int, span: int) -> NDArray[np.in
         else:
             block += start
     if int(indices[-1]) >= span:
-        raise MalformedError(f"index {int(indices[-1])} lies outside [0, {span})")
+        raise MalformedMessageError(f"index {int(indices[-1])} lies outside [0, {span})")
     return indices
 
 
 def _check_padding(raw: NDArray[np.uint8], count: int, start: int, planes: int) -> None:
-    """Raises MalformedError where one of the bit planes from `start` on has a bit set beyond the last element."""
+    """Raises MalformedMessageError where one of the bit planes from `start` on has a bit set beyond the last element."""
     size = -(-count // 8)
     for plane in range(1, planes + 1):
         if int(raw[start + plane * size - 1]) >> (8 - (8 * size - count)):
-            raise MalformedError("padding bits of coded indices are set")
+            raise MalformedMessageError("padding bits of coded indices are set")
 
 
 def _decode_ends(field: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
-    """Where the `count` one bits of the last field are. Raises MalformedError for another number of them."""
+    """Where the `count` one bits of the last field are. Raises MalformedMessageError for another number of them."""
     ends = np.empty(count, dtype=np.int64)
     found = 0
     for start in range(0, field.size, _BLOCK // 4):
@@ -195,7 +195,7 @@ def _decode_ends(field: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
             np.add(here, 8 * start, out=ends[found : found + here.size])
         found += here.size
     if found != count:
-        raise MalformedError(f"coded indices hold {found} of {count} indices")
+        raise MalformedMessageError(f"coded indices hold {found} of {count} indices")
     return ends
 
 
@@ -225,4 +225,4 @@ def _remainders(raw: NDArray[np.uint8], count: int, start: int, size: int, param
 
 def _check_span(span: int) -> None:
     if not 1 <= span <= MAX_SPAN:
-        raise MalformedError(f"a span of indices must be in [1, 2^32], not {span}")
+        raise MalformedMessageError(f"a span of indices must be in [1, 2^32], not {span}")

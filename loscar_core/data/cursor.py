@@ -6,39 +6,47 @@ import random
 from collections import deque
 from dataclasses import replace
 
-from loscar_core.data.ranges import MAX_REPORTED_RANGES, MOST_RANGES, MOST_WANTED, DataShare, Range, joined, without
+from loscar_core.data.ranges import (
+    MAX_ASSIGNED_RANGES,
+    MAX_REPORTED_RANGES,
+    MAX_REQUESTED_SAMPLES,
+    DataAssignment,
+    SampleRange,
+    merge_ranges,
+    subtract_ranges,
+)
 
-FIRST = 8
+INITIAL_PREFETCH_BATCHES = 8
 """How many batches a worker asks for at first."""
 
 _CHANCE = random.Random()
 """A generator of its own: the training loop's numbers must not depend on the link."""
 
 
-class Share:
+class DataCursor:
     """One data set of one worker. Its methods must not be called by two threads at a time.
 
     Args:
-        told: the data set.
-        size: of a batch, in samples.
+        spec: the data set.
+        batch_size: of a batch, in samples.
 
     Attributes:
         epoch: of the present pass; -1 before the first.
-        passes: how many have begun.
+        num_passes: how many have begun.
     """
 
-    def __init__(self, told: DataShare, size: int) -> None:
-        self.told = told
-        self.size = size
+    def __init__(self, spec: DataAssignment, batch_size: int) -> None:
+        self.spec = spec
+        self.batch_size = batch_size
         self.epoch = -1
-        self.passes = 0
-        self._stock: list[Range] = []
-        self._batches: deque[list[Range]] = deque()  # the loader has them, and they are not trained yet
+        self.num_passes = 0
+        self._stock: list[SampleRange] = []
+        self._batches: deque[list[SampleRange]] = deque()  # the loader has them, and they are not trained yet
         # The server reassigns whatever a report omits, so a trained range is kept until a reply confirms it.
-        self._unconfirmed: list[Range] = []
-        self._in_last_report: list[Range] = []
-        self._confirmed: list[Range] = []  # The latest ones are repeated for a restarted server.
-        self._target = (1 if told.units else FIRST) * size  # how much to have in stock
+        self._unconfirmed: list[SampleRange] = []
+        self._in_last_report: list[SampleRange] = []
+        self._confirmed: list[SampleRange] = []  # The latest ones are repeated for a restarted server.
+        self._target = (1 if spec.is_itemized else INITIAL_PREFETCH_BATCHES) * batch_size  # how much to have in stock
         self._hurried = False  # it was asked for more between two heartbeats
         self._over = True  # the pass: the loader has all of it
         self._across = False  # the pass goes on across epochs
@@ -51,30 +59,32 @@ class Share:
 
     # --- the loader -----------------------------------------------------------------------------------------
 
-    def begin(self, *, across: bool = False, others: int = 0, size: int | None = None) -> int:
+    def begin_pass(
+        self, *, across_epochs: bool = False, external_batches: int = 0, batch_size: int | None = None
+    ) -> int:
         """A new pass; returns its number. What the loader was given in the last one and is not trained comes again.
 
         Args:
-            across: the pass goes on across epochs, with full batches only, until `end`.
-            others: how many batches the loader has from elsewhere, which are trained first.
-            size: batch size from this pass on; None keeps the current one.
+            across_epochs: the pass goes on across epochs, with full batches only, until `end`.
+            external_batches: how many batches the loader has from elsewhere, which are trained first.
+            batch_size: batch size from this pass on; None keeps the current one.
         """
-        if size is not None and size != self.size:
-            self.size = size
-            self._target = max(self._target, FIRST * size) if self._target else 0
+        if batch_size is not None and batch_size != self.batch_size:
+            self.batch_size = batch_size
+            self._target = max(self._target, INITIAL_PREFETCH_BATCHES * batch_size) if self._target else 0
         self._stock = [*(numbers for batch in self._batches for numbers in batch), *self._stock]
-        self._batches = deque([] for _ in range(others))
-        self._begins, self._read, self._across = True, 0, across
-        self.passes += 1
-        return self.passes
+        self._batches = deque([] for _ in range(external_batches))
+        self._begins, self._read, self._across = True, 0, across_epochs
+        self.num_passes += 1
+        return self.num_passes
 
-    def take(self) -> list[Range] | None:
+    def next_batch(self) -> list[SampleRange] | None:
         """The numbers of the next batch, each range of one epoch. None if there are none in stock; empty if the next
         ones are of a later epoch, so that the pass is over."""
         if not self._stock:
             return None
-        length, left = self.told.length, self.size
-        batch: list[Range] = []
+        length, left = self.spec.length, self.batch_size
+        batch: list[SampleRange] = []
         next_epoch = self._stock[0][0] // length
         if self._begins and not self._read and (self._over or next_epoch > self.epoch):
             self.epoch = max(self.epoch + 1, next_epoch)
@@ -95,13 +105,13 @@ class Share:
         self._over = not batch
         return batch
 
-    def end(self) -> None:
+    def end_pass(self) -> None:
         """The loader has all of this pass."""
         self._over = True
 
-    def choose(self) -> None:
+    def assign_offline(self) -> None:
         """Without a server, go on somewhere in the next epoch: others have most of this one, and perhaps no server."""
-        length, start = self.told.length, self._next
+        length, start = self.spec.length, self._next
         if not self._alone or start % length == 0:
             start = -(-max(start, self._below) // length) * length
             start = _CHANCE.randrange(start, start + length)
@@ -110,7 +120,7 @@ class Share:
 
     # --- training -------------------------------------------------------------------------------------------
 
-    def stepped(self) -> None:
+    def on_step(self) -> None:
         """An optimizer step was taken: its batches are trained, the oldest ones.
 
         A loader reads ahead, always equally far. So a step was made of as many batches as were read since the one
@@ -119,13 +129,13 @@ class Share:
         read, self._read = self._read, 0
         if read and not self._begins:
             self._a_step = read
-        self.trained(self._a_step if read or self._over else 0)
+        self.mark_trained(self._a_step if read or self._over else 0)
         self._begins = False
 
-    def trained(self, batches: int) -> None:
+    def mark_trained(self, num_batches: int) -> None:
         """The oldest batches are trained."""
-        for _ in range(min(batches, len(self._batches))):
-            self._unconfirmed = joined([*self._unconfirmed, *self._batches.popleft()])
+        for _ in range(min(num_batches, len(self._batches))):
+            self._unconfirmed = merge_ranges([*self._unconfirmed, *self._batches.popleft()])
 
     # --- the server -----------------------------------------------------------------------------------------
 
@@ -133,45 +143,45 @@ class Share:
     def _in_stock(self) -> int:
         return sum(stop - start for start, stop in self._stock)
 
-    def is_short(self) -> bool:
+    def should_request_more(self) -> bool:
         """Whether to ask for more before the next heartbeat, so that nobody has to wait."""
         if self._hurried or 4 * self._in_stock >= self._target:
             return False
         self._hurried = True
         return True
 
-    def report(self) -> DataShare:
+    def make_report(self) -> DataAssignment:
         """What to tell the server. Until its answer is here, it must not be told anything else."""
-        held = joined([*self._stock, *(numbers for batch in self._batches for numbers in batch)])
-        self._in_last_report = self._unconfirmed[: MAX_REPORTED_RANGES - MOST_RANGES]
+        held = merge_ranges([*self._stock, *(numbers for batch in self._batches for numbers in batch)])
+        self._in_last_report = self._unconfirmed[: MAX_REPORTED_RANGES - MAX_ASSIGNED_RANGES]
         # A further reply must still fit into the next report.
-        has_capacity = len(held) + len(self._unconfirmed) <= MAX_REPORTED_RANGES - 2 * MOST_RANGES
+        has_capacity = len(held) + len(self._unconfirmed) <= MAX_REPORTED_RANGES - 2 * MAX_ASSIGNED_RANGES
         return replace(
-            self.told,
-            below=self._below,
-            trained=tuple(joined([*self._confirmed, *self._in_last_report])),
-            held=tuple(held[:MAX_REPORTED_RANGES]),
-            wanted=max(0, self._target - self._in_stock) if has_capacity else 0,
+            self.spec,
+            low_watermark=self._below,
+            trained=tuple(merge_ranges([*self._confirmed, *self._in_last_report])),
+            assigned=tuple(held[:MAX_REPORTED_RANGES]),
+            requested=max(0, self._target - self._in_stock) if has_capacity else 0,
         )
 
-    def hear(self, answer: DataShare) -> None:
+    def on_reply(self, reply: DataAssignment) -> None:
         """The server's answer to the last report."""
-        self._below = max(self._below, answer.below)
-        confirmed = joined([*self._confirmed, *self._in_last_report])
-        self._confirmed = without(confirmed, [(0, self._below)])[-MOST_RANGES:]
-        self._unconfirmed = without(self._unconfirmed, [(0, self._below), *self._in_last_report])
+        self._below = max(self._below, reply.low_watermark)
+        confirmed = merge_ranges([*self._confirmed, *self._in_last_report])
+        self._confirmed = subtract_ranges(confirmed, [(0, self._below)])[-MAX_ASSIGNED_RANGES:]
+        self._unconfirmed = subtract_ranges(self._unconfirmed, [(0, self._below), *self._in_last_report])
         self._in_last_report = []
         if self._target:
-            self._stock += answer.held
-        if self._hurried and self.epoch >= 0 and not self.told.units:
-            self._target = min(2 * self._target, MOST_WANTED)  # until heartbeats are often enough
+            self._stock += reply.assigned
+        if self._hurried and self.epoch >= 0 and not self.spec.is_itemized:
+            self._target = min(2 * self._target, MAX_REQUESTED_SAMPLES)  # until heartbeats are often enough
         self._hurried = self._alone = False
 
-    def lost(self) -> None:
+    def on_reply_lost(self) -> None:
         """No answer comes any more."""
         self._hurried = False
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Nothing more will be trained."""
         self._stock, self._target = [], 0
         self._batches.clear()

@@ -10,35 +10,35 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from loscar_core.data.ranges import (
-    ENDLESS,
+    MAX_ASSIGNED_RANGES,
     MAX_REPORTED_RANGES,
-    MOST_RANGES,
-    MOST_WANTED,
-    DataShare,
-    Range,
-    joined,
-    without,
+    MAX_REQUESTED_SAMPLES,
+    UNBOUNDED_STOP,
+    DataAssignment,
+    SampleRange,
+    merge_ranges,
+    subtract_ranges,
 )
-from loscar_core.errors import ConfigError, MalformedError, RefusedError
+from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError
 
-MAX_SETS = 1024
-MAX_SETS_PER_WORKER = 64
+MAX_DATASETS = 1024
+MAX_DATASETS_PER_WORKER = 64
 """Data sets that one worker may introduce, so that it cannot use up those of the others."""
 
 MAX_FREE_RANGES = 2 * MAX_REPORTED_RANGES
 """Beyond this number the highest free ranges are merged, and the samples between them are trained twice."""
 
-MAX_TRUSTED_NUMBER = ENDLESS // 4
+MAX_TRUSTED_SAMPLE_NUMBER = UNBOUNDED_STOP // 4
 """A report can advance a data set up to here. Beyond it only assignments do, so no report can exhaust the numbers."""
 
-MAX_VALID_NUMBER = ENDLESS // 2
+MAX_VALID_SAMPLE_NUMBER = UNBOUNDED_STOP // 2
 """Assignments never get this far, so a report that does is false."""
 
-UNHEARD = b""
+UNKNOWN_WORKER = b""
 """Holds what workers may have that this process has not heard yet."""
 
 
-class DataSet:
+class DatasetState:
     """The book of one data set.
 
     Args:
@@ -47,46 +47,48 @@ class DataSet:
 
     Attributes:
         free: the numbers that nobody holds; the last range has no end.
-        held: by worker.
+        assigned: by worker.
     """
 
-    def __init__(self, saved: DataShare, creator: bytes | None = None) -> None:
+    def __init__(self, saved: DataAssignment, creator: bytes | None = None) -> None:
         self.creator = creator
-        self.told = replace(saved, trained=(), held=(), wanted=0)
-        self.free = list(saved.held)
-        self.held: dict[bytes, list[Range]] = {}
+        self.spec = replace(saved, trained=(), assigned=(), requested=0)
+        self.free = list(saved.assigned)
+        self.assigned: dict[bytes, list[SampleRange]] = {}
         self._answers = 0  # since `below` was found
 
-    def clipped(self, report: DataShare) -> DataShare:
+    def clip_report(self, report: DataAssignment) -> DataAssignment:
         """Return the report without the numbers that a worker is not trusted to claim."""
-        limit = max(MAX_TRUSTED_NUMBER, self.free[-1][0])
-        untrusted = [(limit, ENDLESS)]
+        limit = max(MAX_TRUSTED_SAMPLE_NUMBER, self.free[-1][0])
+        untrusted = [(limit, UNBOUNDED_STOP)]
         return replace(
             report,
-            below=min(report.below, limit),
-            trained=tuple(without(report.trained, untrusted)),
-            held=tuple(without(report.held, untrusted)),
+            low_watermark=min(report.low_watermark, limit),
+            trained=tuple(subtract_ranges(report.trained, untrusted)),
+            assigned=tuple(subtract_ranges(report.assigned, untrusted)),
         )
 
-    def reserve(self, told: DataShare) -> bool:
+    def reserve_for_unknown_workers(self, report: DataAssignment) -> bool:
         """The first word of a worker. If a process before this one has handed out numbers, others hold some of them, or
         have trained them: begin halfway to the epoch's end, and come back to the rest. Returns whether that is so."""
-        first = max([self.free[-1][0], told.below, *(stop for _, stop in (*told.trained, *told.held))])
-        first += (self.told.length - first % self.told.length) // 2 if first else 0
-        self.held[UNHEARD] = without(self.free, [(first, ENDLESS)])
-        self.free = without(self.free, [(0, first)])
+        first = max(
+            [self.free[-1][0], report.low_watermark, *(stop for _, stop in (*report.trained, *report.assigned))]
+        )
+        first += (self.spec.length - first % self.spec.length) // 2 if first else 0
+        self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.free, [(first, UNBOUNDED_STOP)])
+        self.free = subtract_ranges(self.free, [(0, first)])
         return first > 0
 
-    def exchange(self, worker: bytes, told: DataShare) -> DataShare:
+    def on_report(self, worker_id: bytes, report: DataAssignment) -> DataAssignment:
         """Take over what a worker says of its share, and give it more."""
-        known = [(0, told.below), *told.trained, *told.held]
-        if UNHEARD in self.held:
-            self.held[UNHEARD] = without(self.held[UNHEARD], known)
+        known = [(0, report.low_watermark), *report.trained, *report.assigned]
+        if UNKNOWN_WORKER in self.assigned:
+            self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.assigned[UNKNOWN_WORKER], known)
         # What it does not mention any more did not reach it, or is given back.
-        free = without(joined([*self.free, *self.held.pop(worker, ())]), known)
-        given: list[Range] = []
-        wanted = min(told.wanted, MOST_WANTED)
-        while wanted and len(given) < MOST_RANGES:
+        free = subtract_ranges(merge_ranges([*self.free, *self.assigned.pop(worker_id, ())]), known)
+        given: list[SampleRange] = []
+        wanted = min(report.requested, MAX_REQUESTED_SAMPLES)
+        while wanted and len(given) < MAX_ASSIGNED_RANGES:
             start, stop = free.pop(0)
             cut = min(stop, start + wanted)
             given.append((start, cut))
@@ -94,111 +96,120 @@ class DataSet:
             if cut < stop:
                 free.insert(0, (cut, stop))
         self.free = _at_most(free, MAX_FREE_RANGES)
-        if told.held or given:
-            self.held[worker] = joined([*told.held, *given])
+        if report.assigned or given:
+            self.assigned[worker_id] = merge_ranges([*report.assigned, *given])
         self._answers += 1
-        if self._answers >= len(self.held):  # not each time: there may be thousands
+        if self._answers >= len(self.assigned):  # not each time: there may be thousands
             self._answers = 0
-            self.told = replace(self.told, below=self.left()[0][0])
-        return replace(self.told, held=tuple(given))
+            self.spec = replace(self.spec, low_watermark=self.untrained_ranges()[0][0])
+        return replace(self.spec, assigned=tuple(given))
 
-    def give_back(self, worker: bytes) -> None:
+    def release(self, worker_id: bytes) -> None:
         """A worker is gone."""
-        self.free = joined([*self.free, *self.held.pop(worker, ())])
+        self.free = merge_ranges([*self.free, *self.assigned.pop(worker_id, ())])
 
-    def left(self) -> list[Range]:
+    def untrained_ranges(self) -> list[SampleRange]:
         """All numbers that are not known to be trained."""
-        return joined([*self.free, *(numbers for held in self.held.values() for numbers in held)])
+        return merge_ranges([*self.free, *(numbers for held in self.assigned.values() for numbers in held)])
 
     @property
     def epochs(self) -> float:
         """How many are trained."""
-        *parts, (end, _) = self.left()
-        return (end - sum(stop - start for start, stop in parts)) / self.told.length
+        *parts, (end, _) = self.untrained_ranges()
+        return (end - sum(stop - start for start, stop in parts)) / self.spec.length
 
 
-class ShareBook:
+class DataDispatcher:
     """The data sets of a run, by name.
 
     Args:
         lease_s: how long a worker whose connection broke may take to come back.
-        saved: from an earlier process, see `saved`.
+        export_state: from an earlier process, see `saved`.
     """
 
-    def __init__(self, lease_s: float, saved: Iterable[DataShare] = ()) -> None:
-        self.sets = {each.name: DataSet(each) for each in saved}
+    def __init__(self, lease_s: float, saved: Iterable[DataAssignment] = ()) -> None:
+        self.datasets = {each.name: DatasetState(each) for each in saved}
         self._lease_s = lease_s
         self._heard: set[str] = set()  # the data sets that a worker has spoken of
         self._away: dict[bytes, float] = {}  # until when workers may come back
 
-    def exchange(self, worker: bytes, told: DataShare, now: float) -> DataShare:
+    def on_report(self, worker_id: bytes, report: DataAssignment, now: float) -> DataAssignment:
         """A worker's heartbeat; returns the answer to it.
 
         Raises:
             ConfigError: the others have another data set of that name.
-            MalformedError: numbers that no data set has.
-            RefusedError: too many data sets.
+            MalformedMessageError: numbers that no data set has.
+            RejectedError: too many data sets.
         """
-        highest = max([told.below, *(stop for _, stop in (*told.trained, *told.held))])
-        if told.length < 1 or highest >= MAX_VALID_NUMBER:
-            raise MalformedError(f"data set {told.name!r}: invalid length {told.length} or sample number {highest}")
-        if (count := max(len(told.trained), len(told.held))) > MAX_REPORTED_RANGES:
-            raise MalformedError(
-                f"data set {told.name!r}: {count} ranges, but at most {MAX_REPORTED_RANGES} are allowed"
+        highest = max([report.low_watermark, *(stop for _, stop in (*report.trained, *report.assigned))])
+        if report.length < 1 or highest >= MAX_VALID_SAMPLE_NUMBER:
+            raise MalformedMessageError(
+                f"data set {report.name!r}: invalid length {report.length} or sample number {highest}"
             )
-        self._away.pop(worker, None)
+        if (count := max(len(report.trained), len(report.assigned))) > MAX_REPORTED_RANGES:
+            raise MalformedMessageError(
+                f"data set {report.name!r}: {count} ranges, but at most {MAX_REPORTED_RANGES} are allowed"
+            )
+        self._away.pop(worker_id, None)
         for gone in [w for w, until_s in self._away.items() if until_s <= now]:
-            self.leave(gone)
-        known = self.sets.get(told.name)
+            self.on_leave(gone)
+        known = self.datasets.get(report.name)
         if known is None:
-            if sum(data_set.creator == worker for data_set in self.sets.values()) >= MAX_SETS_PER_WORKER:
-                raise ConfigError(f"a worker can use at most {MAX_SETS_PER_WORKER} data sets; reuse their names")
-            if len(self.sets) >= MAX_SETS:
-                raise RefusedError(f"a run has at most {MAX_SETS} data sets")
-            known = self.sets[told.name] = DataSet(replace(told, below=0, held=((0, ENDLESS),)), worker)
+            if sum(data_set.creator == worker_id for data_set in self.datasets.values()) >= MAX_DATASETS_PER_WORKER:
+                raise ConfigError(f"a worker can use at most {MAX_DATASETS_PER_WORKER} data sets; reuse their names")
+            if len(self.datasets) >= MAX_DATASETS:
+                raise RejectedError(f"a run has at most {MAX_DATASETS} data sets")
+            known = self.datasets[report.name] = DatasetState(
+                replace(report, low_watermark=0, assigned=((0, UNBOUNDED_STOP),)), worker_id
+            )
         for what, here, there in (
-            ("length", told.length, known.told.length),
-            ("seed", told.seed, known.told.seed),
-            ("kind", _kind(told), _kind(known.told)),
+            ("length", report.length, known.spec.length),
+            ("seed", report.seed, known.spec.seed),
+            ("kind", _kind(report), _kind(known.spec)),
         ):
             if here != there:
                 raise ConfigError(
-                    f"the data set {told.name!r} has the {what} {here} at this worker, and {there} in the run"
+                    f"the data set {report.name!r} has the {what} {here} at this worker, and {there} in the run"
                 ).with_hint("give all workers the same data and seed, and each further data set a name of its own")
-        told = known.clipped(told)
-        if told.name not in self._heard:
-            self._heard.add(told.name)
-            if known.reserve(told):
-                self._away[UNHEARD] = now + self._lease_s
-        return known.exchange(worker, told)
+        report = known.clip_report(report)
+        if report.name not in self._heard:
+            self._heard.add(report.name)
+            if known.reserve_for_unknown_workers(report):
+                self._away[UNKNOWN_WORKER] = now + self._lease_s
+        return known.on_report(worker_id, report)
 
-    def cut_off(self, worker: bytes, now: float) -> None:
+    def on_disconnect(self, worker_id: bytes, now: float) -> None:
         """A worker's connection broke. It trains on, and may come back with what it holds."""
-        self._away[worker] = now + self._lease_s
+        self._away[worker_id] = now + self._lease_s
 
-    def leave(self, worker: bytes) -> None:
+    def on_leave(self, worker_id: bytes) -> None:
         """A worker does not come back."""
-        self._away.pop(worker, None)
-        for name, data_set in list(self.sets.items()):
-            data_set.give_back(worker)
+        self._away.pop(worker_id, None)
+        for name, data_set in list(self.datasets.items()):
+            data_set.release(worker_id)
             # A misconfigured worker that trained nothing must not keep the others from using the name.
-            if data_set.creator == worker and not any(data_set.held.values()) and data_set.free == [(0, ENDLESS)]:
-                del self.sets[name]
+            if (
+                data_set.creator == worker_id
+                and not any(data_set.assigned.values())
+                and data_set.free == [(0, UNBOUNDED_STOP)]
+            ):
+                del self.datasets[name]
                 self._heard.discard(name)
 
-    def saved(self) -> tuple[DataShare, ...]:
+    def export_state(self) -> tuple[DataAssignment, ...]:
         """The state of each data set: some hundred bytes."""
         return tuple(
-            replace(each.told, held=tuple(_at_most(each.left(), MAX_FREE_RANGES))) for each in self.sets.values()
+            replace(each.spec, assigned=tuple(_at_most(each.untrained_ranges(), MAX_FREE_RANGES)))
+            for each in self.datasets.values()
         )
 
 
-def _at_most(ranges: list[Range], count: int) -> list[Range]:
+def _at_most(ranges: list[SampleRange], count: int) -> list[SampleRange]:
     """Return at most `count` ranges that cover these ascending ranges, by merging the highest ones."""
     if len(ranges) <= count:
         return ranges
     return [*ranges[: count - 1], (ranges[count - 1][0], ranges[-1][1])]
 
 
-def _kind(told: DataShare) -> str:
-    return "units" if told.units else "batches"
+def _kind(told: DataAssignment) -> str:
+    return "units" if told.is_itemized else "batches"

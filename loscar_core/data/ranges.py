@@ -15,53 +15,53 @@ import numpy as np
 
 from loscar_core.selection.permutation import derive_key, permute
 
-Range = tuple[int, int]
+SampleRange = tuple[int, int]
 """From the first number to before the second one."""
 
-ENDLESS = 1 << 62
+UNBOUNDED_STOP = 1 << 62
 """Where the line ends for a computer."""
 
-MOST_RANGES = 256
+MAX_ASSIGNED_RANGES = 256
 """Ranges that the server assigns in one reply, and already reported ranges that a worker repeats for a new server."""
 
 MAX_REPORTED_RANGES = 4096
 """Ranges in one list of a worker's report."""
 
-MOST_WANTED = 1 << 24
+MAX_REQUESTED_SAMPLES = 1 << 24
 """Numbers that a worker gets at a time."""
 
-ORDER = 4
+DATA_ORDER_PURPOSE = 4
 """What the permutations of the data are for, see `derive_key`."""
 
 
 @dataclass(frozen=True, slots=True)
-class DataShare:
+class DataAssignment:
     """What a worker says of its share of one data set, the server's answer, and a data set's saved state.
 
     Attributes:
         name: the data set's; the same in all workers, as are the next three.
         length: number of its samples, or of its units.
         seed: of the order in each epoch.
-        units: whether whole units are trained, such as files.
-        below: all numbers below this one are trained.
+        is_itemized: whether whole units are trained, such as files.
+        low_watermark: all numbers below this one are trained.
         trained: from a worker: those that it has trained itself, as far as they are not below that.
-        held: from a worker: all that it still has to train. From the server: more of them. Saved: all that is left.
-        wanted: how many more the worker would like to have.
+        assigned: from a worker: all that it still has to train. From the server: more of them. Saved: all that is left.
+        requested: how many more the worker would like to have.
     """
 
     name: str
     length: int
     seed: int = 0
-    units: bool = False
-    below: int = 0
-    trained: tuple[Range, ...] = ()
-    held: tuple[Range, ...] = ()
-    wanted: int = 0
+    is_itemized: bool = False
+    low_watermark: int = 0
+    trained: tuple[SampleRange, ...] = ()
+    assigned: tuple[SampleRange, ...] = ()
+    requested: int = 0
 
 
-def joined(ranges: Iterable[Range]) -> list[Range]:
+def merge_ranges(ranges: Iterable[SampleRange]) -> list[SampleRange]:
     """The same numbers in ascending ranges that do not touch."""
-    found: list[Range] = []
+    found: list[SampleRange] = []
     for start, stop in sorted(ranges):
         if found and start <= found[-1][1]:
             found[-1] = found[-1][0], max(stop, found[-1][1])
@@ -70,9 +70,9 @@ def joined(ranges: Iterable[Range]) -> list[Range]:
     return found
 
 
-def without(ranges: Iterable[Range], taken: Iterable[Range]) -> list[Range]:
+def subtract_ranges(ranges: Iterable[SampleRange], excluded: Iterable[SampleRange]) -> list[SampleRange]:
     """The ranges, in the same order, without the numbers that are taken."""
-    gaps = joined((start, stop) for start, stop in taken if start < stop)
+    gaps = merge_ranges((start, stop) for start, stop in excluded if start < stop)
     gap_ends = [stop for _, stop in gaps]
     remaining = []
     for first, stop in ranges:
@@ -84,8 +84,8 @@ def without(ranges: Iterable[Range], taken: Iterable[Range]) -> list[Range]:
     return [(start, stop) for start, stop in remaining if start < stop]
 
 
-def samples(numbers: Range, length: int, seed: int) -> list[int]:
+def sample_indices(sample_range: SampleRange, length: int, seed: int) -> list[int]:
     """The indices in the data set that belong to numbers of one epoch."""
-    epoch, first = divmod(numbers[0], length)
-    places = np.arange(first, first + numbers[1] - numbers[0])
-    return [int(i) for i in permute(places, length, derive_key(seed, ORDER, epoch))]
+    epoch, first = divmod(sample_range[0], length)
+    places = np.arange(first, first + sample_range[1] - sample_range[0])
+    return [int(i) for i in permute(places, length, derive_key(seed, DATA_ORDER_PURPOSE, epoch))]

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import Arrival, Method, having, parse_options, require_selection, settle
+from loscar_core.methods.base import (
+    MergeInput,
+    Method,
+    apply_method_config,
+    frozen_dict,
+    parse_options,
+    require_selection,
+)
 from loscar_core.methods.baselines import Blend, Cocod, LocalSgd, OverlapLocalSgd, Sparta
 from loscar_core.methods.dppf import Dppf
 from loscar_core.methods.loscar_sgd import LoscarSgd
@@ -30,12 +37,12 @@ def parse_method(text: str) -> Method:
 
 __all__ = [
     "METHODS",
-    "Arrival",
     "Merge",
+    "MergeInput",
     "Method",
-    "having",
+    "apply_method_config",
+    "frozen_dict",
     "parse_method",
     "parse_options",
     "require_selection",
-    "settle",
 ]

@@ -18,28 +18,28 @@ from urllib.parse import quote, unquote
 from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import Merge, MergeKind
-from loscar_core.selection.selectors import EXPLICIT, SelectionKind
+from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 
 
-def having(**values: Any) -> Mapping[str, Any]:
+def frozen_dict(**values: Any) -> Mapping[str, Any]:
     """An immutable mapping of settings."""
     return MappingProxyType(values)
 
 
-NOTHING = having()
+EMPTY_MAPPING = frozen_dict()
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 
 @dataclass(frozen=True, slots=True)
-class Arrival:
+class MergeInput:
     """An average that has arrived, on the round's selection; arrays are K float32, and read-only but for one.
 
     Attributes:
         anchor: a, the consensus before the round.
         new_anchor: a_new, the consensus after it. Nobody else needs the array: a method may change it.
         sent: δ̂, this worker's contribution to the average, or None if it is not in it. The worker was at y = a + δ̂.
-        whole: its whole contribution is in.
+        fully_included: its whole contribution is in.
         fraction: K/d, the share of the coordinates in the selection, in (0, 1].
         progress: the share of the run that is over, in 0..1; 0 if the end is not known.
     """
@@ -47,7 +47,7 @@ class Arrival:
     anchor: Floats
     new_anchor: Floats
     sent: Floats | None
-    whole: bool = True
+    fully_included: bool = True
     fraction: float = 1.0
     progress: float = 0.0
 
@@ -62,33 +62,33 @@ class Method:
         source: where it is published.
         fixed: settings of `RunConfig` that the user cannot change.
         defaults: settings that the user can change.
-        stays: only rounds and a worker's own steps move it, not catch-ups or recoveries.
-        in_common: why all workers must select the same coordinates; empty if they need not.
-        by_coordinate: `merge` may be called for a few coordinates at a time, which saves memory. Not inherited.
-        spelling: fields by option names that Python reserves (`lambda`).
+        ignores_catch_up: only rounds and a worker's own steps move it, not catch-ups or recoveries.
+        requires_shared_selection: why all workers must select the same coordinates; empty if they need not.
+        elementwise: `merge` may be called for a few coordinates at a time, which saves memory. Not inherited.
+        option_aliases: fields by option names that Python reserves (`lambda`).
     """
 
     name: ClassVar[str]
     summary: ClassVar[str]
     source: ClassVar[str]
-    fixed: ClassVar[Mapping[str, Any]] = NOTHING
-    defaults: ClassVar[Mapping[str, Any]] = NOTHING
-    stays: ClassVar[bool] = False
-    in_common: ClassVar[str] = ""
-    by_coordinate: ClassVar[bool] = False
-    spelling: ClassVar[Mapping[str, str]] = NOTHING
+    fixed: ClassVar[Mapping[str, Any]] = EMPTY_MAPPING
+    defaults: ClassVar[Mapping[str, Any]] = EMPTY_MAPPING
+    ignores_catch_up: ClassVar[bool] = False
+    requires_shared_selection: ClassVar[str] = ""
+    elementwise: ClassVar[bool] = False
+    option_aliases: ClassVar[Mapping[str, str]] = EMPTY_MAPPING
 
     def __init_subclass__(cls) -> None:
-        cls.by_coordinate = vars(cls).get("by_coordinate", False)
+        cls.elementwise = vars(cls).get("elementwise", False)
         if not cls.__module__.startswith(__package__):
             cls.name = f"{cls.__module__}:{cls.__qualname__}"
 
-    def merge(self, arrival: Arrival) -> Merge | None:
+    def merge(self, merge_input: MergeInput) -> Merge | None:
         """What the average does to the live values: a pure function. None leaves them as they are."""
         raise NotImplementedError
 
     @property
-    def needs_length(self) -> bool:
+    def requires_run_length(self) -> bool:
         """Whether it needs to know when the run ends."""
         return False
 
@@ -101,7 +101,7 @@ class Method:
         """The method with the run's `--merge`."""
         return self
 
-    def demands(self) -> Mapping[str, Any]:
+    def required_config(self) -> Mapping[str, Any]:
         """All fixed settings, including those that follow from its options."""
         return self.fixed
 
@@ -109,7 +109,7 @@ class Method:
     def options(cls) -> dict[str, tuple[str, type, Any]]:
         """Its options by their names on the command line: (field, type, default)."""
         hints = typing.get_type_hints(cls)
-        back = {field: spelled for spelled, field in cls.spelling.items()}
+        back = {field: spelled for spelled, field in cls.option_aliases.items()}
         own = (f for f in fields(cls) if f.default is not MISSING and f.metadata.get("option", True))
         return {back.get(f.name, f.name): (f.name, hints[f.name], f.default) for f in own}
 
@@ -117,30 +117,32 @@ class Method:
         """Its options and their values, by their names on the command line."""
         return {spelled: getattr(self, field) for spelled, (field, _, _) in self.options().items()}
 
-    def text(self) -> str:
+    def to_spec(self) -> str:
         """The method as on the command line, with all options; `parse_method` reads it."""
         return self.name + "".join(
             f"{',' if i else ':'}{key}={_format_value(value)}" for i, (key, value) in enumerate(self.settings().items())
         )
 
 
-def parse_options(kind: type[Method], text: str) -> Method:
+def parse_options(method_class: type[Method], text: str) -> Method:
     """A method from the KEY=VALUE,… after its name. Raises ConfigError naming what is wrong."""
-    known = kind.options()
+    known = method_class.options()
     given: dict[str, Any] = {}
     for piece in filter(None, (p.strip() for p in text.split(","))):
         key, equals, value = piece.partition("=")
         if not equals or key.strip() not in known:
             options = ", ".join(f"{name}={_shown(default)}" for name, (_, _, default) in known.items())
-            raise ConfigError(f"method {kind.name}: {piece!r} is not one of its options: {options or 'it has none'}")
+            raise ConfigError(
+                f"method {method_class.name}: {piece!r} is not one of its options: {options or 'it has none'}"
+            )
         field, type_, _ = known[key.strip()]
         if field in given:
-            raise ConfigError(f"method {kind.name}: {key.strip()} is given twice")
+            raise ConfigError(f"method {method_class.name}: {key.strip()} is given twice")
         try:
             given[field] = _parse_value(type_, value.strip())
         except ValueError as error:
-            raise ConfigError(f"method {kind.name}: {key.strip()}={value.strip()} {error}") from None
-    return kind(**given)
+            raise ConfigError(f"method {method_class.name}: {key.strip()}={value.strip()} {error}") from None
+    return method_class(**given)
 
 
 def _format_value(value: Any) -> str:
@@ -184,25 +186,25 @@ def _shown(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-def settle(method: Method, values: Mapping[str, Any], given: Collection[str]) -> dict[str, Any]:
+def apply_method_config(method: Method, values: Mapping[str, Any], user_specified: Collection[str]) -> dict[str, Any]:
     """A run's settings, adapted to the method.
 
     Args:
         values: settings of `RunConfig`.
-        given: names of the settings that the user chose; the others are defaults.
+        user_specified: names of the settings that the user chose; the others are defaults.
 
     Raises:
         ConfigError: the user chose another value for a fixed setting, or the method needs to know the run's end.
     """
-    settled = {**values, **{name: value for name, value in method.defaults.items() if name not in given}}
-    for name, value in method.demands().items():
-        if name in given and values[name] != value:
+    settled = {**values, **{name: value for name, value in method.defaults.items() if name not in user_specified}}
+    for name, value in method.required_config().items():
+        if name in user_specified and values[name] != value:
             option, shown = name.replace("_", "-"), "auto" if values[name] is None else _shown(values[name])
             raise ConfigError(f"--{option} {shown} is not {method.name}, which has {_shown(value)}: leave it out")
         settled[name] = value
-    if "merge" in given and not method.uses_merge:
+    if "merge" in user_specified and not method.uses_merge:
         raise ConfigError(f"--merge is a setting of --method loscar: {method.name} has a merge of its own")
-    if method.needs_length and all(settled.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
+    if method.requires_run_length and all(settled.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
         raise ConfigError(f"method {method.name} needs to know the run's end: give --rounds, --duration or --max-steps")
     require_selection(method, settled.get("selection"))
     return settled
@@ -210,5 +212,7 @@ def settle(method: Method, values: Mapping[str, Any], given: Collection[str]) ->
 
 def require_selection(method: Method, selection: SelectionKind | None) -> None:
     """Raises ConfigError if the method does not work with this selection."""
-    if selection in EXPLICIT and method.in_common:
-        raise ConfigError(f"--selection {selection.value} is not for method {method.name}, which {method.in_common}")
+    if selection in TOP_K_SELECTIONS and method.requires_shared_selection:
+        raise ConfigError(
+            f"--selection {selection.value} is not for method {method.name}, which {method.requires_shared_selection}"
+        )

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import Arrival, Method, having
+from loscar_core.methods.base import MergeInput, Method, frozen_dict
 from loscar_core.methods.merge import Merge, MergeKind, merge
 from loscar_core.selection.selectors import SelectionKind
 
@@ -23,12 +23,12 @@ class LocalSgd(Method):
     name = "local-sgd"
     summary = "blocking Local SGD: all coordinates are averaged while everybody waits"
     source = "Local SGD, arXiv 1805.09767"
-    fixed = having(overlap_steps=0)
-    defaults = having(density=1.0)
+    fixed = frozen_dict(overlap_steps=0)
+    defaults = frozen_dict(density=1.0)
 
-    def merge(self, arrival: Arrival) -> Merge:
+    def merge(self, merge_input: MergeInput) -> Merge:
         # No steps are in flight: the corrected merge is the average, plus what quantisation left out.
-        return merge(MergeKind.DELAY_CORRECTED, arrival.anchor, arrival.new_anchor, arrival.sent)
+        return merge(MergeKind.DELAY_CORRECTED, merge_input.anchor, merge_input.new_anchor, merge_input.sent)
 
 
 @dataclass(frozen=True)
@@ -38,11 +38,11 @@ class Cocod(Method):
     name = "cocod"
     summary = "CoCoD-SGD: dense averages, sent right after each merge, with the steps in flight kept"
     source = "CoCoD-SGD, arXiv 1906.12043"
-    fixed = having(local_steps=0, selection=SelectionKind.ALL)
-    defaults = having(density=1.0)
+    fixed = frozen_dict(local_steps=0, selection=SelectionKind.ALL)
+    defaults = frozen_dict(density=1.0)
 
-    def merge(self, arrival: Arrival) -> Merge:
-        return merge(MergeKind.DELAY_CORRECTED, arrival.anchor, arrival.new_anchor, arrival.sent)
+    def merge(self, merge_input: MergeInput) -> Merge:
+        return merge(MergeKind.DELAY_CORRECTED, merge_input.anchor, merge_input.new_anchor, merge_input.sent)
 
 
 @dataclass(frozen=True)
@@ -59,9 +59,9 @@ class OverlapLocalSgd(Method):
     name = "overlap-local-sgd"
     summary = "Overlap-Local-SGD: pulled back to the average of one period ago"
     source = "Overlap-Local-SGD, arXiv 2002.09539, without the anchor's momentum"
-    fixed = having(local_steps=0, selection=SelectionKind.ALL)
-    defaults = having(density=1.0)
-    stays = True
+    fixed = frozen_dict(local_steps=0, selection=SelectionKind.ALL)
+    defaults = frozen_dict(density=1.0)
+    ignores_catch_up = True
 
     alpha: float = 0.6
 
@@ -69,9 +69,9 @@ class OverlapLocalSgd(Method):
         if not 0 < self.alpha <= 1:
             raise ConfigError(f"method overlap-local-sgd: alpha={self.alpha:g} is outside (0, 1]")
 
-    def merge(self, arrival: Arrival) -> Merge:
+    def merge(self, merge_input: MergeInput) -> Merge:
         # Also when this worker is not in the average.
-        return Merge(arrival.new_anchor * np.float32(self.alpha), keep=1.0 - self.alpha)
+        return Merge(merge_input.new_anchor * np.float32(self.alpha), keep=1.0 - self.alpha)
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class Blend(Method):
     name = "blend"
     summary = "as Streaming DiLoCo merges: a late average of a fragment is blended with the live values"
     source = "Streaming DiLoCo, arXiv 2501.18512, without its outer optimizer"
-    stays = True
+    ignores_catch_up = True
 
     keep: float = 0.5
 
@@ -96,9 +96,9 @@ class Blend(Method):
         if not 0 <= self.keep < 1:
             raise ConfigError(f"method blend: keep={self.keep:g} is outside [0, 1): nothing would ever be averaged")
 
-    def merge(self, arrival: Arrival) -> Merge:
+    def merge(self, merge_input: MergeInput) -> Merge:
         # Also when this worker is not in the average.
-        return Merge(arrival.new_anchor * np.float32(1.0 - self.keep), self.keep)
+        return Merge(merge_input.new_anchor * np.float32(1.0 - self.keep), self.keep)
 
 
 @dataclass(frozen=True)
@@ -108,9 +108,9 @@ class Sparta(Method):
     name = "sparta"
     summary = "as SPARTA: after every step a few random coordinates are overwritten with their average"
     source = "SPARTA, EXO Labs 2025"
-    fixed = having(local_steps=1)
-    defaults = having(density=0.005, selection=SelectionKind.RANDOM, overlap_steps=0)
-    in_common = "overwrites the same coordinates in all workers"
+    fixed = frozen_dict(local_steps=1)
+    defaults = frozen_dict(density=0.005, selection=SelectionKind.RANDOM, overlap_steps=0)
+    requires_shared_selection = "overwrites the same coordinates in all workers"
 
-    def merge(self, arrival: Arrival) -> Merge:
-        return Merge(arrival.new_anchor, keep=0.0)
+    def merge(self, merge_input: MergeInput) -> Merge:
+        return Merge(merge_input.new_anchor, keep=0.0)

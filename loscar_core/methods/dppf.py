@@ -29,17 +29,17 @@ from enum import StrEnum
 
 import numpy as np
 
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import Arrival, Method, having
+from loscar_core.methods.base import MergeInput, Method, frozen_dict
 from loscar_core.methods.merge import Merge
 
 EPSILON = 1e-12
 """Below this distance the direction of the push is undefined."""
-WIDEST = 1e6
+MAX_VALLEY_WIDTH = 1e6
 
 
-class Schedule(StrEnum):
+class PushSchedule(StrEnum):
     """How λ changes over the run; s is the share of the run that is over."""
 
     CONSTANT = "constant"
@@ -65,14 +65,16 @@ class Dppf(Method):
     name = "dppf"
     summary = "pulls workers to their average and pushes them away from it, which holds them in a wide valley"
     source = "DPPF, arXiv 2507.20424; the form of the update is reconstructed"
-    defaults = having(density=1.0, value_type=ValueType.FLOAT32)
-    stays = True
-    in_common = "takes the distance from the average from a round's coordinates: they must not be the largest ones"
-    spelling = having(**{"lambda": "push"})
+    defaults = frozen_dict(density=1.0, wire_dtype=WireDtype.FLOAT32)
+    ignores_catch_up = True
+    requires_shared_selection = (
+        "takes the distance from the average from a round's coordinates: they must not be the largest ones"
+    )
+    option_aliases = frozen_dict(**{"lambda": "push"})
 
     alpha: float = 0.1
     push: float = 0.1
-    schedule: Schedule = Schedule.CONSTANT
+    schedule: PushSchedule = PushSchedule.CONSTANT
 
     def __post_init__(self) -> None:
         if not 0 < self.alpha <= 1:
@@ -81,32 +83,32 @@ class Dppf(Method):
             )
         if not (math.isfinite(self.push) and self.push >= 0):
             raise ConfigError(f"method dppf: lambda={self.push:g} is not a number of at least 0")
-        if self.push / self.alpha > WIDEST:
+        if self.push / self.alpha > MAX_VALLEY_WIDTH:
             raise ConfigError(
                 f"method dppf: lambda/alpha = {self.push / self.alpha:g}, the distance at which the workers are held, "
-                f"diverges: use at most {WIDEST:g}"
+                f"diverges: use at most {MAX_VALLEY_WIDTH:g}"
             )
 
     @property
-    def needs_length(self) -> bool:
-        return self.schedule is not Schedule.CONSTANT
+    def requires_run_length(self) -> bool:
+        return self.schedule is not PushSchedule.CONSTANT
 
     def push_at(self, progress: float) -> float:
         """λ at this share of the run."""
         match self.schedule:
-            case Schedule.CONSTANT:
+            case PushSchedule.CONSTANT:
                 return self.push
-            case Schedule.INCREASING:
+            case PushSchedule.INCREASING:
                 return self.push * progress
-            case Schedule.DECREASING:
+            case PushSchedule.DECREASING:
                 return self.push * (1.0 - progress)
 
-    def merge(self, arrival: Arrival) -> Merge | None:
-        if arrival.sent is None or not arrival.whole:
+    def merge(self, merge_input: MergeInput) -> Merge | None:
+        if merge_input.sent is None or not merge_input.fully_included:
             return None
-        back = arrival.new_anchor  # m̄ − y, once y is subtracted
-        back -= arrival.anchor + arrival.sent  # exactly 0 if all workers are in one place
-        r = float(np.linalg.norm(back)) / math.sqrt(arrival.fraction)
-        force = self.alpha - self.push_at(arrival.progress) / max(r, EPSILON)
+        back = merge_input.new_anchor  # m̄ − y, once y is subtracted
+        back -= merge_input.anchor + merge_input.sent  # exactly 0 if all workers are in one place
+        r = float(np.linalg.norm(back)) / math.sqrt(merge_input.fraction)
+        force = self.alpha - self.push_at(merge_input.progress) / max(r, EPSILON)
         back *= np.float32(force)
         return Merge(back, distance=abs(1.0 - force) * r)

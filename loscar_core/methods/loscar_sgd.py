@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from loscar_core.methods.base import Arrival, Method
+from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge, MergeKind, merge
 
 
@@ -15,7 +15,7 @@ class LoscarSgd(Method):
     name = "loscar"
     summary = "sparse, overlapped Local SGD with the delay-corrected merge (or --merge overwrite)"
     source = "LOSCAR-SGD, arXiv 2605.20866"
-    by_coordinate = True
+    elementwise = True
 
     kind: MergeKind = field(default=MergeKind.DELAY_CORRECTED, metadata={"option": False})
 
@@ -26,5 +26,5 @@ class LoscarSgd(Method):
     def with_merge(self, kind: MergeKind) -> LoscarSgd:
         return replace(self, kind=kind)
 
-    def merge(self, arrival: Arrival) -> Merge:
-        return merge(self.kind, arrival.anchor, arrival.new_anchor, arrival.sent)
+    def merge(self, merge_input: MergeInput) -> Merge:
+        return merge(self.kind, merge_input.anchor, merge_input.new_anchor, merge_input.sent)

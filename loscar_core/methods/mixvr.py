@@ -25,11 +25,11 @@ from enum import StrEnum
 from typing import Any
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import Arrival, Method, having
+from loscar_core.methods.base import MergeInput, Method, frozen_dict
 from loscar_core.methods.merge import Merge
 from loscar_core.selection.selectors import SelectionKind
 
-LARGEST_BUDGET = 10**9
+MAX_BUDGET = 10**9
 
 
 class MixVrSchedule(StrEnum):
@@ -58,7 +58,7 @@ class MixVr(Method):
     name = "mixvr"
     summary = "Local MixVR: double momentum, with an averaged gradient estimator"
     source = "Local MixVR, arXiv 2606.01128; how its parts fit together is reconstructed"
-    fixed = having(overlap_steps=0, density=1.0, selection=SelectionKind.ALL)
+    fixed = frozen_dict(overlap_steps=0, density=1.0, selection=SelectionKind.ALL)
 
     budget: int = 16
     share: float = 0.1
@@ -69,8 +69,8 @@ class MixVr(Method):
     def __post_init__(self) -> None:
         if not 0 < self.share < 1:
             raise ConfigError(f"method mixvr: share={self.share:g} is outside (0, 1)")
-        if not 0 < self.budget <= LARGEST_BUDGET:
-            raise ConfigError(f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{LARGEST_BUDGET:g}")
+        if not 0 < self.budget <= MAX_BUDGET:
+            raise ConfigError(f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_BUDGET:g}")
         if self.local_steps < 1:
             raise ConfigError(
                 f"method mixvr: budget={self.budget} and share={self.share:g} leave {self.local_steps} local steps and "
@@ -90,15 +90,15 @@ class MixVr(Method):
         """⌊(1 − α)K⌋"""
         return self.budget - self.averaging_batches
 
-    def weights(self, t: int) -> tuple[float, float, float]:
+    def step_coefficients(self, t: int) -> tuple[float, float, float]:
         """(step's factor, γ, β) of step t ≥ 1; η is the optimizer's. β is 1 at t = 1: there is no estimator yet."""
         if self.schedule is MixVrSchedule.THEORY:
             return float(t), 2.0 / (t + 2), 1.0 / t
         return 1.0, self.gamma, self.beta if t > 1 else 1.0
 
-    def demands(self) -> Mapping[str, Any]:
+    def required_config(self) -> Mapping[str, Any]:
         return {**self.fixed, "local_steps": self.local_steps}
 
-    def merge(self, arrival: Arrival) -> Merge:
+    def merge(self, merge_input: MergeInput) -> Merge:
         """The average as it is, also for a worker that is not in it."""
-        return Merge(arrival.new_anchor, keep=0.0)
+        return Merge(merge_input.new_anchor, keep=0.0)

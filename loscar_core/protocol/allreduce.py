@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from loscar_core.errors import MalformedError, NonFiniteError
+from loscar_core.errors import MalformedMessageError, NonFiniteError
 
 MAX_LABEL_LENGTH = 200
 MAX_TIMEOUT_S = 86_400.0
@@ -47,16 +47,22 @@ class AllReduceChunk:
         return replace(self, offset=0, values=b"")
 
     def validate(self) -> None:
-        """Raise MalformedError if a field is out of range, or NonFiniteError if a value is NaN or infinite."""
+        """Raise MalformedMessageError if a field is out of range, or NonFiniteError if a value is NaN or infinite."""
         if not 1 <= len(self.label) <= MAX_LABEL_LENGTH or not self.label.isprintable():
-            raise MalformedError(f"an all-reduce label must have 1 to {MAX_LABEL_LENGTH} printable characters")
+            raise MalformedMessageError(f"an all-reduce label must have 1 to {MAX_LABEL_LENGTH} printable characters")
         name = f"all-reduce {self.label!r}"
         if self.size < 1 or self.dtype not in ITEM_BYTES:
-            raise MalformedError(f"{name}: expected float32 or float64 values, got {self.size} of {self.dtype!r:.50}")
+            raise MalformedMessageError(
+                f"{name}: expected float32 or float64 values, got {self.size} of {self.dtype!r:.50}"
+            )
         if not 0 < self.timeout_s <= MAX_TIMEOUT_S:
-            raise MalformedError(f"{name}: timeouts up to {MAX_TIMEOUT_S:g} s are allowed, got {self.timeout_s:g}")
+            raise MalformedMessageError(
+                f"{name}: timeouts up to {MAX_TIMEOUT_S:g} s are allowed, got {self.timeout_s:g}"
+            )
         if len(self.values) % ITEM_BYTES[self.dtype] or self.offset + len(self.values) > self.total_bytes:
-            raise MalformedError(f"{name}: {len(self.values)} bytes at offset {self.offset} do not fit the tensor")
+            raise MalformedMessageError(
+                f"{name}: {len(self.values)} bytes at offset {self.offset} do not fit the tensor"
+            )
         if not np.isfinite(np.frombuffer(self.values, self.dtype)).all():
             raise NonFiniteError(f"{name}: the tensor contains NaN or infinity")
 

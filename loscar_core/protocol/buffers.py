@@ -13,22 +13,22 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import DivergedError, MalformedError, NonFiniteError
+from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteError
 
 Floats = NDArray[np.float32]
 
 MAX_MAGNITUDE = 1e30
 """Largest value of a contribution, so that sums of thousands stay far below float32's maximum."""
 
-AS_IT_WAS = np.float32(np.nan)
+UNCHANGED = np.float32(np.nan)
 
 
-def news_of(values: Floats, known: Floats) -> Floats | None:
+def diff_buffers(values: Floats, previous: Floats) -> Floats | None:
     """What a worker has to say.
 
     Args:
         values: its model's, float32.
-        known: those of its anchor.
+        previous: those of its anchor.
 
     Returns:
         The values that have changed, NaN in place of the others; None if there are none. A value that cannot be
@@ -39,14 +39,14 @@ def news_of(values: Floats, known: Floats) -> Floats | None:
     """
     if not values.size:
         return None
-    changed = values.view(np.int32) != known.view(np.int32)
+    changed = values.view(np.int32) != previous.view(np.int32)
     if not changed.any():
         return None
-    lost = np.flatnonzero(changed & np.isnan(values) & ~np.isnan(known))
+    lost = np.flatnonzero(changed & np.isnan(values) & ~np.isnan(previous))
     if lost.size:
         raise NonFiniteError(f"the model's statistics: {lost.size} of {values.size} are NaN, the first at {lost[0]}")
     changed &= np.abs(values) <= MAX_MAGNITUDE
-    return np.where(changed, values, AS_IT_WAS) if changed.any() else None
+    return np.where(changed, values, UNCHANGED) if changed.any() else None
 
 
 def to_bytes(values: Floats) -> bytes:
@@ -55,13 +55,13 @@ def to_bytes(values: Floats) -> bytes:
 
 
 def from_bytes(payload: bytes | memoryview) -> Floats:
-    """The inverse; read-only. Raises MalformedError for a fraction of a value."""
+    """The inverse; read-only. Raises MalformedMessageError for a fraction of a value."""
     if len(payload) % 4:
-        raise MalformedError(f"statistics of {len(payload)} bytes")
+        raise MalformedMessageError(f"statistics of {len(payload)} bytes")
     return np.frombuffer(payload, "<f4").astype(np.float32, copy=False)
 
 
-def require_told(values: Floats) -> None:
+def validate_buffer_changes(values: Floats) -> None:
     """Check what a worker says. Raises DivergedError if a value is too large."""
     largest = np.nanmax(np.abs(values), initial=0.0)
     if not np.isfinite(largest):
@@ -70,22 +70,24 @@ def require_told(values: Floats) -> None:
         raise DivergedError(f"statistics beyond ±{MAX_MAGNITUDE:g}")
 
 
-def mean_of(changes: Sequence[Floats], weights: Sequence[float], total_weight: float, known: Floats) -> Floats:
+def average_buffers(
+    changes: Sequence[Floats], weights: Sequence[float], total_weight: float, previous: Floats
+) -> Floats:
     """Return the weighted mean of the workers' buffers, summed in the given order.
 
     Args:
-        changes: Result of `news_of` for each worker that has changed a value.
+        changes: Result of `diff_buffers` for each worker that has changed a value.
         weights: Positive weight of each entry of `changes`.
         total_weight: Sum of the weights of all workers, including those without changes.
-        known: The current values. Where a value is not finite, only the workers that report a number count.
+        previous: The current values. Where a value is not finite, only the workers that report a number count.
     """
-    total, changed_weight = np.zeros_like(known), np.zeros_like(known)
+    total, changed_weight = np.zeros_like(previous), np.zeros_like(previous)
     for values, weight in zip(changes, weights, strict=True):
         is_new = ~np.isnan(values)
         np.add(total, np.float32(weight) * values, out=total, where=is_new)
         np.add(changed_weight, np.float32(weight), out=changed_weight, where=is_new)
-    is_finite = np.abs(known) <= MAX_MAGNITUDE
+    is_finite = np.abs(previous) <= MAX_MAGNITUDE
     rest = np.where(is_finite, np.maximum(np.float32(total_weight) - changed_weight, 0), np.float32(0))
-    total += rest * np.where(is_finite, known, np.float32(0))
-    mean: Floats = known.copy()
+    total += rest * np.where(is_finite, previous, np.float32(0))
+    mean: Floats = previous.copy()
     return np.divide(total, changed_weight + rest, out=mean, where=changed_weight > 0)

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from loscar_core.data.ranges import DataShare
-from loscar_core.errors import MalformedError
+from loscar_core.data.ranges import DataAssignment
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats, Replica
@@ -24,16 +24,16 @@ class SavedState:
         config: the run's.
         layout: the model's.
         replica: consensus, position, digest, lineage, inclusion, history.
-        remainder: the server's, see `Rounds`; d float32, or None with float32 answers.
+        residual: the server's, see `SyncAggregator`; d float32, or None with float32 answers.
         elapsed_s: run time so far.
-        over: why the run has ended; empty if it has not.
-        remainder_lost: see `CatchUp`.
+        finish_reason: why the run has ended; empty if it has not.
+        residual_lost_round: see `CatchUp`.
         data: what is left of each data set.
-        stop_requested: why the run was asked to stop, if it has not ended yet; otherwise empty.
+        pending_stop_reason: why the run was asked to stop, if it has not ended yet; otherwise empty.
         lost_progress: see `Server`.
 
     Raises:
-        MalformedError: the arrays do not fit the layout.
+        MalformedMessageError: the arrays do not fit the layout.
     """
 
     run_id: bytes
@@ -41,23 +41,23 @@ class SavedState:
     config: RunConfig
     layout: Layout
     replica: Replica
-    remainder: Floats | None
+    residual: Floats | None
     elapsed_s: float
-    over: str = ""
-    remainder_lost: int = 0
-    data: tuple[DataShare, ...] = ()
-    stop_requested: str = ""
+    finish_reason: str = ""
+    residual_lost_round: int = 0
+    data: tuple[DataAssignment, ...] = ()
+    pending_stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        vector, statistics, layout = self.replica.vector, self.replica.statistics, self.layout
-        if vector.size != layout.dimension or statistics.size != layout.statistics_size:
-            raise MalformedError(
+        vector, statistics, layout = self.replica.vector, self.replica.buffers, self.layout
+        if vector.size != layout.num_parameters or statistics.size != layout.buffer_size:
+            raise MalformedMessageError(
                 f"a saved state of {vector.size} values and {statistics.size} statistics for a model of "
-                f"{layout.dimension} and {layout.statistics_size}"
+                f"{layout.num_parameters} and {layout.buffer_size}"
             )
-        if self.remainder is not None and self.remainder.size != vector.size:
-            raise MalformedError(f"a remainder of {self.remainder.size} values for a model of {vector.size}")
+        if self.residual is not None and self.residual.size != vector.size:
+            raise MalformedMessageError(f"a remainder of {self.residual.size} values for a model of {vector.size}")
 
     @property
     def run_name(self) -> str:
@@ -76,9 +76,9 @@ class SavedState:
         }
         limits = {flag: limit for flag, limit in config.length_limits.items() if limit is not None}
         has_changed = bool(limits) and config.length_limits != self.config.length_limits
-        return bool(self.over) and has_changed and all(limit > reached[flag] for flag, limit in limits.items())
+        return bool(self.finish_reason) and has_changed and all(limit > reached[flag] for flag, limit in limits.items())
 
-    def restarted(self, generation: int) -> SavedState:
+    def with_generation(self, generation: int) -> SavedState:
         """Return this state as the start of a new generation, which replaces any state that workers hold."""
         config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
-        return replace(self, config=config, over="", stop_requested="", lost_progress={})
+        return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={})

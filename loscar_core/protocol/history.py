@@ -12,46 +12,48 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from loscar_core.errors import ConfigError, MalformedError
+from loscar_core.errors import ConfigError, MalformedMessageError
 
 INCARNATION_BYTES = 16
 MAX_SLOTS = 1 << 20
 """Largest roster that is accepted."""
-LEAST_TABLE_ENTRIES = 1024
+MIN_INCLUSION_TABLE_CAPACITY = 1024
 """Smallest limit of the inclusion table; the limit is twice the number of slots if that is more. Members that have been
 absent longest are forgotten first."""
-FORGOTTEN = bytes(INCARNATION_BYTES)
+EVICTED_INCARNATION = bytes(INCARNATION_BYTES)
 """Not a member: its entry has the last round of all forgotten members."""
-OWNED = b"\xf0OWN"
+OWNED_INCARNATION_PREFIX = b"\xf0OWN"
 """Prefix of incarnations that only the worker with the right secret can use (R10)."""
 
 
-def incarnation_of(secret: bytes, random: bytes) -> bytes:
+def make_incarnation(secret: bytes, nonce: bytes) -> bytes:
     """A new incarnation of the worker with this secret.
 
     All members know all incarnations. Only the secret proves who owns one, also to a server that lost its state. All
     incarnations from one saved state belong to the same worker, see `worker_of`.
 
     Args:
-        random: 4 random bytes, or 16 without a secret.
+        nonce: 4 random bytes, or 16 without a secret.
     """
-    return OWNED + hashlib.sha256(secret).digest()[:8] + random[:4] if secret else random
+    return OWNED_INCARNATION_PREFIX + hashlib.sha256(secret).digest()[:8] + nonce[:4] if secret else nonce
 
 
-def worker_of(incarnation: bytes) -> bytes:
+def worker_id_of(incarnation: bytes) -> bytes:
     """The part that all incarnations of one worker share."""
-    return incarnation[:-4] if incarnation.startswith(OWNED) else incarnation
+    return incarnation[:-4] if incarnation.startswith(OWNED_INCARNATION_PREFIX) else incarnation
 
 
-def owns(secret: bytes, incarnation: bytes) -> bool:
+def owns_incarnation(secret: bytes, incarnation: bytes) -> bool:
     """Whether the incarnation was made with this secret."""
-    return incarnation.startswith(OWNED) and incarnation == incarnation_of(secret, incarnation[-4:])
+    return incarnation.startswith(OWNED_INCARNATION_PREFIX) and incarnation == make_incarnation(
+        secret, incarnation[-4:]
+    )
 
 
 def require_owner(secret: bytes, incarnation: bytes) -> None:
-    """Raises MalformedError if an incarnation needs a secret and this is not it."""
-    if incarnation.startswith(OWNED) and not owns(secret, incarnation):
-        raise MalformedError("an incarnation that is another worker's")
+    """Raises MalformedMessageError if an incarnation needs a secret and this is not it."""
+    if incarnation.startswith(OWNED_INCARNATION_PREFIX) and not owns_incarnation(secret, incarnation):
+        raise MalformedMessageError("an incarnation that is another worker's")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -77,42 +79,42 @@ def parse_position(text: str) -> Position:
 
 
 @dataclass(frozen=True, slots=True)
-class Lineage:
+class TermHistory:
     """Which term closed which rounds: pairs (term, first round that it closed), both strictly growing.
 
     Terms that closed no round leave no entry.
     """
 
-    spans: tuple[tuple[int, int], ...] = ()
+    term_starts: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
-        for (e0, r0), (e1, r1) in zip(self.spans, self.spans[1:], strict=False):
+        for (e0, r0), (e1, r1) in zip(self.term_starts, self.term_starts[1:], strict=False):
             if e1 <= e0 or r1 <= r0:
-                raise MalformedError(f"lineage {self.spans} does not grow")
+                raise MalformedMessageError(f"lineage {self.term_starts} does not grow")
 
-    def closed(self, position: Position) -> Lineage:
+    def with_commit(self, position: Position) -> TermHistory:
         """The lineage after a round was committed at `position`."""
-        if self.spans and self.spans[-1][0] == position.term:
+        if self.term_starts and self.term_starts[-1][0] == position.term:
             return self
-        return Lineage((*self.spans, (position.term, position.round)))
+        return TermHistory((*self.term_starts, (position.term, position.round)))
 
     def term_of(self, round_: int) -> int:
         """The term that closed a round; 0 for rounds before the first."""
         term = 0
-        for e, first in self.spans:
+        for e, first in self.term_starts:
             if first > round_:
                 break
             term = e
         return term
 
-    def truncated(self, round_: int) -> Lineage:
+    def truncated(self, round_: int) -> TermHistory:
         """The lineage of the same history at an earlier round."""
-        return Lineage(tuple(span for span in self.spans if span[1] <= round_))
+        return TermHistory(tuple(span for span in self.term_starts if span[1] <= round_))
 
-    def last_common_round(self, round_: int, other: Lineage, other_round: int) -> int:
+    def last_common_round(self, round_: int, other: TermHistory, other_round: int) -> int:
         """The last round that is in both histories, which are at `round_` and `other_round`."""
         limit = min(round_, other_round)
-        for first in sorted({f for _, f in (*self.spans, *other.spans)}):
+        for first in sorted({f for _, f in (*self.term_starts, *other.term_starts)}):
             if first > limit:
                 break
             if self.term_of(first) != other.term_of(first):
@@ -120,29 +122,29 @@ class Lineage:
         return limit
 
 
-YOUNG_S = 120.0
+TERM_CONFIRMATION_S = 120.0
 """Run time after which a term is final. Before, all its rounds may be given up for another state of the run, and
 workers can undo them."""
 
 
 @dataclass(frozen=True, slots=True)
-class Included:
+class InclusionEntry:
     """A member's entry in the inclusion table: its last contribution that is in.
 
     Attributes:
         round: the round that it was made to; if it was made aside, the last one before the run took it in.
-        parts: bitmap of its parts.
-        aside: if it was made aside, its round there; otherwise 0.
+        buckets: bitmap of its parts.
+        async_round: if it was made aside, its round there; otherwise 0.
     """
 
     round: int = 0
-    parts: int = 0
-    aside: int = 0
+    buckets: int = 0
+    async_round: int = 0
 
     @property
-    def order(self) -> tuple[int, int]:
+    def sort_key(self) -> tuple[int, int]:
         """Larger for later contributions of the same worker."""
-        return self.round, self.aside
+        return self.round, self.async_round
 
 
 class InclusionTable:
@@ -152,11 +154,11 @@ class InclusionTable:
     round costs the same for 4 and for 400 members.
     """
 
-    def __init__(self, entries: Mapping[bytes, Included] | None = None) -> None:
-        self._entries: dict[bytes, Included] = dict(entries or {})
+    def __init__(self, entries: Mapping[bytes, InclusionEntry] | None = None) -> None:
+        self._entries: dict[bytes, InclusionEntry] = dict(entries or {})
         self._pending: list[tuple[int, tuple[bytes, ...], Sequence[bytes | None]]] = []
 
-    def record(self, round_: int, bitmaps: Sequence[bytes], roster: Sequence[bytes | None]) -> None:
+    def record_round(self, round_: int, bitmaps: Sequence[bytes], roster: Sequence[bytes | None]) -> None:
         """Note a committed round.
 
         Args:
@@ -176,24 +178,24 @@ class InclusionTable:
         for round_, bitmaps, roster in self._pending:
             masks: dict[int, int] = {}
             for part, bitmap in enumerate(bitmaps):
-                for slot in bits(bitmap):
+                for slot in decode_bitmap(bitmap):
                     masks[slot] = masks.get(slot, 0) | (1 << part)
-            shared = {mask: Included(round_, mask) for mask in set(masks.values())}
+            shared = {mask: InclusionEntry(round_, mask) for mask in set(masks.values())}
             for slot, mask in masks.items():
                 incarnation = roster[slot] if slot < len(roster) else None
                 if incarnation is not None:
                     # Re-inserted at the end, so that the first entries are the longest absent.
                     self._entries.pop(incarnation, None)
                     self._entries[incarnation] = shared[mask]
-        most = max(LEAST_TABLE_ENTRIES, 2 * len(self._pending[-1][2])) if self._pending else len(self._entries)
+        most = max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1][2])) if self._pending else len(self._entries)
         self._pending.clear()
         if len(self._entries) > most:
-            last = self._entries.pop(FORGOTTEN, Included()).round
+            last = self._entries.pop(EVICTED_INCARNATION, InclusionEntry()).round
             while len(self._entries) >= most:
                 last = max(last, self._entries.pop(next(iter(self._entries))).round)
-            self._entries = {FORGOTTEN: Included(last), **self._entries}
+            self._entries = {EVICTED_INCARNATION: InclusionEntry(last), **self._entries}
 
-    def include(self, entries: Mapping[bytes, Included]) -> None:
+    def record_async(self, entries: Mapping[bytes, InclusionEntry]) -> None:
         """Note contributions that were made aside, and are in although no bitmap says so."""
         if entries:
             self._fold()
@@ -201,38 +203,42 @@ class InclusionTable:
             self._entries.pop(incarnation, None)
             self._entries[incarnation] = entry
 
-    def of(self, incarnation: bytes) -> Included:
+    def entry_for(self, incarnation: bytes) -> InclusionEntry:
         """A member's entry; round 0 when it was never included."""
         self._fold()
-        return self._entries.get(incarnation, Included())
+        return self._entries.get(incarnation, InclusionEntry())
 
-    def all_of_worker(self, incarnation: bytes) -> dict[bytes, Included]:
+    def entries_for_worker(self, incarnation: bytes) -> dict[bytes, InclusionEntry]:
         """The entries of a member's worker, by whichever of its incarnations."""
         self._fold()
-        worker = worker_of(incarnation)
-        return {i: entry for i, entry in self._entries.items() if worker_of(i) == worker}
+        worker = worker_id_of(incarnation)
+        return {i: entry for i, entry in self._entries.items() if worker_id_of(i) == worker}
 
-    def of_worker(self, incarnation: bytes) -> Included:
+    def latest_for_worker(self, incarnation: bytes) -> InclusionEntry:
         """The latest of these."""
-        return max(self.all_of_worker(incarnation).values(), key=lambda entry: entry.order, default=Included())
+        return max(
+            self.entries_for_worker(incarnation).values(), key=lambda entry: entry.sort_key, default=InclusionEntry()
+        )
 
-    def knows(self, incarnation: bytes, round_: int) -> bool:
+    def knows_outcome(self, incarnation: bytes, round_: int) -> bool:
         """Whether the table can say if a member's contribution to a round is in: not if the member may be forgotten."""
         self._fold()
-        return incarnation in self._entries or round_ > self.of(FORGOTTEN).round
+        return incarnation in self._entries or round_ > self.entry_for(EVICTED_INCARNATION).round
 
-    def last_in(self, round_: int) -> dict[bytes, bytes]:
+    def workers_last_included_in(self, round_: int) -> dict[bytes, bytes]:
         """The workers (see `worker_of`) whose last contribution was made to this round, and their incarnations."""
         self._fold()
-        return {worker_of(i): i for i, entry in self._entries.items() if entry.round == round_ and not entry.aside}
+        return {
+            worker_id_of(i): i for i, entry in self._entries.items() if entry.round == round_ and not entry.async_round
+        }
 
-    def latest_by_worker(self) -> dict[bytes, Included]:
+    def latest_by_worker(self) -> dict[bytes, InclusionEntry]:
         """Return the latest entry of each worker (see `worker_of`), whichever of its processes made it."""
         self._fold()
-        by_age = sorted(self._entries.items(), key=lambda item: item[1].order)
-        return {worker_of(incarnation): entry for incarnation, entry in by_age if incarnation != FORGOTTEN}
+        by_age = sorted(self._entries.items(), key=lambda item: item[1].sort_key)
+        return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_INCARNATION}
 
-    def entries(self) -> dict[bytes, Included]:
+    def entries(self) -> dict[bytes, InclusionEntry]:
         """A copy of the whole table."""
         self._fold()
         return dict(self._entries)
@@ -241,13 +247,13 @@ class InclusionTable:
         return InclusionTable(self.entries())
 
 
-def bits(bitmap: bytes) -> list[int]:
+def decode_bitmap(bitmap: bytes) -> list[int]:
     """Positions of the set bits; bit 0 is the least significant bit of the first byte."""
     digits = f"{int.from_bytes(bitmap, 'little'):b}"
     return [position for position, digit in enumerate(reversed(digits)) if digit == "1"]
 
 
-def bitmap(positions: Iterable[int], size: int) -> bytes:
+def encode_bitmap(positions: Iterable[int], size: int) -> bytes:
     """⌈size/8⌉ bytes with the given bits set; the inverse of `bits`."""
     number = 0
     for position in positions:

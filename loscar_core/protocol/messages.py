@@ -14,14 +14,14 @@ from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import Payload
 from loscar_core.compression.lossless import pack, unpack
-from loscar_core.data.ranges import DataShare
-from loscar_core.errors import MalformedError
+from loscar_core.data.ranges import DataAssignment
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
 from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Included, Lineage, Position
+from loscar_core.protocol.history import InclusionEntry, Position, TermHistory
 from loscar_core.protocol.layout import Layout, Shard
-from loscar_core.protocol.round_plan import MOST_RANGES, HistoryEntry, RoundPlan
+from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS, HistoryEntry, RoundPlan
 
 
 class Reason(StrEnum):
@@ -37,7 +37,7 @@ class Reason(StrEnum):
     """No message came for the length of a lease."""
     STREAM_CLOSED = "stream-closed"
     """The connection broke; the member may come back."""
-    REFUSED = "refused"
+    REJECTED = "rejected"
     """It broke a rule; the status says which."""
     DIVERGED = "diverged"
     """Its replica left the digest chain twice in a row."""
@@ -47,17 +47,17 @@ class Reason(StrEnum):
     """The server is shutting down before the run's end."""
     STEPPED_DOWN = "stepped-down"
     """The server met a later term than its own, or another state of its run."""
-    CUT_OFF = "cut-off"
+    NO_QUORUM = "no-quorum"
     """Most members are missing: the worker looks for the run at its other addresses (R9)."""
 
 
-COMEBACK = frozenset(
-    (Reason.SERVER_STOPPED, Reason.STEPPED_DOWN, Reason.CUT_OFF, Reason.LEASE_EXPIRED, Reason.STREAM_CLOSED)
+RECONNECT_REASONS = frozenset(
+    (Reason.SERVER_STOPPED, Reason.STEPPED_DOWN, Reason.NO_QUORUM, Reason.LEASE_EXPIRED, Reason.STREAM_CLOSED)
 )
 """After one of these a worker comes back, here or at another server."""
 
 
-class Purpose(IntEnum):
+class SnapshotKind(IntEnum):
     """Which vector a chunk belongs to; the numbers are those on the wire."""
 
     INITIAL_MODEL = 0
@@ -68,10 +68,10 @@ class Purpose(IntEnum):
     """Worker to server: its anchor, for a server that lost its state."""
 
 
-MOST_VALUES = 1 << 20
+MAX_CHUNK_VALUES = 1 << 20
 """In one message of a vector."""
 
-RECENT_SENT = MOST_RANGES
+NUM_RECENT_ROUNDS = MAX_FULL_SYNC_ROUNDS
 """Committed rounds that a hello, a state offer and a catch-up name with their digests: enough to know which ranges of
 the model were sent last."""
 
@@ -80,7 +80,7 @@ the model were sent last."""
 
 
 @dataclass(frozen=True, slots=True)
-class Partial:
+class PartialSnapshot:
     """The part of a whole state that a worker received before its stream broke.
 
     Attributes:
@@ -110,18 +110,18 @@ class Hello:
         members: n of the last round that it committed.
         position: of the anchor; (0, 0) for a fresh worker.
         digest: the anchor's digest.
-        lineage: which terms closed the rounds below `position`.
-        recent: the last rounds that it committed, oldest first.
+        term_history: which terms closed the rounds below `position`.
+        recent_rounds: the last rounds that it committed, oldest first.
         other_servers: Whether the worker knows several addresses, so that the run may continue elsewhere (R9).
         further_address: Whether this server is not the worker's first address. No run starts on such a server.
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
-        partial: of a state that was being sent to it when the last stream broke.
+        partial_snapshot: of a state that was being sent to it when the last stream broke.
         shard: the shard that it expects here.
-        secret: for `history.incarnation_of`. Without one, any process can take over its incarnation and name.
+        secret: for `history.make_incarnation`. Without one, any process can take over its incarnation and name.
         config: the run's configuration, as the worker knows it; None without a state.
         elapsed_s: run time, as it knows it.
-        included: its own entries of the inclusion table, under all its incarnations.
-        looked: where the run is at the worker's other addresses, (0, 0) if it is at none of them; None if some did not
+        inclusion: its own entries of the inclusion table, under all its incarnations.
+        probed_position: where the run is at the worker's other addresses, (0, 0) if it is at none of them; None if some did not
             answer, or if the worker has not looked since its process began (R18).
     """
 
@@ -136,22 +136,22 @@ class Hello:
     members: int = 0
     position: Position = Position()
     digest: int = 0
-    lineage: Lineage = Lineage()
-    recent: tuple[HistoryEntry, ...] = ()
+    term_history: TermHistory = TermHistory()
+    recent_rounds: tuple[HistoryEntry, ...] = ()
     other_servers: bool = False
     further_address: bool = False
     any_run: bool = False
-    partial: Partial | None = None
+    partial_snapshot: PartialSnapshot | None = None
     shard: Shard = Shard()
     secret: bytes = b""
     previous_checksum: int | None = None
     config: RunConfig | None = None
     elapsed_s: float = 0.0
-    included: dict[bytes, Included] = field(default_factory=dict)
-    looked: Position | None = None
+    inclusion: dict[bytes, InclusionEntry] = field(default_factory=dict)
+    probed_position: Position | None = None
 
     @property
-    def holds_state(self) -> bool:
+    def has_state(self) -> bool:
         """Whether the worker has a state of the run, if only its initial model."""
         return self.position.term > 0 and self.digest != 0
 
@@ -161,9 +161,16 @@ class Hello:
 
     def without_state(self) -> Hello:
         """The same worker if it had met the run, but held no state of it."""
-        return replace(self, position=Position(self.position.term), members=0, digest=0, lineage=Lineage(), recent=())
+        return replace(
+            self,
+            position=Position(self.position.term),
+            members=0,
+            digest=0,
+            term_history=TermHistory(),
+            recent_rounds=(),
+        )
 
-    def as_newcomer(self) -> Hello:
+    def as_new_worker(self) -> Hello:
         """The same worker if it had never met the run."""
         return replace(self.without_state(), position=Position(), term=0)
 
@@ -175,7 +182,7 @@ class Contribution:
     Attributes:
         term: of the server that it is sent to; an earlier one is ignored.
         round: the round that it belongs to.
-        part: the part's index.
+        bucket: the part's index.
         offset: first position of the slice within the part.
         values: encoded values; float32 for statistics.
         checksum: of the selection, see `RoundPlan.checksum`.
@@ -188,7 +195,7 @@ class Contribution:
 
     term: int
     round: int
-    part: int
+    bucket: int
     offset: int
     values: Payload
     checksum: int
@@ -209,7 +216,7 @@ class WorkerReport:
         steps: optimizer steps.
         loss: smoothed training loss, or None before the first.
         idle_s: seconds in which the training thread waited for the service.
-        run_s: seconds since t = 0 as the worker saw it.
+        elapsed_s: seconds since t = 0 as the worker saw it.
         sent, included, deferred: contributions by outcome.
         bytes_up, bytes_down: payload bytes (values, and indices that travel with them) sent and received.
         rtt_s: of the last heartbeat, or None before the first answer.
@@ -220,7 +227,7 @@ class WorkerReport:
     steps: int = 0
     loss: float | None = None
     idle_s: float = 0.0
-    run_s: float = 0.0
+    elapsed_s: float = 0.0
     sent: int = 0
     included: int = 0
     deferred: int = 0
@@ -236,48 +243,48 @@ class Heartbeat:
     """Renews the lease and measures the round trip.
 
     Attributes:
-        stamp_ns: the sender's monotonic clock, returned as it is.
+        timestamp_ns: the sender's monotonic clock, returned as it is.
         round: the last round whose averages the worker has merged.
         report: the worker's figures.
         data: its shares of the data sets.
     """
 
-    stamp_ns: int
+    timestamp_ns: int
     round: int
     report: WorkerReport = field(default_factory=WorkerReport)
-    data: tuple[DataShare, ...] = ()
+    data: tuple[DataAssignment, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class VectorChunk:
+class SnapshotChunk:
     """A slice of a vector by value, float32; either way.
 
     Attributes:
-        purpose: which vector.
+        kind: which vector.
         offset: first value of the slice: parameters (or the missed coordinates), then statistics.
         total: length of the whole vector.
         values: float32 little endian; see `codec.planes` for packed ones.
-        deflated: length of their deflated part if they are packed, else 0. Only who said that it reads them gets such.
+        deflated_size: length of their deflated part if they are packed, else 0. Only who said that it reads them gets such.
     """
 
-    purpose: Purpose
+    kind: SnapshotKind
     offset: int
     total: int
     values: Payload
-    deflated: int = 0
+    deflated_size: int = 0
 
     @property
-    def floats(self) -> NDArray[np.float32]:
-        """The values, at least one. Raises MalformedError."""
-        values = unpack(self.values, self.deflated, MOST_VALUES) if self.deflated else self.values
+    def decoded_values(self) -> NDArray[np.float32]:
+        """The values, at least one. Raises MalformedMessageError."""
+        values = unpack(self.values, self.deflated_size, MAX_CHUNK_VALUES) if self.deflated_size else self.values
         if not values or len(values) % 4:
-            raise MalformedError(f"a vector chunk of {len(values)} bytes")
+            raise MalformedMessageError(f"a vector chunk of {len(values)} bytes")
         return np.frombuffer(values, "<f4")
 
-    def packed(self) -> VectorChunk:
+    def compressed(self) -> SnapshotChunk:
         """The same with packed values."""
         values, deflated = pack(self.values)
-        return replace(self, values=values, deflated=deflated)
+        return replace(self, values=values, deflated_size=deflated)
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +295,7 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class Refresh:
+class ResyncRequest:
     """The worker's anchor has another digest: send the whole consensus again."""
 
     round: int
@@ -300,11 +307,11 @@ class StopRun:
     it to this one and to the next ones.
 
     Attributes:
-        why: the reason, for logs and status.
+        reason: the reason, for logs and status.
         relayed: whether a server has accepted the request already, so that the worker only passes it on.
     """
 
-    why: str
+    reason: str
     relayed: bool = False
 
 
@@ -317,13 +324,13 @@ class Leave:
 
 
 @dataclass(frozen=True, slots=True)
-class StateOffer:
+class SnapshotHeader:
     """A worker's copy of the run's state, without the vector. Sent on request, before the anchor.
 
     Attributes:
-        position, digest, lineage: of the anchor that follows.
+        position, digest, term_history: of the anchor that follows.
         inclusion: the inclusion table as of `position`.
-        recent: the last committed rounds, oldest first.
+        recent_rounds: the last committed rounds, oldest first.
         members: n of the last of them.
         config: the run's configuration.
         elapsed_s: run time so far.
@@ -331,16 +338,25 @@ class StateOffer:
 
     position: Position
     digest: int
-    lineage: Lineage
-    inclusion: dict[bytes, Included]
-    recent: tuple[HistoryEntry, ...]
+    term_history: TermHistory
+    inclusion: dict[bytes, InclusionEntry]
+    recent_rounds: tuple[HistoryEntry, ...]
     members: int
     config: RunConfig
     elapsed_s: float
 
 
 WorkerMessage = (
-    Hello | Contribution | Heartbeat | VectorChunk | Ready | Refresh | StopRun | Leave | StateOffer | AllReduceChunk
+    Hello
+    | Contribution
+    | Heartbeat
+    | SnapshotChunk
+    | Ready
+    | ResyncRequest
+    | StopRun
+    | Leave
+    | SnapshotHeader
+    | AllReduceChunk
 )
 
 
@@ -359,7 +375,7 @@ class Welcome:
         heartbeat_s, lease_s: interval of heartbeats, and longest silence.
         roster: for each slot the incarnation that holds it, or empty.
         elapsed_s: run time so far; negative before t = 0.
-        waiting_for: members that the start still waits for; 0 once the run is on.
+        pending_workers: members that the start still waits for; 0 once the run is on.
         recovering: the server has no state yet and collects claims; another welcome follows.
         steps: as in `HeartbeatReply`.
         stop_denied: whether the worker's ticket may not stop the run.
@@ -373,17 +389,17 @@ class Welcome:
     lease_s: float
     roster: tuple[bytes, ...]
     elapsed_s: float
-    waiting_for: int = 0
+    pending_workers: int = 0
     recovering: bool = False
     steps: int = 0
     stop_denied: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class SendState:
+class SnapshotRequest:
     """Ask a worker for a vector: the initial model, or (with its state) the anchor."""
 
-    purpose: Purpose
+    kind: SnapshotKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,33 +407,33 @@ class CatchUp:
     """Brings a worker to the server's state; values follow.
 
     Attributes:
-        position, digest, lineage: of that state. Rounds that are committed meanwhile come as ordinary answers.
+        position, digest, term_history: of that state. Rounds that are committed meanwhile come as ordinary answers.
         base_round: the last round that both sides share.
         plans: of the missed rounds, whose selections follow. Empty without `full`: nothing is missing.
         full: the whole vector follows.
         inclusion: the whole inclusion table as of `position`.
-        recent: the server's last committed rounds, oldest first.
+        recent_rounds: the server's last committed rounds, oldest first.
         members: n of the last of them.
-        resume: with `full`: the worker keeps so many values of an interrupted transfer. Those of them that `plans`
+        resume_offset: with `full`: the worker keeps so many values of an interrupted transfer. Those of them that `plans`
             selected follow first, then the rest.
-        statistics: without `full`: how many of the statistics follow; the others are as the worker has them.
-        remainder_lost: the last round whose remainder e is lost, since a server went on from a worker's anchor; 0 if
+        buffers: without `full`: how many of the statistics follow; the others are as the worker has them.
+        residual_lost_round: the last round whose remainder e is lost, since a server went on from a worker's anchor; 0 if
             none is. What was taken in from aside until then is in the consensus only where a round up to this one
             carried it.
     """
 
     position: Position
     digest: int
-    lineage: Lineage
+    term_history: TermHistory
     base_round: int
     plans: tuple[RoundPlan, ...]
     full: bool
-    inclusion: dict[bytes, Included]
-    recent: tuple[HistoryEntry, ...]
+    inclusion: dict[bytes, InclusionEntry]
+    recent_rounds: tuple[HistoryEntry, ...]
     members: int
-    resume: int = 0
-    statistics: int = 0
-    remainder_lost: int = 0
+    resume_offset: int = 0
+    buffers: int = 0
+    residual_lost_round: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,7 +446,7 @@ class OpenRound:
 
 
 @dataclass(frozen=True, slots=True)
-class SlotTaken:
+class SlotAssignment:
     """A slot changed hands: its bit in later rounds belongs to this incarnation (empty: to none)."""
 
     slot: int
@@ -441,22 +457,22 @@ class SlotTaken:
 class RosterChange:
     """All slots that changed hands since the round before; comes before the answers of the next one (R8)."""
 
-    slots: tuple[SlotTaken, ...]
+    slots: tuple[SlotAssignment, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class AggregateChunk:
     """A slice of one part's average Δ̂ (or of the statistics' mean).
 
     Attributes:
-        round, part, offset: as in `Contribution`.
+        round, bucket, offset: as in `Contribution`.
         values: encoded values; none for unchanged statistics, and for a part that a snapshot will cover.
         included: with the first slice: the slots in the sum, one bit each.
         indices, base, total: see `loscar_core.protocol.topk_chunks`; not used with a seeded selection.
     """
 
     round: int
-    part: int
+    bucket: int
     offset: int
     values: Payload
     included: bytes = b""
@@ -476,7 +492,7 @@ class Commit:
         plan: the next round's.
         elapsed_ms: run time so far in ms.
         pause_ms: with automatic pace: time from the next round's opening to the contributions.
-        taken_in: entries of the inclusion table that no answer tells: of contributions made aside that the run has
+        async_applied: entries of the inclusion table that no answer tells: of contributions made aside that the run has
             taken in.
     """
 
@@ -486,7 +502,7 @@ class Commit:
     plan: RoundPlan
     elapsed_ms: int
     pause_ms: int = 0
-    taken_in: dict[bytes, Included] = field(default_factory=dict)
+    async_applied: dict[bytes, InclusionEntry] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,19 +510,19 @@ class HeartbeatReply:
     """Returns a heartbeat's stamp.
 
     Attributes:
-        stamp_ns: as it came.
-        awaited: number of workers that the start or the final round still waits for; for a worker that is `done`, that
+        timestamp_ns: as it came.
+        pending_workers: number of workers that the start or the final round still waits for; for a worker that is `done`, that
             still train.
         steps: the most optimizer steps that a worker has taken so far.
         round: for a worker aside, the last round of the run; otherwise 0.
         data: an answer to each share in the heartbeat.
     """
 
-    stamp_ns: int
-    awaited: int = 0
+    timestamp_ns: int
+    pending_workers: int = 0
     steps: int = 0
     round: int = 0
-    data: tuple[DataShare, ...] = ()
+    data: tuple[DataAssignment, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -531,16 +547,16 @@ class Goodbye:
 
 ServerMessage = (
     Welcome
-    | SendState
+    | SnapshotRequest
     | CatchUp
     | OpenRound
     | RosterChange
-    | Answer
+    | AggregateChunk
     | Commit
     | HeartbeatReply
     | StopRun
     | LogMessage
     | Goodbye
-    | VectorChunk
+    | SnapshotChunk
     | AllReduceResult
 )

@@ -22,33 +22,33 @@ from itertools import takewhile
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import RUN, ValueType
-from loscar_core.errors import MalformedError
+from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, WireDtype
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import (
+    Indexer,
     Indices,
     SelectionKind,
-    Where,
     as_indices,
+    select_indexer,
     selection_checksum,
     selection_size,
     sweep_length,
     union,
-    where_of,
 )
 
 HISTORY_ROUNDS = 256
 """Committed rounds whose plans and digests are kept, so that a worker catches up cheaply after a short absence."""
 
-MOST_RANGES = 32
+MAX_FULL_SYNC_ROUNDS = 32
 """Number of rounds that carry everything together, if the model is much larger than that."""
 
-MOST_COPIED = 1 / 8
+MAX_COPY_FRACTION_PER_STEP = 1 / 8
 """Largest share of a large model that a worker copies between two steps, for the rounds during the next one."""
 
-SETTLED = 8
+MIN_SWEEPS_FOR_INT4_FINAL = 8
 """After so many averages of each coordinate, little of what was learned is left for the end: four bits will do."""
 
 
@@ -56,32 +56,32 @@ class RoundKind(IntEnum):
     """The purpose of a round; the numbers are those on the wire."""
 
     TRAIN = 0
-    CONSOLIDATION = 2
+    FULL_SYNC = 2
     """One of the rounds that carry everything together, so that the consensus becomes a model for a checkpoint."""
     FINAL = 3
     """One of the last rounds, which carry everything together. Workers take no more steps after the first snapshot, and
     take over the consensus."""
     END = 4
     """No round: the run is over."""
-    ASIDE = 5
+    ASYNC = 5
     """An ordinary round of one worker alone, whose link the others do not wait for."""
-    LAST_ASIDE = 6
+    ASYNC_FINAL = 6
     """One of its last rounds, which carry everything together. It takes no more steps after the first snapshot."""
 
     @property
-    def ordinary(self) -> bool:
+    def is_regular(self) -> bool:
         """Whether it carries what the configuration says, and not everything."""
-        return self in (RoundKind.TRAIN, RoundKind.ASIDE)
+        return self in (RoundKind.TRAIN, RoundKind.ASYNC)
 
     @property
-    def ends(self) -> bool:
+    def ends_training(self) -> bool:
         """Whether training ends with it."""
-        return self in (RoundKind.FINAL, RoundKind.END, RoundKind.LAST_ASIDE)
+        return self in (RoundKind.FINAL, RoundKind.END, RoundKind.ASYNC_FINAL)
 
     @property
-    def aside(self) -> bool:
+    def is_async(self) -> bool:
         """Whether it is of one worker alone."""
-        return self in (RoundKind.ASIDE, RoundKind.LAST_ASIDE)
+        return self in (RoundKind.ASYNC, RoundKind.ASYNC_FINAL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,194 +93,217 @@ class RoundPlan:
         kind: its purpose.
         selection: how its coordinates are chosen.
         count: K, the number of coordinates (0 for END); with an explicit selection, of each worker.
-        value_type: what a value is on the wire.
+        wire_dtype: what a value is on the wire.
     """
 
     round: int
     kind: RoundKind
     selection: SelectionKind
     count: int
-    value_type: ValueType
+    wire_dtype: WireDtype
 
     def __hash__(self) -> int:
         return hash((self.round, self.count))  # the others hardly differ, and enums have a slow hash
 
-    def is_like(self, other: RoundPlan) -> bool:
+    def equals_except_round(self, other: RoundPlan) -> bool:
         """Whether the plans differ in the round's number at most."""
         same = self.kind is other.kind and self.selection is other.selection
-        return same and self.count == other.count and self.value_type is other.value_type
+        return same and self.count == other.count and self.wire_dtype is other.wire_dtype
 
     @property
-    def explicit(self) -> bool:
+    def is_top_k(self) -> bool:
         """Whether each worker selects for itself. Then indices travel, and the answer has the union."""
-        return self.selection.selector.explicit
+        return self.selection.selector.is_top_k
 
-    def where(self, seed: int, dimension: int) -> Where:
+    def indexer(self, seed: int, num_parameters: int) -> Indexer:
         """The selected coordinates, ascending; with an explicit selection all.
 
         An array is cached and shared: do not change it.
         """
-        return _last_selection(self.selection, seed, self.round, dimension, self.count)
+        return _last_selection(self.selection, seed, self.round, num_parameters, self.count)
 
-    def indices(self, seed: int, dimension: int) -> Indices:
+    def indices(self, seed: int, num_parameters: int) -> Indices:
         """The same as an array, K int64."""
-        return as_indices(self.where(seed, dimension))
+        return as_indices(self.indexer(seed, num_parameters))
 
-    def size(self, seed: int, dimension: int) -> int:
+    def size(self, seed: int, num_parameters: int) -> int:
         """Exactly how many coordinates `indices` returns (a sweep's rounds differ a little)."""
-        return selection_size(self.selection, seed, self.round, dimension, self.count)
+        return selection_size(self.selection, seed, self.round, num_parameters, self.count)
 
-    def parts(self, seed: int, dimension: int, statistics: int = 0, sizes: Sizes = Sizes()) -> tuple[Part, ...]:
-        """How the round is cut, with a statistics vector of that size: see `parts_of`. The parts of an explicit
+    def buckets(
+        self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: Sizes = Sizes()
+    ) -> tuple[Bucket, ...]:
+        """How the round is cut, with a statistics vector of that size: see `make_buckets`. The parts of an explicit
         selection are ranges of coordinates."""
-        return _last_parts(self, seed, dimension, statistics, sizes)
+        return _last_parts(self, seed, num_parameters, buffer_size, sizes)
 
-    def checksum(self, seed: int, dimension: int, sizes: Sizes = Sizes()) -> int:
+    def checksum(self, seed: int, num_parameters: int, sizes: Sizes = Sizes()) -> int:
         """A checksum that is equal if both sides select the same coordinates, and cut them into the same parts."""
-        return _last_checksum(self, seed, dimension, sizes)
+        return _last_checksum(self, seed, num_parameters, sizes)
 
 
 _KEPT = 2
 """The open round, and the one before it, which a process's other workers may still have open."""
 
-_last_selection = lru_cache(maxsize=_KEPT)(where_of)
+_last_selection = lru_cache(maxsize=_KEPT)(select_indexer)
 
 
 @lru_cache(maxsize=_KEPT)
 def _last_checksum(plan: RoundPlan, seed: int, dimension: int, sizes: Sizes) -> int:
-    return selection_checksum(plan.selection, seed, plan.round, dimension, plan.count) ^ sizes.mark
+    return selection_checksum(plan.selection, seed, plan.round, dimension, plan.count) ^ sizes.checksum_salt
 
 
 @lru_cache(maxsize=_KEPT)
-def _last_parts(plan: RoundPlan, seed: int, dimension: int, statistics: int, sizes: Sizes) -> tuple[Part, ...]:
-    if plan.explicit:
-        return parts_of(dimension, statistics, sizes, sizes.explicit_part)
-    return parts_of(plan.size(seed, dimension), statistics, sizes)
+def _last_parts(plan: RoundPlan, seed: int, dimension: int, statistics: int, sizes: Sizes) -> tuple[Bucket, ...]:
+    if plan.is_top_k:
+        return make_buckets(dimension, statistics, sizes, sizes.top_k_bucket_size)
+    return make_buckets(plan.size(seed, dimension), statistics, sizes)
 
 
-def fewest_rounds(dimension: int, sizes: Sizes) -> int:
+def min_sweep_length(num_parameters: int, sizes: Sizes) -> int:
     """The fewest ordinary rounds that carry all coordinates together, if the server chooses. A coordinate is in flight
     for a quarter of the time at most; of a large model, each process keeps a few rounds in memory."""
-    return MOST_RANGES if sizes.is_large(dimension) else 4
+    return MAX_FULL_SYNC_ROUNDS if sizes.is_large(num_parameters) else 4
 
 
-def selection_of(config: RunConfig, dimension: int, sizes: Sizes) -> SelectionKind:
+def resolve_selection(config: RunConfig, num_parameters: int, sizes: Sizes) -> SelectionKind:
     """How the coordinates of ordinary rounds are chosen."""
-    return config.selection or (SelectionKind.RANGE if sizes.is_large(dimension) else SelectionKind.SWEEP)
+    return config.selection or (SelectionKind.RANGE if sizes.is_large(num_parameters) else SelectionKind.SWEEP)
 
 
-def usual_count(config: RunConfig, dimension: int, sizes: Sizes) -> int | None:
-    """K of ordinary rounds; None if the server chooses it. Raises ConfigError as `RunConfig.count`."""
-    asked = config.count(dimension)
-    return None if asked is None else selection_of(config, dimension, sizes).selector.carried(dimension, asked)
+def resolve_count(config: RunConfig, num_parameters: int, sizes: Sizes) -> int | None:
+    """K of ordinary rounds; None if the server chooses it. Raises ConfigError as `RunConfig.requested_count`."""
+    asked = config.requested_count(num_parameters)
+    return (
+        None
+        if asked is None
+        else resolve_selection(config, num_parameters, sizes).selector.effective_count(num_parameters, asked)
+    )
 
 
 def plan_round(
-    config: RunConfig, dimension: int, sizes: Sizes, round_: int, count: int, value_type: ValueType, *, stopping: bool
+    config: RunConfig,
+    num_parameters: int,
+    sizes: Sizes,
+    round_: int,
+    count: int,
+    wire_dtype: WireDtype,
+    *,
+    stopping: bool,
 ) -> RoundPlan:
     """The plan of a round, from the run's configuration and whether the run is to end.
 
     Args:
-        count, value_type: of an ordinary round.
+        count, wire_dtype: of an ordinary round.
         stopping: training ends with the round before: the result is a FINAL or END plan.
     """
     if stopping or (config.rounds is not None and round_ > config.rounds):
         if config.final_round is FinalRound.DENSE:
             # What this rounds off is lost, as no round follows.
-            narrowest = ValueType.INT4 if (round_ - 1) * count > SETTLED * dimension else ValueType.INT8
-            exact = max(value_type, narrowest, key=lambda kind: kind.itemsize)
-            final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, dimension, exact)
-            return _of_everything(final, dimension, sizes)
-        return end_plan(round_)
-    return ordinary_plan(config, dimension, sizes, round_, RoundKind.TRAIN, count, value_type)
+            narrowest = (
+                WireDtype.INT4 if (round_ - 1) * count > MIN_SWEEPS_FOR_INT4_FINAL * num_parameters else WireDtype.INT8
+            )
+            exact = max(wire_dtype, narrowest, key=lambda kind: kind.itemsize)
+            final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, num_parameters, exact)
+            return _of_everything(final, num_parameters, sizes)
+        return make_end_plan(round_)
+    return make_regular_plan(config, num_parameters, sizes, round_, RoundKind.TRAIN, count, wire_dtype)
 
 
-def ordinary_plan(
-    config: RunConfig, dimension: int, sizes: Sizes, round_: int, kind: RoundKind, count: int, value_type: ValueType
+def make_regular_plan(
+    config: RunConfig,
+    num_parameters: int,
+    sizes: Sizes,
+    round_: int,
+    kind: RoundKind,
+    count: int,
+    wire_dtype: WireDtype,
 ) -> RoundPlan:
     """The plan of a round that carries `count` coordinates, chosen as the configuration says."""
-    selection = selection_of(config, dimension, sizes)
-    if selection is SelectionKind.ALL or count == dimension:
-        selection, count = SelectionKind.ALL, dimension  # without indices
-    return RoundPlan(round_, kind, selection, count, value_type)
+    selection = resolve_selection(config, num_parameters, sizes)
+    if selection is SelectionKind.ALL or count == num_parameters:
+        selection, count = SelectionKind.ALL, num_parameters  # without indices
+    return RoundPlan(round_, kind, selection, count, wire_dtype)
 
 
-def consolidation(plan: RoundPlan, dimension: int, sizes: Sizes) -> RoundPlan:
+def make_full_sync_plan(plan: RoundPlan, num_parameters: int, sizes: Sizes) -> RoundPlan:
     """The same round with all coordinates, or a range of them. After all ranges the consensus is worth saving."""
-    return _of_everything(replace(plan, kind=RoundKind.CONSOLIDATION), dimension, sizes)
+    return _of_everything(replace(plan, kind=RoundKind.FULL_SYNC), num_parameters, sizes)
 
 
 def _of_everything(plan: RoundPlan, dimension: int, sizes: Sizes) -> RoundPlan:
     """The same round with all coordinates, or one of the rounds that carry them together."""
-    count = max(sizes.large, -(-dimension // MOST_RANGES))
+    count = max(sizes.large_model_size, -(-dimension // MAX_FULL_SYNC_ROUNDS))
     if count >= dimension:
         return replace(plan, selection=SelectionKind.ALL, count=dimension)
     return replace(plan, selection=SelectionKind.RANGE, count=count)
 
 
-def final_rounds(config: RunConfig, dimension: int, sizes: Sizes) -> int:
+def num_final_rounds(config: RunConfig, num_parameters: int, sizes: Sizes) -> int:
     """The number of rounds that end a run, after those in which workers train."""
-    plan = plan_round(config, dimension, sizes, 1, 1, ValueType.FLOAT32, stopping=True)
-    return sweep_length(dimension, plan.count) if plan.kind is RoundKind.FINAL else 0
+    plan = plan_round(config, num_parameters, sizes, 1, 1, WireDtype.FLOAT32, stopping=True)
+    return sweep_length(num_parameters, plan.count) if plan.kind is RoundKind.FINAL else 0
 
 
-def carry_everything(plans: Sequence[RoundPlan], dimension: int) -> bool:
+def completes_sweep(plans: Sequence[RoundPlan], num_parameters: int) -> bool:
     """Whether the last of these rounds completes those that carry all coordinates together."""
     last = plans[-1]
-    alike = sum(1 for _ in takewhile(last.is_like, reversed(plans)))
-    return alike % sweep_length(dimension, last.count) == 0
+    alike = sum(1 for _ in takewhile(last.equals_except_round, reversed(plans)))
+    return alike % sweep_length(num_parameters, last.count) == 0
 
 
-def end_plan(round_: int) -> RoundPlan:
+def make_end_plan(round_: int) -> RoundPlan:
     """The plan that announces the run's end in place of a round."""
-    return RoundPlan(round_, RoundKind.END, SelectionKind.ALL, 0, ValueType.FLOAT32)
+    return RoundPlan(round_, RoundKind.END, SelectionKind.ALL, 0, WireDtype.FLOAT32)
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class Bucket:
     """Positions [start, stop) of a round's selection, or of the statistics vector. Its messages start at multiples of
     `unit`, see `Sizes`."""
 
     index: int
     start: int
     stop: int
-    statistics: bool = False
-    unit: int = RUN
+    is_buffer: bool = False
+    alignment: int = QUANTIZATION_BLOCK_SIZE
 
     @property
     def size(self) -> int:
         return self.stop - self.start
 
 
-def parts_of(selected: int, statistics: int = 0, sizes: Sizes = Sizes(), step: int | None = None) -> tuple[Part, ...]:
+def make_buckets(
+    num_selected: int, buffer_size: int = 0, sizes: Sizes = Sizes(), bucket_size: int | None = None
+) -> tuple[Bucket, ...]:
     """Cut a round of `selected` coordinates, and the statistics.
 
     Args:
-        step: size of a part of coordinates; None for a quarter of them, in whole units, within the limits that `sizes`
+        bucket_size: size of a part of coordinates; None for a quarter of them, in whole units, within the limits that `sizes`
             has.
 
     Returns:
         The parts by index: those of the selection first, then those of the statistics.
     """
-    parts: list[Part] = []
-    unit = sizes.unit
-    quarter = -(-selected // (4 * unit)) * unit
-    step = step or min(sizes.part, max(sizes.least_part, quarter))
-    for start in range(0, selected, step):
-        parts.append(Part(len(parts), start, min(start + step, selected), unit=unit))
+    parts: list[Bucket] = []
+    unit = sizes.alignment
+    quarter = -(-num_selected // (4 * unit)) * unit
+    bucket_size = bucket_size or min(sizes.max_bucket_size, max(sizes.min_bucket_size, quarter))
+    for start in range(0, num_selected, bucket_size):
+        parts.append(Bucket(len(parts), start, min(start + bucket_size, num_selected), alignment=unit))
     start = 0
-    while start < statistics:
-        stop = min(start + min(max(sizes.least_statistics, start), sizes.part), statistics)
-        parts.append(Part(len(parts), start, stop, statistics=True, unit=unit))
+    while start < buffer_size:
+        stop = min(start + min(max(sizes.min_buffer_bucket_size, start), sizes.max_bucket_size), buffer_size)
+        parts.append(Bucket(len(parts), start, stop, is_buffer=True, alignment=unit))
         start = stop
     return tuple(parts)
 
 
-def slices(part: Part, max_positions: int) -> Iterator[tuple[int, int]]:
+def chunk_ranges(bucket: Bucket, max_positions: int) -> Iterator[tuple[int, int]]:
     """Cut a part into messages: (offset, length) in positions within the part, in order."""
-    step = max(part.unit, max_positions // part.unit * part.unit)
-    for offset in range(0, part.size, step):
-        yield offset, min(step, part.size - offset)
+    step = max(bucket.alignment, max_positions // bucket.alignment * bucket.alignment)
+    for offset in range(0, bucket.size, step):
+        yield offset, min(step, bucket.size - offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,12 +315,12 @@ class HistoryEntry:
     digest: int
 
 
-def is_aside(last: Sequence[HistoryEntry]) -> bool:
+def ends_with_async_round(recent_rounds: Sequence[HistoryEntry]) -> bool:
     """Whether a state's last round was of one worker alone, so that no other has this state."""
-    return bool(last) and last[-1].plan.kind.aside
+    return bool(recent_rounds) and recent_rounds[-1].plan.kind.is_async
 
 
-class History:
+class RoundHistory:
     """The last committed rounds of one state, oldest first; bounded."""
 
     def __init__(self) -> None:
@@ -312,11 +335,11 @@ class History:
     def last(self, count: int) -> tuple[HistoryEntry, ...]:
         return tuple(self._entries)[-count:]
 
-    def last_ordinary(self) -> RoundPlan | None:
+    def last_regular_plan(self) -> RoundPlan | None:
         """The plan of the last ordinary round."""
-        return next((e.plan for e in reversed(self._entries) if e.plan.kind.ordinary), None)
+        return next((e.plan for e in reversed(self._entries) if e.plan.kind.is_regular), None)
 
-    def since(self, round_: int, until: int) -> tuple[RoundPlan, ...] | None:
+    def plans_since(self, round_: int, until: int) -> tuple[RoundPlan, ...] | None:
         """The plans of the rounds from `round_` + 1 to `until`, or None if some are forgotten."""
         plans = tuple(e.plan for e in self._entries if round_ < e.position.round <= until)
         return plans if len(plans) == max(0, until - round_) else None
@@ -329,7 +352,7 @@ class History:
 
 
 def missed_coordinates(
-    seed: int, dimension: int, plans: tuple[RoundPlan, ...] | None, sizes: Sizes
+    seed: int, num_parameters: int, plans: tuple[RoundPlan, ...] | None, sizes: Sizes
 ) -> NDArray[np.int64] | None:
     """The union of the selections of missed rounds, or None for all coordinates.
 
@@ -337,16 +360,16 @@ def missed_coordinates(
     round had an explicit selection, which cannot be computed afterwards.
 
     Raises:
-        MalformedError: a plan asks for more coordinates than there are.
+        MalformedMessageError: a plan asks for more coordinates than there are.
     """
     if plans is None:
         return None
     total = 0
     for plan in plans:
-        if plan.count > dimension:
-            raise MalformedError(f"round {plan.round} selects {plan.count} of {dimension} coordinates")
+        if plan.count > num_parameters:
+            raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {num_parameters} coordinates")
         total += plan.count
-        everything = plan.explicit or plan.selection is SelectionKind.ALL
-        if everything or total * 2 > dimension or total > sizes.partial_catch_up:
+        everything = plan.is_top_k or plan.selection is SelectionKind.ALL
+        if everything or total * 2 > num_parameters or total > sizes.max_partial_catch_up:
             return None
-    return union([plan.indices(seed, dimension) for plan in plans])
+    return union([plan.indices(seed, num_parameters) for plan in plans])

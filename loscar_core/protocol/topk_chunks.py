@@ -15,17 +15,17 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import Payload, ValueType, decode, encode_view, value_count
+from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_view, value_count
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
-from loscar_core.errors import MalformedError
-from loscar_core.protocol.messages import Answer, Contribution
+from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import Part, slices
+from loscar_core.protocol.round_plan import Bucket, chunk_ranges
 from loscar_core.selection.selectors import Indices
 
 
 @dataclass(frozen=True, slots=True)
-class SparseSlice:
+class SparseChunk:
     """The content of one message.
 
     Attributes:
@@ -44,9 +44,9 @@ class SparseSlice:
     indices: bytes
 
 
-def sparse_slices(
-    part: Part, indices: Indices, values: Floats, kind: ValueType, message_bytes: int
-) -> Iterator[SparseSlice]:
+def encode_sparse_chunks(
+    bucket: Bucket, indices: Indices, values: Floats, wire_dtype: WireDtype, message_bytes: int
+) -> Iterator[SparseChunk]:
     """Cut a part into messages, in order.
 
     Args:
@@ -55,81 +55,83 @@ def sparse_slices(
         message_bytes: approximate size of a message, values and indices together.
 
     Raises:
-        MalformedError: the coordinates are out of range or order.
+        MalformedMessageError: the coordinates are out of range or order.
     """
     total = int(indices.size)
     if not total:
-        yield SparseSlice(0, 0, part.start, 0, b"", b"")
+        yield SparseChunk(0, 0, bucket.start, 0, b"", b"")
         return
     # Rice coding needs at most three bits more than the logarithm of the mean gap.
-    index_bytes = (math.log2(part.size / total) + 3) / 8
-    base = part.start
-    sent = Part(part.index, 0, total, unit=part.unit)
-    for offset, count in slices(sent, int(message_bytes / (kind.itemsize + index_bytes))):
+    index_bytes = (math.log2(bucket.size / total) + 3) / 8
+    base = bucket.start
+    sent = Bucket(bucket.index, 0, total, alignment=bucket.alignment)
+    for offset, count in chunk_ranges(sent, int(message_bytes / (wire_dtype.itemsize + index_bytes))):
         here = slice(offset, offset + count)
-        coded = encode_indices(indices[here] - base, part.stop - base)
-        yield SparseSlice(offset, count, base, total, encode_view(values[here], kind), coded)
+        coded = encode_indices(indices[here] - base, bucket.stop - base)
+        yield SparseChunk(offset, count, base, total, encode_view(values[here], wire_dtype), coded)
         base = int(indices[offset + count - 1]) + 1
 
 
-class SparsePart:
+class SparseBucket:
     """A part while its messages arrive. It allocates memory only for what has arrived.
 
     Args:
-        part: a range of coordinates.
-        kind: what a value is on the wire.
+        bucket: a range of coordinates.
+        wire_dtype: what a value is on the wire.
         total: announced number of values.
-        largest: largest magnitude of a value, or None.
+        max_magnitude: largest magnitude of a value, or None.
 
     Raises:
-        MalformedError: more values than the part has coordinates.
+        MalformedMessageError: more values than the part has coordinates.
     """
 
-    def __init__(self, part: Part, kind: ValueType, total: int, largest: float | None = None) -> None:
-        if not 0 <= total <= part.size:
-            raise MalformedError(f"part {part.index}: {total} values of {part.size} coordinates")
+    def __init__(self, bucket: Bucket, wire_dtype: WireDtype, total: int, max_magnitude: float | None = None) -> None:
+        if not 0 <= total <= bucket.size:
+            raise MalformedMessageError(f"part {bucket.index}: {total} values of {bucket.size} coordinates")
         self.total = total
         self.filled = 0
-        self._part = part
-        self._kind = kind
-        self._largest = largest
+        self._part = bucket
+        self._kind = wire_dtype
+        self._largest = max_magnitude
         self._begun = False
-        self._next = part.start
+        self._next = bucket.start
         self._indices: list[Indices] = []
         self._values: list[Floats] = []
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether everything has arrived."""
         return self._begun and self.filled == self.total
 
-    def add(self, message: Contribution | Answer) -> None:
+    def add(self, message: Contribution | AggregateChunk) -> None:
         """Add the next message.
 
         Raises:
-            MalformedError, NonFiniteError: `sparse_slices` would not have written it next; nothing was changed.
+            MalformedMessageError, NonFiniteError: `encode_sparse_chunks` would not have written it next; nothing was changed.
         """
         number, left = self._part.index, self.total - self.filled
         if message.total != self.total:
-            raise MalformedError(f"part {number}: a message of {message.total} values in all after one of {self.total}")
-        if message.offset != self.filled or self.whole:
-            raise MalformedError(f"part {number}: a message at {message.offset} where {self.filled} was next")
+            raise MalformedMessageError(
+                f"part {number}: a message of {message.total} values in all after one of {self.total}"
+            )
+        if message.offset != self.filled or self.is_complete:
+            raise MalformedMessageError(f"part {number}: a message at {message.offset} where {self.filled} was next")
         if message.base != self._next:
-            raise MalformedError(f"part {number}: indices from {message.base} on where {self._next} was next")
+            raise MalformedMessageError(f"part {number}: indices from {message.base} on where {self._next} was next")
         count = value_count(self._kind, len(message.values), left)
         # Smaller messages are refused: their overhead would exceed their values.
-        least = min(left, self._part.unit) if self.total else 0
+        least = min(left, self._part.alignment) if self.total else 0
         if not least <= count <= left:
-            raise MalformedError(f"part {number}: a message of {count} values where {left} are missing")
+            raise MalformedMessageError(f"part {number}: a message of {count} values where {left} are missing")
         if not count:
             if message.indices:
-                raise MalformedError(f"part {number}: indices without values")
+                raise MalformedMessageError(f"part {number}: indices without values")
             self._begun = True
             return
         span = self._part.stop - self._next
         found = decode_indices(message.indices, count, span)
         if left - count > span - 1 - int(found[-1]):
-            raise MalformedError(f"part {number}: no room for {left - count} more coordinates")
+            raise MalformedMessageError(f"part {number}: no room for {left - count} more coordinates")
         values = decode(message.values, self._kind, count, self._largest)
         found += self._next
         self._indices.append(found)
@@ -139,7 +141,7 @@ class SparsePart:
         self._next = int(found[-1]) + 1
         self.filled += count
 
-    def joined(self) -> tuple[Indices, Floats]:
+    def concatenate(self) -> tuple[Indices, Floats]:
         """All coordinates, ascending int64, and their values, float32. They may be views of the messages."""
         match self._indices:
             case []:

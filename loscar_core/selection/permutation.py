@@ -40,7 +40,7 @@ _MIX64_SECOND: Final = 0x94D049BB133111EB
 MIX32_FIRST: Final = np.uint32(0x7FEB352D)
 MIX32_SECOND: Final = np.uint32(0x846CA68B)
 # Elements handled at a time: the four buffers of a chunk stay in a core's second-level cache.
-CHUNK: Final = 1 << 14
+CACHE_BLOCK_SIZE: Final = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,14 +134,14 @@ def _permute_domain(points: NDArray[np.int64], bits: int, key: PermutationKey) -
     right_bits = bits - left_bits
     right_mask = (1 << right_bits) - 1
     images = np.empty(points.size, dtype=np.int64)
-    size = min(CHUNK, points.size)
+    size = min(CACHE_BLOCK_SIZE, points.size)
     left_buffer = np.empty(size, dtype=np.uint32)
     right_buffer = np.empty(size, dtype=np.uint32)
     mixed_buffer = np.empty(size, dtype=np.uint32)
     shifted_buffer = np.empty(size, dtype=np.uint32)
-    for start in range(0, points.size, CHUNK):
-        chunk = points[start : start + CHUNK]
-        image = images[start : start + CHUNK]
+    for start in range(0, points.size, CACHE_BLOCK_SIZE):
+        chunk = points[start : start + CACHE_BLOCK_SIZE]
+        image = images[start : start + CACHE_BLOCK_SIZE]
         left, right = left_buffer[: chunk.size], right_buffer[: chunk.size]
         mixed, shifted = mixed_buffer[: chunk.size], shifted_buffer[: chunk.size]
         np.right_shift(chunk, right_bits, out=image)

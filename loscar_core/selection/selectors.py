@@ -19,11 +19,11 @@ from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN, SELECTION_ALGORITHM_VERSION, derive_key, permute
-from loscar_core.selection.sweep import SWEEP, one_of_each
+from loscar_core.selection.sweep import SWEEP_CODE, sweep_indices
 from loscar_core.selection.topk import top_k
 
 Indices = NDArray[np.int64]
-Where = Indices | slice
+Indexer = Indices | slice
 """Coordinates, ascending; a slice if they are a range, so that no large array is made."""
 
 _MAX_UINT64: Final = (1 << 64) - 1
@@ -36,184 +36,186 @@ class Selector:
 
     Attributes:
         code: on the wire, in the checksum, and in the keys of its permutations. The order of data uses 4.
-        explicit: each worker selects for itself, so that indices travel.
-        takes_turns: L = `sweep_length` rounds carry each coordinate exactly once, again and again in the same order.
+        is_top_k: each worker selects for itself, so that indices travel.
+        is_cyclic: L = `sweep_length` rounds carry each coordinate exactly once, again and again in the same order.
     """
 
     code: int
-    explicit = False
-    takes_turns = False
+    is_top_k = False
+    is_cyclic = False
 
-    def carried(self, dimension: int, count: int) -> int:
+    def effective_count(self, num_parameters: int, count: int) -> int:
         """How many coordinates a round carries if `count` are asked for: the largest one, if they differ by a few.
         Asked for the result, it is the same again."""
-        return -(-dimension // sweep_length(dimension, count)) if self.takes_turns else count
+        return -(-num_parameters // sweep_length(num_parameters, count)) if self.is_cyclic else count
 
-    def where(self, seed: int, round: int, dimension: int, count: int) -> Where:
+    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
         """The coordinates of a round; with an explicit selection all that workers choose from."""
-        return slice(0, dimension)
+        return slice(0, num_parameters)
 
-    def size(self, seed: int, round: int, dimension: int, count: int) -> int:
+    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         """Their number; for those that are costly to make, without making them."""
-        return size_of(self.where(seed, round, dimension, count))
+        return indexer_size(self.indexer(seed, round, num_parameters, count))
 
     def choose(self, values: NDArray[np.float32], count: int) -> Indices:
         """With an explicit selection: the positions of those of a worker's changes that it sends, ascending."""
         raise NotImplementedError
 
 
-class Random(Selector):
+class RandomSelector(Selector):
     """The paper's: K coordinates, chosen uniformly."""
 
     code = 1
 
-    def where(self, seed: int, round: int, dimension: int, count: int) -> Where:
-        return _permuted(count, dimension, seed, self.code, round)
+    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
+        return _permuted(count, num_parameters, seed, self.code, round)
 
-    def size(self, seed: int, round: int, dimension: int, count: int) -> int:
+    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         return count
 
 
-class Sweep(Selector):
+class SweepSelector(Selector):
     """One coordinate of each run of L neighbours, another one in each of L rounds."""
 
-    code = SWEEP
-    takes_turns = True
+    code = SWEEP_CODE
+    is_cyclic = True
 
-    def where(self, seed: int, round: int, dimension: int, count: int) -> Where:
-        length = sweep_length(dimension, count)
-        coordinates = one_of_each(range(-(-dimension // length)), length, seed, round)
-        return coordinates[:-1] if coordinates[-1] >= dimension else coordinates
+    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
+        length = sweep_length(num_parameters, count)
+        coordinates = sweep_indices(range(-(-num_parameters // length)), length, seed, round)
+        return coordinates[:-1] if coordinates[-1] >= num_parameters else coordinates
 
-    def size(self, seed: int, round: int, dimension: int, count: int) -> int:
-        length = sweep_length(dimension, count)
-        whole, rest = divmod(dimension, length)
-        return whole + (rest > 0 and int(one_of_each(range(whole, whole + 1), length, seed, round)[0]) < dimension)
+    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
+        length = sweep_length(num_parameters, count)
+        whole, rest = divmod(num_parameters, length)
+        return whole + (
+            rest > 0 and int(sweep_indices(range(whole, whole + 1), length, seed, round)[0]) < num_parameters
+        )
 
 
-class Range(Selector):
+class RangeSelector(Selector):
     """One of L nearly equal ranges, the next one in each round."""
 
     code = 8
-    takes_turns = True
+    is_cyclic = True
 
-    def where(self, seed: int, round: int, dimension: int, count: int) -> Where:
-        length = sweep_length(dimension, count)
+    def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
+        length = sweep_length(num_parameters, count)
         turn = (round - 1) % length
-        return slice(dimension * turn // length, dimension * (turn + 1) // length)
+        return slice(num_parameters * turn // length, num_parameters * (turn + 1) // length)
 
 
-class TopK(Selector):
+class TopKSelector(Selector):
     """Each worker's K largest changes."""
 
     code = 4
-    explicit = True
+    is_top_k = True
 
-    def size(self, seed: int, round: int, dimension: int, count: int) -> int:
+    def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         return count
 
     def choose(self, values: NDArray[np.float32], count: int) -> Indices:
         return top_k(values, count)
 
 
-class All(Selector):
+class AllSelector(Selector):
     """Everything, whatever K is."""
 
     code = 5
 
-    def carried(self, dimension: int, count: int) -> int:
-        return dimension
+    def effective_count(self, num_parameters: int, count: int) -> int:
+        return num_parameters
 
 
 class SelectionKind(Enum):
     """How a round's coordinates are chosen; named as in `--selection`."""
 
-    RANDOM = "random", Random()
-    SWEEP = "sweep", Sweep()
-    RANGE = "range", Range()
-    TOPK = "topk", TopK()
-    ALL = "all", All()
+    RANDOM = "random", RandomSelector()
+    SWEEP = "sweep", SweepSelector()
+    RANGE = "range", RangeSelector()
+    TOPK = "topk", TopKSelector()
+    ALL = "all", AllSelector()
 
     _value_: str
     selector: Selector
 
-    def __new__(cls, name: str, selector: Selector = All()) -> SelectionKind:  # noqa: B008  (as in `ValueType`)
+    def __new__(cls, name: str, selector: Selector = AllSelector()) -> SelectionKind:  # noqa: B008  (as in `WireDtype`)
         kind = object.__new__(cls)
         kind._value_, kind.selector = name, selector
         return kind
 
 
-EXPLICIT: Final = tuple(kind for kind in SelectionKind if kind.selector.explicit)
+TOP_K_SELECTIONS: Final = tuple(kind for kind in SelectionKind if kind.selector.is_top_k)
 
 
-def size_of(where: Where) -> int:
+def indexer_size(indexer: Indexer) -> int:
     """The number of coordinates."""
-    return int(where.stop - where.start) if isinstance(where, slice) else where.size
+    return int(indexer.stop - indexer.start) if isinstance(indexer, slice) else indexer.size
 
 
-def as_indices(where: Where) -> Indices:
+def as_indices(indexer: Indexer) -> Indices:
     """Coordinates as an array, K int64."""
-    return np.arange(where.start, where.stop, dtype=np.int64) if isinstance(where, slice) else where
+    return np.arange(indexer.start, indexer.stop, dtype=np.int64) if isinstance(indexer, slice) else indexer
 
 
-def count_for(density: float, dimension: int) -> int:
+def count_for_density(density: float, num_parameters: int) -> int:
     """The coordinates of a round: ceil(density * dimension), with the density as it is written, such as 0.07.
 
     Raises ConfigError for a density outside (0, 1] (NaN included) or a dimension outside [1, 2^40].
     """
-    _check_dimension(dimension)
+    _check_dimension(num_parameters)
     if not 0.0 < density <= 1.0:
         raise ConfigError(f"density {density} is not in (0, 1]")
-    return math.ceil(Fraction(str(float(density))) * dimension)
+    return math.ceil(Fraction(str(float(density))) * num_parameters)
 
 
-def sweep_length(dimension: int, count: int) -> int:
+def sweep_length(num_parameters: int, count: int) -> int:
     """L = ceil(dimension / count): any so many consecutive rounds of a sweep carry each coordinate exactly once.
 
     Raises ConfigError like `where_of`.
     """
-    _check_dimension(dimension)
-    _check_count(count, dimension)
-    return -(-dimension // count)
+    _check_dimension(num_parameters)
+    _check_count(count, num_parameters)
+    return -(-num_parameters // count)
 
 
-def where_of(kind: SelectionKind, seed: int, round: int, dimension: int, count: int) -> Where:
+def select_indexer(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
     """The coordinates of `round` (from 1), all in [0, dimension); with an explicit selection all.
 
-    `count` is K as from `count_for`. Memory and time are O(result), plus a sort for `random`, whatever the
+    `count` is K as from `count_for_density`. Memory and time are O(result), plus a sort for `random`, whatever the
     dimension.
 
     Raises ConfigError for a dimension outside [1, 2^40], a count outside [1, dimension], a round outside [1, 2^64) or a
     seed outside [0, 2^64).
     """
-    _check(seed, round, dimension, count)
-    return kind.selector.where(seed, round, dimension, count)
+    _check(seed, round, num_parameters, count)
+    return kind.selector.indexer(seed, round, num_parameters, count)
 
 
-def select(kind: SelectionKind, seed: int, round: int, dimension: int, count: int) -> Indices:
+def select(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> Indices:
     """As `where_of`, as an array. Raises ConfigError also for an explicit selection: each worker chooses its own."""
-    if kind.selector.explicit:
+    if kind.selector.is_top_k:
         raise ConfigError(f"selection {kind.value} depends on a worker's values: no seed yields it")
-    return as_indices(where_of(kind, seed, round, dimension, count))
+    return as_indices(select_indexer(kind, seed, round, num_parameters, count))
 
 
-def selection_size(kind: SelectionKind, seed: int, round: int, dimension: int, count: int) -> int:
+def selection_size(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
     """`select(...).size` without making the selection; with an explicit one `count`: what each worker contributes.
 
     Raises ConfigError like `where_of`.
     """
-    _check(seed, round, dimension, count)
-    return kind.selector.size(seed, round, dimension, count)
+    _check(seed, round, num_parameters, count)
+    return kind.selector.size(seed, round, num_parameters, count)
 
 
-def selection_checksum(kind: SelectionKind, seed: int, round: int, dimension: int, count: int) -> int:
+def selection_checksum(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
     """32-bit checksum of what determines a selection, the algorithm's version included; constant time.
 
     The CRC-32 (zlib's) of the little-endian bytes of uint32 version, uint32 code, uint64 seed, round,
     dimension, count. Raises ConfigError like `where_of`.
     """
-    _check(seed, round, dimension, count)
-    words = (SELECTION_ALGORITHM_VERSION, kind.selector.code, seed, round, dimension, count)
+    _check(seed, round, num_parameters, count)
+    words = (SELECTION_ALGORITHM_VERSION, kind.selector.code, seed, round, num_parameters, count)
     return zlib.crc32(struct.pack("<IIQQQQ", *words))
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import ConfigError, MalformedError, NonFiniteError
+from loscar_core.errors import ConfigError, MalformedMessageError, NonFiniteError
 
 _MAGNITUDE_MASK: Final = np.uint32(0x7FFFFFFF)
 _INFINITY_BITS: Final = 0x7F800000
@@ -25,11 +25,11 @@ def top_k(values: NDArray[np.float32], count: int) -> NDArray[np.int64]:
     `values`: 1-D float32. Equal magnitudes at the boundary are taken from the lowest position up, so the
     result is a function of the values alone. Zeros of either sign are equal.
 
-    Raises ConfigError for a count outside [1, len(values)], MalformedError unless `values` is 1-D float32,
+    Raises ConfigError for a count outside [1, len(values)], MalformedMessageError unless `values` is 1-D float32,
     and NonFiniteError for NaN or infinity.
     """
     if values.ndim != 1 or values.dtype != np.float32:
-        raise MalformedError(f"values must be 1-D float32, not {values.ndim}-D {values.dtype.name}")
+        raise MalformedMessageError(f"values must be 1-D float32, not {values.ndim}-D {values.dtype.name}")
     if not 1 <= count <= values.size:
         raise ConfigError(f"top-k count {count} is not in [1, {values.size}]")
     # Without the sign, the bits of floats order as integers do, NaN and infinity above all others.

@@ -19,12 +19,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import LoscarError, MalformedError, NonFiniteError, RefusedError
+from loscar_core.errors import LoscarError, MalformedMessageError, NonFiniteError, RejectedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
-from loscar_core.protocol.messages import COMEBACK
+from loscar_core.protocol.messages import RECONNECT_REASONS
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import Departure, Member
-from loscar_core.server.status import AverageStatus
+from loscar_core.server.status import AllReduceStatus
 
 MAX_MISSED_CALLS = 2
 """Number of all-reduces in a row that wait for a worker which does not call."""
@@ -94,10 +94,10 @@ class _Call:
         self.reply = reply
         self.data = bytearray()
 
-    def mismatch(self, expected: tuple[int, str]) -> MalformedError:
+    def mismatch(self, expected: tuple[int, str]) -> MalformedMessageError:
         """Return the error for a tensor that differs from the other workers' in size or dtype."""
         theirs, ours = (f"{size} values of {dtype}" for size, dtype in (expected, self.spec))
-        return MalformedError(f"other workers sent {theirs}, this worker {ours}")
+        return MalformedMessageError(f"other workers sent {theirs}, this worker {ours}")
 
 
 class AllReducer:
@@ -124,7 +124,7 @@ class AllReducer:
         """Store a chunk of a member's tensor, and return whether it opened or completed the upload.
 
         Raises:
-            MalformedError: If the chunk breaks the protocol. Errors of the call itself are sent as its reply.
+            MalformedMessageError: If the chunk breaks the protocol. Errors of the call itself are sent as its reply.
             NonFiniteError: If the chunk contains NaN or infinity.
         """
         chunk.validate()
@@ -134,14 +134,16 @@ class AllReducer:
         if call is None or call.reply is not None:  # The reply did not need the rest of the tensor.
             return chunk.offset == 0
         if chunk.header() != call.request or chunk.offset != len(call.data):
-            raise MalformedError(f"all-reduce {call.request.label!r}: expected the chunk at byte {len(call.data)}")
+            raise MalformedMessageError(
+                f"all-reduce {call.request.label!r}: expected the chunk at byte {len(call.data)}"
+            )
         call.data += chunk.values
         return chunk.offset == 0 or call.is_uploaded
 
     def on_departure(self, departure: Departure, now: float) -> None:
         """Let open all-reduces wait one lease for a worker that may reconnect."""
         self._reconnect_deadlines.pop(departure.incarnation, None)
-        if departure.reason in COMEBACK and self._expected:
+        if departure.reason in RECONNECT_REASONS and self._expected:
             self._reconnect_deadlines[departure.incarnation] = now + self._machine.limits.worker_timeout_s
 
     def on_recovery(self, num_workers: int, now: float) -> None:
@@ -157,9 +159,9 @@ class AllReducer:
         alive = {member.incarnation for member in members.values()} | self._reconnect_deadlines.keys()
         self._missed_calls = Counter({w: count for w, count in self._missed_calls.items() if w in alive})
         is_returning = now < self._restart_deadline_s and len(members) < self._workers_before_restart
-        is_stable = self._machine.running is not None and not is_returning
+        is_stable = self._machine.running_position is not None and not is_returning
         # Like a round, an all-reduce waits only for members that contribute (R11).
-        active = {m.incarnation for m in members.values() if m.contributes}
+        active = {m.incarnation for m in members.values() if m.is_contributing}
         active -= {w for w, count in self._missed_calls.items() if count >= MAX_MISSED_CALLS}
         open_calls = self._open_calls()
         self._expected = {label: self._expected[label] & alive for label in open_calls if label in self._expected}
@@ -195,13 +197,13 @@ class AllReducer:
         included = call.member.incarnation in reply.call_ids
         return AllReduceResult(request.call_id, offset, values, len(reply.call_ids), included)
 
-    def status(self) -> list[AverageStatus]:
+    def status(self) -> list[AllReduceStatus]:
         """Return the all-reduces that are waiting for tensors."""
         statuses = []
         for label, calls in self._open_calls().items():
             uploaded = {call.member.incarnation for call in calls if call.is_uploaded}
             missing = self._expected.get(label, set()) - uploaded
-            statuses.append(AverageStatus(label=label, offered=len(uploaded), missing=len(missing)))
+            statuses.append(AllReduceStatus(label=label, offered=len(uploaded), missing=len(missing)))
         return statuses
 
     def _open_calls(self) -> dict[str, list[_Call]]:
@@ -223,13 +225,13 @@ class AllReducer:
         [(usual_spec, votes)] = Counter(other.spec for other in peers).most_common(1)
         needed_bytes = chunk.total_bytes + max(chunk.total_bytes * num_workers, self._reserved_bytes())
         if result is not None and result.call_ids.get(worker, chunk.call_id) != chunk.call_id:
-            call.finish(RefusedError("this worker has used the label already; use each label once"))
+            call.finish(RejectedError("this worker has used the label already; use each label once"))
         elif needed_bytes > self._limit_bytes:
-            call.finish(RefusedError(f"the server needs {needed_bytes} bytes, but its limit is {self._limit_bytes}"))
+            call.finish(RejectedError(f"the server needs {needed_bytes} bytes, but its limit is {self._limit_bytes}"))
         elif result is not None:
             call.finish(result)
         elif label in self._expired_labels:
-            call.finish(RefusedError("it has finished, and the server no longer has the result"))
+            call.finish(RejectedError("it has finished, and the server no longer has the result"))
         elif usual_spec != call.spec and 2 * votes > num_workers:
             call.finish(call.mismatch(usual_spec))
 

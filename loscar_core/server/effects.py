@@ -31,7 +31,7 @@ class Close:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Rejected:
     """A stream broke a rule; the `Close` that ends it follows."""
 
     peer: int
@@ -46,7 +46,7 @@ class MemberJoined:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberGone:
+class MemberLeft:
     departure: Departure
 
 
@@ -56,19 +56,19 @@ class RunStarted:
 
     Attributes:
         elapsed_s: run time.
-        remainder: whether the state came with what its rounds still had to carry, as in a checkpoint.
-        taken_in: what this holds since the state's last round: by incarnation, its last round aside.
+        has_residual: whether the state came with what its rounds still had to carry, as in a checkpoint.
+        async_applied: what this holds since the state's last round: by incarnation, its last round aside.
     """
 
     position: Position
     members: int
     elapsed_s: float
-    remainder: bool
-    taken_in: Mapping[bytes, int]
+    has_residual: bool
+    async_applied: Mapping[bytes, int]
 
 
 @dataclass(frozen=True, slots=True)
-class TakenIn:
+class AsyncUpdateApplied:
     """The next rounds will carry a contribution that was made aside.
 
     Attributes:
@@ -91,7 +91,7 @@ class RoundCommitted:
     """A round was committed.
 
     Attributes:
-        seconds: from its opening to its commit.
+        duration_s: from its opening to its commit.
         members: the number of members that it was opened for.
         weights: of the contributions, per part.
         included: slots whose whole contribution is in.
@@ -102,7 +102,7 @@ class RoundCommitted:
 
     position: Position
     plan: RoundPlan
-    seconds: float
+    duration_s: float
     members: int
     weights: tuple[BucketWeights, ...]
     included: tuple[int, ...]
@@ -116,7 +116,7 @@ class RoundCommitted:
 class RunFinished:
     """No round follows; the final model can be fetched."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,11 +137,11 @@ class Notice:
 ServerEffect = (
     Send
     | Close
-    | Refused
+    | Rejected
     | MemberJoined
-    | MemberGone
+    | MemberLeft
     | RunStarted
-    | TakenIn
+    | AsyncUpdateApplied
     | RoundCommitted
     | RunFinished
     | SteppedDown

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from loscar_core.protocol.history import worker_of
-from loscar_core.protocol.round_plan import MOST_RANGES
-from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS
+from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.members import Member
-from loscar_core.server.rounds.sync_aggregator import Rounds
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
 def describe_lost_progress(name: str, reason: str) -> str:
@@ -14,43 +14,43 @@ def describe_lost_progress(name: str, reason: str) -> str:
     return f"the final model lacks the last progress of worker {name}: {reason}"
 
 
-class LostProgress:
+class LostProgressTracker:
     """Compares the contributors of the final rounds with the workers that have trained.
 
     Args:
-        rounds: The run's rounds.
+        aggregator: The run's rounds.
     """
 
-    def __init__(self, rounds: Rounds) -> None:
-        self._rounds = rounds
+    def __init__(self, aggregator: SyncAggregator) -> None:
+        self._rounds = aggregator
         self._contributors: set[bytes] | None = None  # Workers in every final round that this server has committed.
         self._complete_stragglers: set[bytes] = set()
         self._disconnected: dict[bytes, str] = {}
 
     def on_straggler_complete(self, member: Member) -> None:
         """Record that the server has applied all of a straggler's last progress."""
-        self._complete_stragglers.add(member.worker)
+        self._complete_stragglers.add(member.worker_id)
 
-    def on_final_round(self, final_round: ServerRound) -> None:
+    def on_final_round(self, final_round: RoundAccumulator) -> None:
         """Record a final round that was just committed; a large model has several."""
-        included = {worker_of(final_round.slots[slot]) for slot in final_round.whole()}
+        included = {worker_id_of(final_round.slots[slot]) for slot in final_round.complete_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
-        self._disconnected |= self._rounds.missing.named_workers()
+        self._disconnected |= self._rounds.disconnected.names_by_worker()
 
     def on_end(self) -> dict[str, str]:
         """Return why progress is missing now that no round follows, by the name of each worker concerned."""
         complete, members = self._complete_workers(), self._rounds.members
-        disconnected = self._disconnected | self._rounds.missing.named_workers()
+        disconnected = self._disconnected | self._rounds.disconnected.names_by_worker()
         reasons = {
             name: "it was disconnected"
             for worker, name in disconnected.items()
-            if worker not in complete and members.named(name) is None
+            if worker not in complete and members.find_by_name(name) is None
         }
         for member in members.workers():
-            has_trained = member.report.steps > 0 or member.hello.position.round > 0 or member.worker in disconnected
+            has_trained = member.report.steps > 0 or member.hello.position.round > 0 or member.worker_id in disconnected
             if member.name in self._rounds.weighting.guard.quarantined:
                 reasons[member.name] = "its updates were discarded as too large"
-            elif has_trained and member.worker not in complete:
+            elif has_trained and member.worker_id not in complete:
                 reasons[member.name] = self._why_late(member)
         return reasons
 
@@ -58,7 +58,7 @@ class LostProgress:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""
         position = member.hello.position
         is_behind = position.term > 0 and position != self._rounds.replica.position
-        return is_behind and member.worker not in self._complete_workers()
+        return is_behind and member.worker_id not in self._complete_workers()
 
     def _complete_workers(self) -> set[bytes]:
         """Return the workers that have contributed all their progress."""
@@ -66,13 +66,15 @@ class LostProgress:
             return self._contributors | self._complete_stragglers
         # An earlier server held the final rounds, or there were none.
         state = self._rounds.replica
-        final_rounds = [entry.plan.round for entry in state.history.last(MOST_RANGES) if entry.plan.kind.ends]
+        final_rounds = [
+            entry.plan.round for entry in state.history.last(MAX_FULL_SYNC_ROUNDS) if entry.plan.kind.ends_training
+        ]
         if state.position.round not in final_rounds:
             return self._complete_stragglers
         return {
             worker
             for worker, entry in state.inclusion.latest_by_worker().items()
-            if entry.round == state.position.round or (entry.aside and entry.round + 1 in final_rounds)
+            if entry.round == state.position.round or (entry.async_round and entry.round + 1 in final_rounds)
         }
 
     def _why_late(self, member: Member) -> str:

@@ -15,10 +15,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
-from loscar_core.options import options_of
-from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, time_left
+from loscar_core.options import iter_options
+from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, estimate_remaining_s
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import Member
 from loscar_core.server.phases.handler import Phase
@@ -27,7 +27,7 @@ T = TypeVar("T")
 QUARANTINED = "quarantined"
 """Shown in place of the state of a member whose updates the divergence guard discards."""
 
-MOST_PARTS = 64
+MAX_INSPECTED_BUCKETS = 64
 """Maximum number of buckets of a round that are inspected to determine `upload_state`."""
 
 
@@ -109,7 +109,7 @@ class MemberStatus:
     overhead_s: float = status_field(
         0.0, "Total seconds that the training thread spent on synchronization, excluding waits."
     )
-    run_s: float = status_field(0.0, "Run time in seconds at the last heartbeat.")
+    elapsed_s: float = status_field(0.0, "Run time in seconds at the last heartbeat.")
     sent: int = status_field(0, "Number of contributions that the worker has taken from its model.")
     included: int = status_field(0, "Number of contributions that were included in an aggregate.")
     deferred: int = status_field(
@@ -138,7 +138,7 @@ class DepartureStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RefusalStatus:
+class RejectionStatus:
     """Rejected calls of one peer that failed with the same error class."""
 
     address: str = status_field(
@@ -152,7 +152,7 @@ class RefusalStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AverageStatus:
+class AllReduceStatus:
     """An all-reduce that is waiting for vectors."""
 
     label: str = status_field("", "Label of the all-reduce; vectors with the same label are averaged together.")
@@ -216,8 +216,8 @@ class RunStatus:
     departure_counts: dict[str, int] = status_field({}, "Number of departures, by reason code.")
     departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
     rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
-    rejections: tuple[RefusalStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
-    averages: tuple[AverageStatus, ...] = status_field((), "All-reduces that are waiting for vectors.")
+    rejections: tuple[RejectionStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
+    averages: tuple[AllReduceStatus, ...] = status_field((), "All-reduces that are waiting for vectors.")
 
 
 def is_fraction(name: str) -> bool:
@@ -225,22 +225,22 @@ def is_fraction(name: str) -> bool:
     return name in ("progress", "density") or name.endswith("_fraction")
 
 
-def numbers(part: RunStatus | MemberStatus) -> dict[str, float | None]:
+def numeric_fields(status: RunStatus | MemberStatus) -> dict[str, float | None]:
     """Return the numeric fields that have a heading, by name."""
-    values = {each.name: getattr(part, each.name) for each in fields(part) if each.metadata["heading"]}
+    values = {each.name: getattr(status, each.name) for each in fields(status) if each.metadata["heading"]}
     return {name: value for name, value in values.items() if not isinstance(value, str)}
 
 
-def settings_of(config: RunConfig) -> dict[str, Any]:
+def config_to_dict(config: RunConfig) -> dict[str, Any]:
     """A run's settings as its options spell them."""
     found: dict[str, Any] = {"name": config.name, "shard": str(config.shard)}
-    for name, each, option in options_of(RunConfig):
+    for name, each, option in iter_options(RunConfig):
         value = getattr(config, each.name)
-        found.setdefault(name, "auto" if value is None and option.auto else getattr(value, "value", value))
+        found.setdefault(name, "auto" if value is None and option.allows_auto else getattr(value, "value", value))
     return found
 
 
-def status_of(
+def build_status(
     machine: ServerMachine,
     now: float,
     *,
@@ -249,8 +249,8 @@ def status_of(
     first_round: int = 0,
     phase: str | None = None,
     rejection_counts: Mapping[str, int] | None = None,
-    rejections: Iterable[RefusalStatus] = (),
-    averages: Iterable[AverageStatus] = (),
+    rejections: Iterable[RejectionStatus] = (),
+    averages: Iterable[AllReduceStatus] = (),
 ) -> RunStatus:
     """The status, from the machine's state and what is only known around it.
 
@@ -258,14 +258,14 @@ def status_of(
         now: server clock.
         phase: instead of the machine's.
     """
-    state, open_round = machine.replica, machine.round
+    state, open_round = machine.replica, machine.open_round
     rounds, elapsed_s = state.position.round if state else 0, machine.elapsed_s(now)
     phase = phase or machine.phase.value
     over = phase == Phase.FINISHED.value
     done = 1.0 if over else None if elapsed_s < 0 else machine.config.progress(rounds, elapsed_s, machine.steps)
     here = _parts_here(open_round)
     members = machine.members.workers()
-    shares = machine.rounds.weighting.work_shares([m.name for m in members]) if machine.rounds else {}
+    shares = machine.aggregator.weighting.work_fractions([m.name for m in members]) if machine.aggregator else {}
     return RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -274,17 +274,17 @@ def status_of(
         stop_reason=machine.stop_reason or "",
         lost_progress=dict(machine.lost_progress),
         progress=done,
-        eta_s=None if over else time_left(elapsed_s, done),
+        eta_s=None if over else estimate_remaining_s(elapsed_s, done),
         elapsed_s=elapsed_s,
         round=rounds,
         term=machine.term,
-        epochs=next((each.epochs for each in machine.shares.sets.values()), 0.0),
-        num_parameters=machine.layout.dimension if machine.layout else 0,
+        epochs=next((each.epochs for each in machine.data_dispatcher.datasets.values()), 0.0),
+        num_parameters=machine.layout.num_parameters if machine.layout else 0,
         coordinates=open_round.plan.count if open_round else 0,
         density=open_round.plan.count / state.vector.size if open_round and state else 0.0,
-        wire_dtype=open_round.plan.value_type.value if open_round else "",
-        sync_interval_s=machine.rounds.tuning.pause_s if machine.rounds else 0.0,
-        round_open_s=now - machine.rounds.opened_s if open_round and machine.rounds else 0.0,
+        wire_dtype=open_round.plan.wire_dtype.value if open_round else "",
+        sync_interval_s=machine.aggregator.tuner.pause_s if machine.aggregator else 0.0,
+        round_open_s=now - machine.aggregator.opened_s if open_round and machine.aggregator else 0.0,
         bytes_in=bytes_in,
         bytes_out=bytes_out,
         first_round=first_round,
@@ -292,14 +292,14 @@ def status_of(
         min_workers=machine.limits.min_workers,
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
-        config=settings_of(machine.config),
+        config=config_to_dict(machine.config),
         members=tuple(_member(m, machine, now, _upload_state(m, open_round, here), shares) for m in members),
         departure_counts={reason.value: count for reason, count in machine.members.departure_counts.items()},
         departures=tuple(
-            DepartureStatus(name=d.name, slot=d.slot, reason=d.reason.value, detail=d.detail, ago_s=now - d.at_s)
+            DepartureStatus(name=d.name, slot=d.slot, reason=d.reason.value, detail=d.detail, ago_s=now - d.left_at_s)
             for d in machine.members.departures
         ),
-        rejection_counts=dict(machine.refused if rejection_counts is None else rejection_counts),
+        rejection_counts=dict(machine.rejection_counts if rejection_counts is None else rejection_counts),
         rejections=tuple(rejections),
         averages=tuple(averages),
     )
@@ -311,7 +311,7 @@ _REPORTED = [each.name for each in fields(WorkerReport)]
 def _member(
     m: Member, machine: ServerMachine, now: float, upload_state: str, shares: Mapping[str, float]
 ) -> MemberStatus:
-    is_quarantined = machine.rounds is not None and m.name in machine.rounds.weighting.guard.quarantined
+    is_quarantined = machine.aggregator is not None and m.name in machine.aggregator.weighting.guard.quarantined
     report = m.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
@@ -321,16 +321,16 @@ def _member(
         state=QUARANTINED if is_quarantined else m.state.value,
         steps_per_second=m.speed.steps_per_s,
         work_fraction=shares.get(m.name, 0.0),
-        idle_fraction=report.idle_s / report.run_s if report.run_s > 0 else 0.0,
-        staleness=m.stale,
-        missed=m.missed,
+        idle_fraction=report.idle_s / report.elapsed_s if report.elapsed_s > 0 else 0.0,
+        staleness=m.staleness,
+        missed=m.rounds_missed,
         local_steps=m.local_steps,
         overlap_steps=m.overlap_steps,
-        last_seen_s=now - m.heard_s,
-        latency_s=m.cycle_s,
+        last_seen_s=now - m.last_seen_s,
+        latency_s=m.latency_s,
         deadline_s=m.deadline_s(machine.limits),
-        contributed_ago_s=now - m.contributed_s if m.contributed_s else None,
-        contributed=m.contributed,
+        contributed_ago_s=now - m.last_contribution_s if m.last_contribution_s else None,
+        contributed=m.rounds_contributed,
         merged_round=m.merged_round,
         upload_state=upload_state,
         address=m.caller.address,
@@ -341,20 +341,20 @@ def _member(
     )
 
 
-def _parts_here(open_round: ServerRound | None) -> Counter[int]:
+def _parts_here(open_round: RoundAccumulator | None) -> Counter[int]:
     """Slot -> how many parts of its contribution are here."""
     here: Counter[int] = Counter()
     if open_round is not None:
-        for part in range(min(MOST_PARTS, len(open_round.parts))):
+        for part in range(min(MAX_INSPECTED_BUCKETS, len(open_round.buckets))):
             here.update(open_round.contributors(part))
     return here
 
 
-def _upload_state(member: Member, open_round: ServerRound | None, here: Counter[int]) -> str:
-    if member.lane is not None:
-        open_round, here = member.lane.open, _parts_here(member.lane.open)
+def _upload_state(member: Member, open_round: RoundAccumulator | None, here: Counter[int]) -> str:
+    if member.straggler_aggregator is not None:
+        open_round, here = member.straggler_aggregator.open_round, _parts_here(member.straggler_aggregator.open_round)
     if open_round is None or member.slot not in open_round.slots:
         return "none"
-    if here[member.slot] == min(MOST_PARTS, len(open_round.parts)):
+    if here[member.slot] == min(MAX_INSPECTED_BUCKETS, len(open_round.buckets)):
         return "complete"
     return "arriving" if here[member.slot] else "pending"

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.errors import ConfigError, MalformedError, WrongRunError
+from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import INCARNATION_BYTES, incarnation_of
-from loscar_core.protocol.layout import require_same
+from loscar_core.protocol.history import INCARNATION_BYTES, make_incarnation
+from loscar_core.protocol.layout import require_same_layout
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.contribution_log import Ledger
+from loscar_core.worker.contribution_log import ContributionLog
 from loscar_core.worker.machine import WorkerEngine
 
 
@@ -26,8 +26,8 @@ class SavedWorker:
     Attributes:
         state: the run's state, with the worker's anchor.
         name, secret, slot: the worker's identity.
-        ledger: its contributions.
-        term_began_s: run time when this worker saw the term's first round.
+        contribution_log: its contributions.
+        term_start_s: run time when this worker saw the term's first round.
         bytes_up, bytes_down: payload so far.
     """
 
@@ -35,8 +35,8 @@ class SavedWorker:
     name: str
     secret: bytes
     slot: int
-    ledger: Ledger
-    term_began_s: float
+    contribution_log: ContributionLog
+    term_start_s: float
     bytes_up: int
     bytes_down: int
 
@@ -47,7 +47,7 @@ def export_worker(engine: WorkerEngine) -> SavedWorker:
     Raises:
         ConfigError: the worker has not joined yet.
     """
-    if engine.config is None or not engine.initialised:
+    if engine.config is None or not engine.initialized:
         raise ConfigError("a session's state can be saved once it has joined")
     elapsed_s = max(0.0, engine.elapsed_s)
     return SavedWorker(
@@ -55,8 +55,8 @@ def export_worker(engine: WorkerEngine) -> SavedWorker:
         engine.name,
         engine.secret,
         engine.slot,
-        engine.ledger,
-        engine.term_began_s,
+        engine.contribution_log,
+        engine.term_start_s,
         engine.bytes_up,
         engine.bytes_down,
     )
@@ -66,21 +66,21 @@ def import_worker(engine: WorkerEngine, saved: SavedWorker) -> None:
     """Load a saved state into a new engine, which has a new incarnation, and keeps the state's arrays and tables.
 
     Raises:
-        WrongModelError, WrongRunError: the state is of another model, or of another run than the engine has to join.
-        MalformedError: the state is inconsistent.
+        ModelMismatchError, RunMismatchError: the state is of another model, or of another run than the engine has to join.
+        MalformedMessageError: the state is inconsistent.
     """
-    state, ledger = saved.state, saved.ledger
-    require_same(state.layout, engine.layout)
+    state, ledger = saved.state, saved.contribution_log
+    require_same_layout(state.layout, engine.layout)
     if engine.run_id and engine.run_id != state.run_id:
-        raise WrongRunError(f"the saved state is of run {state.run_name}, not of the one that is asked for")
+        raise RunMismatchError(f"the saved state is of run {state.run_name}, not of the one that is asked for")
     if len(saved.secret) != INCARNATION_BYTES:
-        raise MalformedError(f"a worker's secret of {len(saved.secret)} bytes")
-    if any(early.values.size not in (0, state.replica.vector.size) for early in ledger.early.values()):
-        raise MalformedError("sums of contributions that are of another size than the model")
+        raise MalformedMessageError(f"a worker's secret of {len(saved.secret)} bytes")
+    if any(early.values.size not in (0, state.replica.vector.size) for early in ledger.unconfirmed_sums.values()):
+        raise MalformedMessageError("sums of contributions that are of another size than the model")
     engine.name, engine.secret, engine.slot = saved.name, saved.secret, saved.slot
-    engine.incarnation = incarnation_of(saved.secret, engine.incarnation[-4:])
-    engine.former_at_work = engine.initialised = True
+    engine.incarnation = make_incarnation(saved.secret, engine.incarnation[-4:])
+    engine.predecessor_may_be_active = engine.initialized = True
     engine.run_id, engine.term, engine.config = state.run_id, state.term, state.config
-    engine.elapsed_s, engine.term_began_s = state.elapsed_s, saved.term_began_s
-    engine.anchor, engine.ledger = Anchor.of(state.replica), ledger
+    engine.elapsed_s, engine.term_start_s = state.elapsed_s, saved.term_start_s
+    engine.anchor, engine.contribution_log = Anchor.from_replica(state.replica), ledger
     engine.bytes_up, engine.bytes_down = saved.bytes_up, saved.bytes_down

@@ -13,90 +13,90 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from loscar_core.array_pool import Buffers
+from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import decode_into, value_count
-from loscar_core.protocol.history import YOUNG_S, Included, Lineage
-from loscar_core.protocol.messages import RECENT_SENT, Contribution
+from loscar_core.protocol.history import TERM_CONFIRMATION_S, InclusionEntry, TermHistory
+from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import Part, RoundKind, RoundPlan
-from loscar_core.selection.selectors import Indices, Where, as_indices, size_of
+from loscar_core.protocol.round_plan import Bucket, RoundKind, RoundPlan
+from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
 
 
 @dataclass(slots=True)
-class Record:
+class ContributionRecord:
     """One contribution.
 
     Attributes:
         plan: of its round.
-        where: its coordinates, K int64 or a range of them.
-        kept: δ̂, or None if `sent` has to decode it.
-        parts: the round's parts, in positions of `where`.
+        indexer: its coordinates, K int64 or a range of them.
+        cached_values: δ̂, or None if `sent` has to decode it.
+        buckets: the round's parts, in positions of `where`.
         messages: as they were sent, to be resent unchanged.
-        subtracted: bitmap of the parts that are subtracted from x − a.
+        subtracted_mask: bitmap of the parts that are subtracted from x − a.
         decided: whether the state that the worker follows has closed the round, with or without it.
         terms: server terms that it was sent to; other servers cannot have it.
         outcomes: the included parts, for each term that has closed the round.
-        exhausted: whether there was no progress on other coordinates.
-        taken_in: if it was made aside: the run's round after which it was taken in; 0 as long as that is unknown.
+        sent_all_progress: whether there was no progress on other coordinates.
+        async_applied: if it was made aside: the run's round after which it was taken in; 0 as long as that is unknown.
         outdated: whether it belongs to a final round and lacks progress that was added back to the model since.
     """
 
     plan: RoundPlan
-    where: Where
-    kept: Floats | None
-    parts: tuple[Part, ...]
+    indexer: Indexer
+    cached_values: Floats | None
+    buckets: tuple[Bucket, ...]
     messages: tuple[Contribution, ...]
-    subtracted: int = 0
+    subtracted_mask: int = 0
     decided: bool = False
     terms: set[int] = field(default_factory=set)
     outcomes: dict[int, int] = field(default_factory=dict)
-    exhausted: bool = False
-    taken_in: int = 0
+    sent_all_progress: bool = False
+    async_applied: int = 0
     outdated: bool = False
 
     @property
-    def order(self) -> tuple[int, int]:
+    def sort_key(self) -> tuple[int, int]:
         """As that of its entry in the inclusion table."""
-        return (self.taken_in, self.plan.round) if self.plan.kind.aside else (self.plan.round, 0)
+        return (self.async_applied, self.plan.round) if self.plan.kind.is_async else (self.plan.round, 0)
 
     @property
     def indices(self) -> Indices:
-        return as_indices(self.where)
+        return as_indices(self.indexer)
 
     @property
     def sent(self) -> Floats:
         """δ̂ as the server decodes it, K float32."""
-        if self.kept is not None:
-            return self.kept
-        sent = Buffers().take(size_of(self.where))
-        for here, values in self.decoded():
+        if self.cached_values is not None:
+            return self.cached_values
+        sent = ArrayPool().allocate(indexer_size(self.indexer))
+        for here, values in self.iter_decoded():
             sent[here] = values
         return sent
 
-    def decoded(self) -> Iterator[tuple[slice, Floats]]:
+    def iter_decoded(self) -> Iterator[tuple[slice, Floats]]:
         """Positions and δ̂ of each part, decoded from the messages."""
-        kind = self.plan.value_type
-        for part in self.parts:
-            if part.statistics:
+        kind = self.plan.wire_dtype
+        for part in self.buckets:
+            if part.is_buffer:
                 continue
             values = np.zeros(part.size, np.float32)
             for message in self.messages:
-                if message.part == part.index and message.values:
+                if message.bucket == part.index and message.values:
                     rest = values[message.offset :]
                     decode_into(message.values, kind, rest[: value_count(kind, len(message.values), rest.size)])
             yield slice(part.start, part.stop), values
 
-    def chosen(self, mask: int) -> list[Part]:
+    def buckets_in_mask(self, mask: int) -> list[Bucket]:
         """The parts of a bitmap that have values."""
-        return [p for p in self.parts if not p.statistics and mask >> p.index & 1]
+        return [p for p in self.buckets if not p.is_buffer and mask >> p.index & 1]
 
-    def masked(self, mask: int) -> Floats | None:
+    def masked_values(self, mask: int) -> Floats | None:
         """δ̂ on the parts of a bitmap and 0 elsewhere; None if the bitmap has none."""
-        chosen = self.chosen(mask)
+        chosen = self.buckets_in_mask(mask)
         if not chosen:
             return None
         sent = self.sent
-        if len(chosen) == sum(not p.statistics for p in self.parts):
+        if len(chosen) == sum(not p.is_buffer for p in self.buckets):
             return sent
         masked = np.zeros_like(sent)
         for p in chosen:
@@ -105,24 +105,24 @@ class Record:
 
 
 @dataclass(slots=True)
-class Early:
+class UnconfirmedSum:
     """The sum of dropped contributions to rounds of a new server term, which may still be abandoned as a whole.
 
     Attributes:
-        began_s: run time when this worker saw the term's first round.
-        first: the first of those rounds.
+        term_start_s: run time when this worker saw the term's first round.
+        first_round: the first of those rounds.
         values: their sum, d float32; empty for a large model, whose worker would lose this progress.
         count: their number.
     """
 
-    began_s: float
-    first: int
+    term_start_s: float
+    first_round: int
     values: Floats
     count: int = 0
 
 
 @dataclass(slots=True)
-class Ledger:
+class ContributionLog:
     """The records that may still change, by round, and the number of all contributions by outcome.
 
     `sent` = `included` + `deferred` + `outstanding` at any time.
@@ -131,12 +131,12 @@ class Ledger:
     kept as `superseded`, since the next recovery may return to a state that has it.
     """
 
-    records: dict[int, Record] = field(default_factory=dict)
-    superseded: list[Record] = field(default_factory=list)
+    records: dict[int, ContributionRecord] = field(default_factory=dict)
+    superseded: list[ContributionRecord] = field(default_factory=list)
     sent: int = 0
     included: int = 0
     deferred: int = 0
-    early: dict[int, Early] = field(default_factory=dict)
+    unconfirmed_sums: dict[int, UnconfirmedSum] = field(default_factory=dict)
     """By term."""
 
     @property
@@ -152,23 +152,23 @@ class Ledger:
             "outstanding": self.outstanding,
         }
 
-    def all(self) -> list[Record]:
+    def all_records(self) -> list[ContributionRecord]:
         return [*self.superseded, *self.records.values()]
 
-    def add(self, record: Record) -> None:
+    def add(self, record: ContributionRecord) -> None:
         self.records[record.plan.round] = record
         self.sent += 1
 
-    def in_flight(self, round_: int) -> Record | None:
+    def in_flight_record(self, round_: int) -> ContributionRecord | None:
         """The contribution to a round that is not decided yet."""
         record = self.records.get(round_)
         return record if record is not None and not record.decided else None
 
-    def in_flight_after(self, round_: int) -> int | None:
+    def last_in_flight_round_after(self, round_: int) -> int | None:
         """The last round after this one with an undecided contribution, or None."""
-        return max((r.plan.round for r in self.all() if not r.decided and r.plan.round > round_), default=None)
+        return max((r.plan.round for r in self.all_records() if not r.decided and r.plan.round > round_), default=None)
 
-    def opened(self, plan: RoundPlan) -> bool:
+    def on_round_opened(self, plan: RoundPlan) -> bool:
         """A round is open with this plan; set aside a contribution that was taken by another plan.
 
         Returns:
@@ -179,7 +179,7 @@ class Ledger:
             self.superseded.append(self.records.pop(plan.round))
         given_back = [r for r in self.superseded if r.plan.round == plan.round and not r.decided]
         for record in given_back:
-            self.decide(record, 0)
+            self.record_outcome(record, 0)
         return bool(given_back) and plan.round not in self.records
 
     def mark_final_contributions_outdated(self) -> None:
@@ -196,14 +196,14 @@ class Ledger:
         Returns:
             Whether the worker has to take a new contribution.
         """
-        record = self.in_flight(round_)
+        record = self.in_flight_record(round_)
         if record is None or not record.outdated or term in record.terms:
             return False
         self.superseded.append(self.records.pop(round_))
-        self.decide(record, 0)
+        self.record_outcome(record, 0)
         return True
 
-    def decide(self, record: Record, mask: int, term: int | None = None) -> tuple[int, int]:
+    def record_outcome(self, record: ContributionRecord, mask: int, term: int | None = None) -> tuple[int, int]:
         """The followed state has closed the record's round, and includes the parts in `mask`.
 
         Args:
@@ -214,130 +214,138 @@ class Ledger:
         """
         if term is not None:
             record.outcomes[term] = mask
-        was = record.subtracted
+        was = record.subtracted_mask
         if not record.decided:
             record.decided = True
             self._count(mask, +1)
         elif bool(was) != bool(mask):
             self._count(was, -1)
             self._count(mask, +1)
-        record.subtracted = mask
+        record.subtracted_mask = mask
         return mask & ~was, was & ~mask
 
-    def undecide(self, record: Record) -> int:
+    def revert_outcome(self, record: ContributionRecord) -> int:
         """The followed state went back to before the record's round: the contribution is in flight again.
 
         Returns:
             Bitmap of the parts to add back now.
         """
-        was = record.subtracted
+        was = record.subtracted_mask
         if record.decided:
             self._count(was, -1)
         record.decided = False
-        record.subtracted = 0
+        record.subtracted_mask = 0
         return was
 
-    def resolve(self, own: Included | None, round_: int, lineage: Lineage) -> list[tuple[Record, int, int]]:
+    def reconcile(
+        self, entry: InclusionEntry | None, round_: int, term_history: TermHistory
+    ) -> list[tuple[ContributionRecord, int, int]]:
         """Make all records agree with a state that was received by value.
 
         Args:
-            own: this worker's entry in the state's inclusion table; None if the table may have forgotten it.
+            entry: this worker's entry in the state's inclusion table; None if the table may have forgotten it.
             round_: the state's round.
-            lineage: the state's lineage.
+            term_history: the state's lineage.
 
         Returns:
             (record, parts to subtract, parts to add back) for each record that needs a correction.
         """
         todo = []
-        last = round_ if own is None else max(round_, own.round)  # the exchange aside has numbers of its own
-        for record in self.all():
-            if record.plan.kind.aside and not record.taken_in:
-                if own is None or own.aside != record.plan.round:
+        last = round_ if entry is None else max(round_, entry.round)  # the exchange aside has numbers of its own
+        for record in self.all_records():
+            if record.plan.kind.is_async and not record.async_applied:
+                if entry is None or entry.async_round != record.plan.round:
                     if not record.decided and record.plan.round != round_ + 1:  # else its round may go on
-                        self.decide(record, 0)
+                        self.record_outcome(record, 0)
                     continue
-                record.taken_in = own.round
-            number = record.order[0]
-            term = lineage.term_of(number)
+                record.async_applied = entry.round
+            number = record.sort_key[0]
+            term = term_history.term_of(number)
             if number > last:
-                subtract, add_back = 0, self.undecide(record)
-            elif own is None:
-                subtract, add_back = self.decide(record, record.outcomes.get(term, 0), term)
-            elif own.order == record.order:
-                subtract, add_back = self.decide(record, own.parts if term in record.terms else 0, term)
-            elif own.order > record.order:
+                subtract, add_back = 0, self.revert_outcome(record)
+            elif entry is None:
+                subtract, add_back = self.record_outcome(record, record.outcomes.get(term, 0), term)
+            elif entry.sort_key == record.sort_key:
+                subtract, add_back = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
+            elif entry.sort_key > record.sort_key:
                 # A later contribution is in. When it was taken, this worker knew whether the state has this one.
-                subtract, add_back = self.decide(record, record.outcomes.get(term, 0), term)
+                subtract, add_back = self.record_outcome(record, record.outcomes.get(term, 0), term)
             else:
-                subtract, add_back = self.decide(record, 0, term)
+                subtract, add_back = self.record_outcome(record, 0, term)
             if subtract or add_back:
                 todo.append((record, subtract, add_back))
         return todo
 
-    def drop(self, dropped: Container[int]) -> None:
+    def drop(self, record_ids: Container[int]) -> None:
         """Forget these records, by their `id`."""
-        self.records = {n: r for n, r in self.records.items() if id(r) not in dropped}
-        self.superseded = [r for r in self.superseded if id(r) not in dropped]
+        self.records = {n: r for n, r in self.records.items() if id(r) not in record_ids}
+        self.superseded = [r for r in self.superseded if id(r) not in record_ids]
 
-    def forget_before(self, round_: int, *, young: bool) -> list[Record]:
+    def prune_before(self, round_: int, *, term_unconfirmed: bool) -> list[ContributionRecord]:
         """Drop the decided records of rounds before this one, which can no longer be abandoned one by one (R7).
 
         Args:
-            young: whether the newest term may still be abandoned as a whole. Then records that were sent to an earlier
+            term_unconfirmed: whether the newest term may still be abandoned as a whole. Then records that were sent to an earlier
                 term are kept, since the state before this term may have them.
 
         Returns:
             The dropped records.
         """
 
-        def over(record: Record) -> bool:
-            kept = RECENT_SENT if record.plan.kind.aside else 0  # until the run's rounds have carried it
-            over = record.order[0] + kept < round_
-            return over and record.decided and not (young and len(record.terms) > 1)
+        def over(record: ContributionRecord) -> bool:
+            kept = NUM_RECENT_ROUNDS if record.plan.kind.is_async else 0  # until the run's rounds have carried it
+            over = record.sort_key[0] + kept < round_
+            return over and record.decided and not (term_unconfirmed and len(record.terms) > 1)
 
-        forgotten = [r for r in self.all() if over(r)]
+        forgotten = [r for r in self.all_records() if over(r)]
         self.drop({id(r) for r in forgotten})
         return forgotten
 
-    def forget(self, round_: int, lineage: Lineage, began_s: float, now_s: float, size: int) -> None:
+    def prune(self, round_: int, term_history: TermHistory, term_start_s: float, now_s: float, size: int) -> None:
         """Drop records that a majority has gone on from, since their rounds can no longer be abandoned one by one (R7).
         While the newest term can still be abandoned as a whole, the sum of the dropped records is kept.
 
         Args:
-            lineage: of the followed state.
-            began_s, now_s: run time when the newest term began here, and now.
+            term_history: of the followed state.
+            term_start_s, now_s: run time when the newest term began here, and now.
             size: of the sum: d, or 0 for a large model, which has none.
         """
-        self.early = {term: e for term, e in self.early.items() if now_s < e.began_s + YOUNG_S}
-        young = now_s < began_s + YOUNG_S
-        forgotten = self.forget_before(round_, young=young)
-        term = lineage.spans[-1][0] if lineage.spans else 0
+        self.unconfirmed_sums = {
+            term: e for term, e in self.unconfirmed_sums.items() if now_s < e.term_start_s + TERM_CONFIRMATION_S
+        }
+        young = now_s < term_start_s + TERM_CONFIRMATION_S
+        forgotten = self.prune_before(round_, term_unconfirmed=young)
+        term = term_history.term_starts[-1][0] if term_history.term_starts else 0
         for record in forgotten if young else ():
-            if not record.chosen(record.subtracted) or lineage.term_of(record.order[0]) != term:
+            if not record.buckets_in_mask(record.subtracted_mask) or term_history.term_of(record.sort_key[0]) != term:
                 continue
-            if term not in self.early:
-                self.early[term] = Early(began_s, record.order[0], np.zeros(size, np.float32))
-            early = self.early[term]
-            sent = record.masked(record.subtracted) if size else None
+            if term not in self.unconfirmed_sums:
+                self.unconfirmed_sums[term] = UnconfirmedSum(
+                    term_start_s, record.sort_key[0], np.zeros(size, np.float32)
+                )
+            early = self.unconfirmed_sums[term]
+            sent = record.masked_values(record.subtracted_mask) if size else None
             if sent is not None and sent.any():  # otherwise the zeros are never written, and take no memory
-                early.values[record.where] += sent
+                early.values[record.indexer] += sent
             early.count += 1
 
-    def give_up_early(self, own: Included | None, lineage: Lineage) -> list[Floats]:
+    def pop_abandoned_sums(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
         """Remove the sums that a new state does not contain: those of terms that its lineage lacks, or without an entry
         in its inclusion table (two servers may have used the same term number).
 
         Args:
-            own: as in `resolve`.
+            entry: as in `resolve`.
 
         Returns:
             The removed sums, d float32 each, which have to be added to the model again.
         """
-        known = {term for term, _ in lineage.spans}
+        known = {term for term, _ in term_history.term_starts}
         missing = [
-            term for term, e in self.early.items() if term not in known or (own is not None and own.round < e.first)
+            term
+            for term, e in self.unconfirmed_sums.items()
+            if term not in known or (entry is not None and entry.round < e.first_round)
         ]
-        given_up = [self.early.pop(term) for term in missing]
+        given_up = [self.unconfirmed_sums.pop(term) for term in missing]
         for early in given_up:
             self.included -= early.count
             self.deferred += early.count

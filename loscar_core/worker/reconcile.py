@@ -14,115 +14,127 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.protocol.history import Included
-from loscar_core.protocol.replica import Floats, lent, positions_within
+from loscar_core.protocol.history import InclusionEntry
+from loscar_core.protocol.replica import Floats, positions_within, read_only_view
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import as_indices
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.contribution_log import Ledger, Record
-from loscar_core.worker.effects import Corrected, Reset, Settled, Update
+from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
+from loscar_core.worker.effects import CorrectionUpdate, ModelUpdate, ResetUpdate, RoundResolved
 
 
 @dataclass(frozen=True, slots=True)
-class Former:
+class PredecessorState:
     """What a saved state knew, from which the worker was resumed, while its former process may have contributed since.
 
     Attributes:
-        shared: the last round that the saved state and the present one share.
-        last: the worker's entry in the saved inclusion table, and the term that had closed its round.
+        last_common_round: the last round that the saved state and the present one share.
+        last_included: the worker's entry in the saved inclusion table, and the term that had closed its round.
     """
 
-    shared: int
-    last: tuple[Included, int]
+    last_common_round: int
+    last_included: tuple[InclusionEntry, int]
 
 
-def last_included(anchor: Anchor, incarnation: bytes) -> tuple[Included, int]:
+def last_included(anchor: Anchor, incarnation: bytes) -> tuple[InclusionEntry, int]:
     """A worker's last contribution that is in, and the term that closed its round."""
-    entry = anchor.inclusion.of_worker(incarnation)
-    return entry, anchor.lineage.term_of(entry.round)
+    entry = anchor.inclusion.latest_for_worker(incarnation)
+    return entry, anchor.term_history.term_of(entry.round)
 
 
-def settle(
-    ledger: Ledger, anchor: Anchor, incarnation: bytes, *, seed: int, remainder_lost: int, former: Former | None
-) -> list[Update]:
+def reconcile(
+    contribution_log: ContributionLog,
+    anchor: Anchor,
+    incarnation: bytes,
+    *,
+    seed: int,
+    residual_lost_round: int,
+    predecessor: PredecessorState | None,
+) -> list[ModelUpdate]:
     """Make the ledger agree with the anchor, which has just changed to another state.
 
     Args:
         incarnation: this worker's incarnation.
         seed: the run's.
-        remainder_lost: see `CatchUp`.
-        former: None unless a former process may have contributed.
+        residual_lost_round: see `CatchUp`.
+        predecessor: None unless a former process may have contributed.
 
     Returns:
         Updates for the live model, besides the anchor's own change.
     """
-    waiting = [record for record in ledger.all() if not record.decided]
-    entry = anchor.inclusion.of_worker(incarnation)
-    own = entry if entry.round > 0 or anchor.inclusion.knows(incarnation, 1) else None
-    doubtful = own is None and any(_may_be_in(record, anchor, incarnation) for record in ledger.all())
-    todo = ledger.resolve(own, anchor.position.round, anchor.lineage)
+    waiting = [record for record in contribution_log.all_records() if not record.decided]
+    entry = anchor.inclusion.latest_for_worker(incarnation)
+    own = entry if entry.round > 0 or anchor.inclusion.knows_outcome(incarnation, 1) else None
+    doubtful = own is None and any(_may_be_in(record, anchor, incarnation) for record in contribution_log.all_records())
+    todo = contribution_log.reconcile(own, anchor.position.round, anchor.term_history)
     settled = max((record.plan.round for record in waiting if record.decided), default=None)
-    updates: list[Update] = [] if settled is None else [Settled(settled)]
+    updates: list[ModelUpdate] = [] if settled is None else [RoundResolved(settled)]
     if doubtful:
-        return updates + discard_progress(ledger, anchor)
+        return updates + discard_progress(contribution_log, anchor)
     for record, subtract, add_back in todo:
-        if (sent := record.masked(subtract)) is not None:
-            updates.append(Corrected(record.where, -sent))
-        if (sent := record.masked(add_back)) is not None:
-            updates.append(Corrected(record.where, lent(sent)))
-    regained = [Corrected(None, early) for early in ledger.give_up_early(own, anchor.lineage)]
-    if former is not None and _went_on(ledger, anchor, incarnation, former):
-        return [*updates, *regained, *discard_progress(ledger, anchor)]
-    not_carried = _add_back_not_carried(ledger, anchor, seed, remainder_lost)
+        if (sent := record.masked_values(subtract)) is not None:
+            updates.append(CorrectionUpdate(record.indexer, -sent))
+        if (sent := record.masked_values(add_back)) is not None:
+            updates.append(CorrectionUpdate(record.indexer, read_only_view(sent)))
+    regained = [
+        CorrectionUpdate(None, early) for early in contribution_log.pop_abandoned_sums(own, anchor.term_history)
+    ]
+    if predecessor is not None and _went_on(contribution_log, anchor, incarnation, predecessor):
+        return [*updates, *regained, *discard_progress(contribution_log, anchor)]
+    not_carried = _add_back_not_carried(contribution_log, anchor, seed, residual_lost_round)
     if regained or not_carried or any(record.plan.kind is not RoundKind.FINAL for record, _, _ in todo):
-        ledger.mark_final_contributions_outdated()
+        contribution_log.mark_final_contributions_outdated()
     return [*updates, *regained, *not_carried]
 
 
-def _may_be_in(record: Record, anchor: Anchor, incarnation: bytes) -> bool:
+def _may_be_in(record: ContributionRecord, anchor: Anchor, incarnation: bytes) -> bool:
     """Whether a contribution may be in the state although nothing tells: the worker never learned the outcome from the
     server that closed its round, and the state's inclusion table may have forgotten this worker."""
-    number = record.order[0]
+    number = record.sort_key[0]
     if number == 0:
         return not record.decided
-    term = anchor.lineage.term_of(number)
+    term = anchor.term_history.term_of(number)
     if number > anchor.position.round or term in record.outcomes or term not in record.terms:
         return False
-    return not anchor.inclusion.knows(incarnation, number)
+    return not anchor.inclusion.knows_outcome(incarnation, number)
 
 
-def _went_on(ledger: Ledger, anchor: Anchor, incarnation: bytes, former: Former) -> bool:
+def _went_on(ledger: ContributionLog, anchor: Anchor, incarnation: bytes, former: PredecessorState) -> bool:
     """Whether the state may include later contributions of a former process, which are not in the saved ledger. Then it
     is unknown which part of the saved progress they contained."""
     last, term = found = last_included(anchor, incarnation)
-    if found == former.last:
+    if found == former.last_included:
         return False
-    if not anchor.inclusion.knows(incarnation, former.shared + 1):
+    if not anchor.inclusion.knows_outcome(incarnation, former.last_common_round + 1):
         return True
-    known = next((record for record in ledger.all() if record.order == last.order), None)
-    return last.round > former.shared and (known is None or term not in known.terms)
+    known = next((record for record in ledger.all_records() if record.sort_key == last.sort_key), None)
+    return last.round > former.last_common_round and (known is None or term not in known.terms)
 
 
-def _add_back_not_carried(ledger: Ledger, anchor: Anchor, seed: int, remainder_lost: int) -> list[Update]:
+def _add_back_not_carried(ledger: ContributionLog, anchor: Anchor, seed: int, remainder_lost: int) -> list[ModelUpdate]:
     """For contributions that were in a remainder that is lost."""
-    inside = [r for r in ledger.all() if r.subtracted and r.plan.kind.aside and r.taken_in <= remainder_lost]
+    inside = [
+        r
+        for r in ledger.all_records()
+        if r.subtracted_mask and r.plan.kind.is_async and r.async_applied <= remainder_lost
+    ]
     left = [(record, _not_carried(record, anchor, seed, remainder_lost)) for record in inside]
     for record in inside:
-        if record.taken_in == remainder_lost:  # no round came after it
-            ledger.decide(record, 0)
+        if record.async_applied == remainder_lost:  # no round came after it
+            ledger.record_outcome(record, 0)
     ledger.drop({id(record) for record in inside})
-    return [Corrected(record.where, sent) for record, sent in left if sent is not None and sent.any()]
+    return [CorrectionUpdate(record.indexer, sent) for record, sent in left if sent is not None and sent.any()]
 
 
-def _not_carried(record: Record, anchor: Anchor, seed: int, remainder_lost: int) -> Floats | None:
+def _not_carried(record: ContributionRecord, anchor: Anchor, seed: int, remainder_lost: int) -> Floats | None:
     """What a contribution has on coordinates of which no round came before its remainder was lost, K float32. None if
     that was too long ago to tell: then the rounds had time."""
-    plans = anchor.history.since(record.taken_in, remainder_lost)
+    plans = anchor.history.plans_since(record.async_applied, remainder_lost)
     if plans is None:
         return None
-    left, own = record.sent.copy(), record.where
+    left, own = record.sent.copy(), record.indexer
     for plan in plans:
-        carried = plan.where(seed, anchor.vector.size)
+        carried = plan.indexer(seed, anchor.vector.size)
         if isinstance(carried, slice):
             left[positions_within(own, carried.start, carried.stop)] = 0
         else:
@@ -130,13 +142,15 @@ def _not_carried(record: Record, anchor: Anchor, seed: int, remainder_lost: int)
     return left
 
 
-def discard_progress(ledger: Ledger, anchor: Anchor, statistics: Floats | None = None) -> list[Update]:
+def discard_progress(
+    contribution_log: ContributionLog, anchor: Anchor, buffers: Floats | None = None
+) -> list[ModelUpdate]:
     """Clear the ledger, and return the updates that reset the model to the anchor and to these buffers, if given."""
-    waiting = [record for record in ledger.all() if not record.decided]
+    waiting = [record for record in contribution_log.all_records() if not record.decided]
     for record in waiting:
-        ledger.decide(record, 0)
-    ledger.records.clear()
-    ledger.superseded.clear()
-    ledger.early.clear()
-    reset = Reset(None, anchor.vector.copy(), statistics)
-    return [reset, Settled(max(record.plan.round for record in waiting))] if waiting else [reset]
+        contribution_log.record_outcome(record, 0)
+    contribution_log.records.clear()
+    contribution_log.superseded.clear()
+    contribution_log.unconfirmed_sums.clear()
+    reset = ResetUpdate(None, anchor.vector.copy(), buffers)
+    return [reset, RoundResolved(max(record.plan.round for record in waiting))] if waiting else [reset]

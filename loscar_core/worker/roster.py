@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from loscar_core.errors import MalformedError
-from loscar_core.protocol.history import MAX_SLOTS, worker_of
+from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.history import MAX_SLOTS, worker_id_of
 from loscar_core.protocol.messages import RosterChange
 
 
@@ -18,26 +18,26 @@ class Roster(tuple[bytes | None, ...]):
 
     _next: tuple[RosterChange, Roster] | None = None
 
-    def changed(self, change: RosterChange) -> Roster:
-        """The next one. Raises MalformedError for a slot out of range."""
+    def with_change(self, change: RosterChange) -> Roster:
+        """The next one. Raises MalformedMessageError for a slot out of range."""
         if self._next is None or self._next[0] is not change:
             holders = list(self)
             for taken in change.slots:
                 if not 0 <= taken.slot < MAX_SLOTS:
-                    raise MalformedError(f"slot {taken.slot}")
+                    raise MalformedMessageError(f"slot {taken.slot}")
                 holders += [None] * (taken.slot + 1 - len(holders))
                 holders[taken.slot] = taken.incarnation or None
             self._next = change, Roster(holders)
         return self._next[1]
 
     @cached_property
-    def slots(self) -> Mapping[bytes, tuple[int, ...]]:
+    def slots_by_worker(self) -> Mapping[bytes, tuple[int, ...]]:
         """By worker (see `worker_of`), the slots that its incarnations have."""
         found: dict[bytes, tuple[int, ...]] = {}
         for slot, holder in enumerate(self):
             if holder is not None:
-                found[worker_of(holder)] = (*found.get(worker_of(holder), ()), slot)
+                found[worker_id_of(holder)] = (*found.get(worker_id_of(holder), ()), slot)
         return found
 
 
-NOBODY = Roster()
+EMPTY_ROSTER = Roster()

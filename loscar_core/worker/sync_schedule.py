@@ -11,7 +11,7 @@ from __future__ import annotations
 from enum import Enum
 
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.worker.effects import Averaged, RoundOpen, Update
+from loscar_core.worker.effects import AggregateUpdate, ModelUpdate, RoundOpened
 
 
 class Action(Enum):
@@ -25,7 +25,7 @@ class Action(Enum):
     """Wait for the server."""
 
 
-class Cycle:
+class SyncSchedule:
     """The pace of one worker.
 
     Args:
@@ -35,7 +35,7 @@ class Cycle:
         now: the time in seconds.
 
     Attributes:
-        in_flight: the round whose answer it waits for, or None.
+        in_flight_round: the round whose answer it waits for, or None.
         in_final_round: whether that is a final round, after whose snapshot training stops.
     """
 
@@ -43,29 +43,29 @@ class Cycle:
         self.local_steps = local_steps
         self.interval_s = interval_s
         self.overlap_steps = overlap_steps
-        self.in_flight: int | None = None
+        self.in_flight_round: int | None = None
         self.in_final_round = False
         self._gives_way = False  # whether the model has begun to become the consensus, so that steps would be lost
         self.steps_since_merge = 0
         self.steps_since_snapshot = 0
-        self.last_overlap = 0
+        self.last_overlap_steps = 0
         self._merged_at = now
 
     @property
-    def prompt(self) -> bool:
+    def is_automatic(self) -> bool:
         """Whether this worker answers rounds as soon as it can: neither N nor Q is fixed."""
         return self.local_steps is None and self.overlap_steps is None
 
-    def part(self) -> None:
+    def drain(self) -> None:
         """Training is over: contribute to every further round, and wait for its answer."""
         self.local_steps = self.overlap_steps = 0
 
-    def stepped(self) -> None:
+    def on_step(self) -> None:
         """Count an optimizer step."""
         self.steps_since_merge += 1
         self.steps_since_snapshot += 1
 
-    def next(self, update: Update | None, opened: RoundOpen | None, now: float) -> Action:
+    def next_action(self, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
         """The next action between two steps; call it again after every SNAPSHOT and MERGE.
 
         Args:
@@ -79,16 +79,16 @@ class Cycle:
         if update is not None:
             # Q counts from the snapshot that is answered (R15). After the final round's snapshot there are no steps
             # (R14).
-            own = isinstance(update, Averaged) and update.plan.round == self.in_flight
+            own = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
             return Action.TRAIN if own and not self.in_final_round and self._too_early() else Action.MERGE
-        if opened is not None and opened.contributed and self.in_flight is None:
-            self.took_snapshot(opened.plan)
-        if self.in_flight is not None:
+        if opened is not None and opened.contributed and self.in_flight_round is None:
+            self.on_snapshot(opened.plan)
+        if self.in_flight_round is not None:
             if self.in_final_round:
                 return Action.WAIT
             # With a fixed Q the answer has to be merged at exactly that step, so training waits for it.
             return Action.WAIT if self.overlap_steps is not None and not self._too_early() else Action.TRAIN
-        if opened is not None and opened.plan.kind.ends:
+        if opened is not None and opened.plan.kind.ends_training:
             return Action.SNAPSHOT
         if opened is not None:
             self._gives_way = False  # the run was recovered from before its end
@@ -101,26 +101,26 @@ class Cycle:
         # The round is late. Only with fixed N and Q does training wait for it, to keep runs reproducible.
         return Action.WAIT if self.overlap_steps is not None and self.local_steps is not None else Action.TRAIN
 
-    def took_snapshot(self, plan: RoundPlan) -> None:
+    def on_snapshot(self, plan: RoundPlan) -> None:
         """A snapshot for this round was taken."""
-        self.in_flight = plan.round
-        self.in_final_round = plan.kind.ends
+        self.in_flight_round = plan.round
+        self.in_final_round = plan.kind.ends_training
         self.steps_since_snapshot = 0
 
-    def rejected(self, round_: int) -> None:
+    def on_snapshot_rejected(self, round_: int) -> None:
         """The snapshot was too late for its round, or there was no stream; another one may be taken."""
-        if self.in_flight == round_:
+        if self.in_flight_round == round_:
             self._land()
 
-    def settled(self, round_: int, now: float) -> bool:
+    def on_round_resolved(self, round_: int, now: float) -> bool:
         """The outcome of the snapshots up to this round is known and merged.
 
         Returns:
             Whether no snapshot is in flight now.
         """
-        if self.in_flight is not None and round_ < self.in_flight:
+        if self.in_flight_round is not None and round_ < self.in_flight_round:
             return False
-        self.last_overlap = self.steps_since_snapshot
+        self.last_overlap_steps = self.steps_since_snapshot
         self._gives_way = self.in_final_round
         self._land()
         self.steps_since_merge = 0
@@ -128,14 +128,14 @@ class Cycle:
         return True
 
     def _land(self) -> None:
-        self.in_flight = None
+        self.in_flight_round = None
         self.in_final_round = False
 
     def _too_early(self) -> bool:
         return self.overlap_steps is not None and self.steps_since_snapshot < self.overlap_steps
 
     def _snapshot_due(self, now: float) -> bool:
-        if self.prompt:
+        if self.is_automatic:
             return True  # rounds are as frequent as the server opens them
         if self.local_steps is not None:
             return self.steps_since_merge >= self.local_steps

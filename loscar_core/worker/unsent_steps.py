@@ -13,11 +13,11 @@ class UnsentSteps:
     sweeps, and correct on average for other selections.
 
     Args:
-        dimension: Number of parameters of the model.
+        num_parameters: Number of parameters of the model.
     """
 
-    def __init__(self, dimension: int) -> None:
-        self._dimension = dimension
+    def __init__(self, num_parameters: int) -> None:
+        self._dimension = num_parameters
         self.restart(0)
 
     def steps_in(self, count: int, total_steps: int) -> int:

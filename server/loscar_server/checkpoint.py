@@ -30,10 +30,10 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.replica import Floats, as_bytes
-from loscar_proto.formats.checkpoint import decode_state, encode_state
-from loscar_proto.formats.model_file import header_of
-from loscar_proto.system.atomic_files import replacing, write_json
-from loscar_proto.system.memory import in_file
+from loscar_proto.formats.checkpoint import decode_server_state, encode_server_state
+from loscar_proto.formats.model_file import encode_safetensors_header
+from loscar_proto.system.atomic_files import open_atomic, write_json
+from loscar_proto.system.memory import allocate_file_backed
 
 log = logging.getLogger("loscar.server")
 
@@ -45,18 +45,18 @@ _BEGIN = 1 << 13
 """Where a draft's parameters begin; longer than any header."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
-DEFAULT_KEEP = 10
-NUM_RECENT = 3
+DEFAULT_MAX_CHECKPOINTS = 10
+NUM_RECENT_CHECKPOINTS = 3
 """Of the checkpoints that are kept, this many are the newest ones."""
 
-LATEST = "latest.json"
+LATEST_FILE = "latest.json"
 """Names the newest checkpoint and its generation. If the user deletes that checkpoint, the run is rolled back."""
 
-ABANDONED = "abandoned"
+ABANDONED_DIR = "abandoned"
 """The subdirectory with the checkpoints that the last rollback has undone."""
 
 
-class Draft:
+class PartialCheckpoint:
     """The file of a run's last state, which gets each range of the parameters once a final round has settled it. So
     little is left to write when the run is over.
 
@@ -70,18 +70,18 @@ class Draft:
         self.vector = vector
         self._written: list[slice] = []
 
-    def add(self, where: slice) -> None:
+    def write_range(self, span: slice) -> None:
         """Write a range, and wait for the disk. Raises OSError."""
         file = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o666)
         try:
             with open(file, "wb", closefd=False) as whole:
-                self._put(whole, where)
+                self._put(whole, span)
             os.fsync(file)
         finally:
             os.close(file)
-        self._written.append(where)
+        self._written.append(span)
 
-    def write_rest(self, file: BinaryIO) -> None:
+    def write_remaining(self, file: BinaryIO) -> None:
         """Write the parameters that are missing, and go to their end."""
         start = 0
         for where in sorted(self._written, key=lambda where: where.start):
@@ -95,31 +95,31 @@ class Draft:
         file.write(as_bytes(self.vector[where]))
 
 
-class Checkpoints:
+class CheckpointStore:
     """The checkpoints of one run in one folder.
 
     Args:
-        folder: made when missing.
-        keep: how many are kept at most.
+        directory: made when missing.
+        max_checkpoints: how many are kept at most.
 
     Raises:
         ConfigError: the folder cannot be written, or another server uses it.
     """
 
-    def __init__(self, folder: Path, keep: int = DEFAULT_KEEP) -> None:
-        if keep < 1:
-            raise ConfigError(f"keep {keep} checkpoints: at least 1 is needed")
-        self.folder = folder
-        self.keep = keep
+    def __init__(self, directory: Path, max_checkpoints: int = DEFAULT_MAX_CHECKPOINTS) -> None:
+        if max_checkpoints < 1:
+            raise ConfigError(f"keep {max_checkpoints} checkpoints: at least 1 is needed")
+        self.directory = directory
+        self.max_checkpoints = max_checkpoints
         self._intact: Path | None = None  # the newest one that this process has written or read
-        self._draft: Draft | None = None
+        self._draft: PartialCheckpoint | None = None
         try:
-            folder.mkdir(parents=True, exist_ok=True)
-            self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o644)
+            directory.mkdir(parents=True, exist_ok=True)
+            self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
-            raise ConfigError(f"checkpoints in {folder}: {error.strerror or error}") from None
+            raise ConfigError(f"checkpoints in {directory}: {error.strerror or error}") from None
         self._take_lock()
-        for part in folder.glob("state-*.part"):  # left by a process that was killed while writing
+        for part in directory.glob("state-*.part"):  # left by a process that was killed while writing
             with contextlib.suppress(OSError):
                 part.unlink()
 
@@ -132,38 +132,38 @@ class Checkpoints:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._lock)
-            raise ConfigError(f"checkpoints in {self.folder}: another server uses this folder") from None
+            raise ConfigError(f"checkpoints in {self.directory}: another server uses this folder") from None
 
     @property
-    def run(self) -> str | None:
+    def run_name(self) -> str | None:
         """The run whose server had this folder last, as for `--run-name`; None if it had none."""
         return os.pread(self._lock, _LONGEST_RUN, 0).decode(errors="replace") or None
 
-    def belong_to(self, run: str) -> None:
+    def set_run_name(self, run_name: str) -> None:
         """Note whose folder this is, so that the run can be gone on with before there is a checkpoint.
 
         Raises:
             OSError: the disk is full or gone.
         """
-        if run != self.run:
+        if run_name != self.run_name:
             os.ftruncate(self._lock, 0)
-            os.pwrite(self._lock, run.encode(), 0)
+            os.pwrite(self._lock, run_name.encode(), 0)
 
     def close(self) -> None:
         """Release the folder for another server."""
         self._drop_draft()
         os.close(self._lock)
 
-    def room(self, size: int) -> Floats | None:
+    def allocate_copy(self, size: int) -> Floats | None:
         """An array for a copy of so many values, if they are many and the disk has room for them beside the next
         checkpoint; else None.
 
         It lies in a file without a name. The system can write it there when memory is short, so the server needs no
         memory for a second model. Some file systems take seconds for that: do not call it on the event loop.
         """
-        return in_file(size, self.folder) if 4 * size >= _LARGE else None
+        return allocate_file_backed(size, self.directory) if 4 * size >= _LARGE else None
 
-    def settle(self, vector: Floats, where: slice) -> None:
+    def write_final_range(self, vector: Floats, span: slice) -> None:
         """Write a range of the parameters that will not change any more, for the checkpoint of the run's end.
 
         Blocks, as `write`. Without room for it, that checkpoint is written as any other.
@@ -173,9 +173,9 @@ class Checkpoints:
         """
         if self._draft is None or self._draft.vector is not vector:
             self._drop_draft()
-            self._draft = Draft(self.folder / "state-end.part", vector)
+            self._draft = PartialCheckpoint(self.directory / "state-end.part", vector)
         try:
-            self._draft.add(where)
+            self._draft.write_range(span)
         except OSError:
             self._drop_draft()
 
@@ -197,18 +197,20 @@ class Checkpoints:
         return path
 
     def _write_file(self, state: SavedState) -> Path:
-        arrays = encode_state(state)
-        path = self.folder / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
+        arrays = encode_server_state(state)
+        path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
         draft = self._draft
         if draft is not None and draft.vector is not state.replica.vector:  # the end is not here yet
             draft = None
-        header = _header(arrays, state.over, 0 if draft is None else _BEGIN)
+        header = _header(arrays, state.finish_reason, 0 if draft is None else _BEGIN)
         while True:
             try:
-                with replacing(path, part=None if draft is None else draft.path, begun=draft is not None) as file:
+                with open_atomic(
+                    path, temp_path=None if draft is None else draft.path, keep_existing=draft is not None
+                ) as file:
                     file.write(header)
                     if draft is not None:
-                        draft.write_rest(file)
+                        draft.write_remaining(file)
                     file.writelines(
                         as_bytes(each) for name, each in arrays.items() if draft is None or name != "vector"
                     )
@@ -218,47 +220,47 @@ class Checkpoints:
                 if draft is not None:
                     self._draft = draft = None  # the file is gone: write all of it
                     continue
-                spare = [p for p in self.paths() if p != self._intact]
+                spare = [p for p in self.list_paths() if p != self._intact]
                 if error.errno not in _FULL or not spare:
                     raise
                 spare[-1].unlink()
         self._sync_folder()
         self._intact = path
         with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
-            write_json(self.folder / LATEST, {"name": path.name, "generation": state.config.generation})
+            write_json(self.directory / LATEST_FILE, {"name": path.name, "generation": state.config.generation})
         return path
 
     def _thin_out(self, newest: Path) -> None:
         """Delete checkpoints until at most `keep` are left, and the older ones leave space for two more."""
-        paths = [path for path in self.paths() if _age(path) <= _age(newest)]
+        paths = [path for path in self.list_paths() if _age(path) <= _age(newest)]
         needed_bytes = 2 * newest.stat().st_size
-        while len(paths) > self.keep or (
-            len(paths) > NUM_RECENT and shutil.disk_usage(self.folder).free < needed_bytes
+        while len(paths) > self.max_checkpoints or (
+            len(paths) > NUM_RECENT_CHECKPOINTS and shutil.disk_usage(self.directory).free < needed_bytes
         ):
-            index = most_redundant([_age(path)[1] for path in paths])
+            index = find_most_redundant([_age(path)[1] for path in paths])
             paths.pop(index).unlink(missing_ok=True)
 
     def _sync_folder(self) -> None:
-        folder = os.open(self.folder, os.O_RDONLY)
+        folder = os.open(self.directory, os.O_RDONLY)
         try:
             os.fsync(folder)
         finally:
             os.close(folder)
 
-    def paths(self) -> list[Path]:
+    def list_paths(self) -> list[Path]:
         """Whole checkpoints, newest first."""
-        return sorted((p for p in self.folder.iterdir() if _NAME.fullmatch(p.name)), key=_age, reverse=True)
+        return sorted((p for p in self.directory.iterdir() if _NAME.fullmatch(p.name)), key=_age, reverse=True)
 
-    def newest(self) -> SavedState | None:
+    def load_newest(self) -> SavedState | None:
         """The newest intact checkpoint; damaged ones are logged and skipped.
 
         Its term is raised to that of the newest file, so that the next server process does not reuse the term of one
         whose checkpoint is damaged (R4).
         """
-        paths = self.paths()
+        paths = self.list_paths()
         for path in paths:
             try:
-                saved = read(path)
+                saved = read_checkpoint(path)
             except (LoscarError, OSError) as error:
                 log.warning("checkpoint %s is damaged (%s): trying the one before it", path, error)
                 continue
@@ -266,7 +268,7 @@ class Checkpoints:
             return replace(saved, term=max(saved.term, _age(paths[0])[0]))
         return None
 
-    def select(self, choice: str) -> SavedState:
+    def load_selected(self, choice: str) -> SavedState:
         """Read the checkpoint that `--resume` names.
 
         Args:
@@ -275,18 +277,18 @@ class Checkpoints:
         Raises:
             ConfigError: There is no such checkpoint, or it is damaged.
         """
-        paths = self.paths()
+        paths = self.list_paths()
         if choice.isdecimal():
             candidates = [path for path in paths if _age(path)[1] <= int(choice)]
         else:
-            candidates = [path for path in (self.folder / choice, Path(choice)) if path.is_file()]
+            candidates = [path for path in (self.directory / choice, Path(choice)) if path.is_file()]
         if not candidates:
             listed = ", ".join(f"{_age(path)[1]} ({time.ctime(path.stat().st_mtime)})" for path in paths)
-            raise ConfigError(f"--resume {choice}: there is no such checkpoint in {self.folder}").with_hint(
+            raise ConfigError(f"--resume {choice}: there is no such checkpoint in {self.directory}").with_hint(
                 f"give a file, or one of the rounds {listed}" if paths else "give the path of a checkpoint"
             )
         try:
-            saved = read(candidates[0])
+            saved = read_checkpoint(candidates[0])
         except (LoscarError, OSError) as error:
             raise ConfigError(f"--resume {choice}: {candidates[0]} cannot be used: {error}") from None
         self._intact = candidates[0]
@@ -295,50 +297,50 @@ class Checkpoints:
     def _latest(self) -> tuple[Path | None, int]:
         """Return the checkpoint that was written last and its generation, or None and 0 without a valid record."""
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-            record = json.loads((self.folder / LATEST).read_bytes())
+            record = json.loads((self.directory / LATEST_FILE).read_bytes())
             if _NAME.fullmatch(record["name"]):
-                return self.folder / record["name"], int(record["generation"])
+                return self.directory / record["name"], int(record["generation"])
         return None, 0
 
     @property
     def was_newest_deleted(self) -> bool:
         """Whether the user has deleted the checkpoint that was written last, and none is newer."""
         latest, _ = self._latest()
-        return latest is not None and all(_age(path) < _age(latest) for path in self.paths())
+        return latest is not None and all(_age(path) < _age(latest) for path in self.list_paths())
 
     def restart_from(self, saved: SavedState) -> SavedState:
         """Make a state the newest checkpoint, in a new generation that replaces whatever workers hold.
 
-        Checkpoints of later rounds move to the subdirectory `ABANDONED`, in place of those of an earlier rollback.
+        Checkpoints of later rounds move to the subdirectory `ABANDONED_DIR`, in place of those of an earlier rollback.
 
         Raises:
             OSError: The checkpoint cannot be written; the run is then as it was.
         """
-        paths, (latest, latest_generation) = self.paths(), self._latest()
+        paths, (latest, latest_generation) = self.list_paths(), self._latest()
         # The time makes the generation new even if the whole folder was restored from a backup.
         generation = max(saved.config.generation + 1, latest_generation + 1, time.time_ns() // 10**6)
         term = 1 + max([saved.term, *(_age(path)[0] for path in (*paths, latest) if path is not None)])
-        state = replace(saved.restarted(generation), term=term)
+        state = replace(saved.with_generation(generation), term=term)
         newest = self._write_file(state)
         if undone := [path for path in paths if _age(path)[1] > saved.replica.position.round and path.exists()]:
-            shutil.rmtree(self.folder / ABANDONED, ignore_errors=True)
-            (self.folder / ABANDONED).mkdir()
+            shutil.rmtree(self.directory / ABANDONED_DIR, ignore_errors=True)
+            (self.directory / ABANDONED_DIR).mkdir()
             for path in undone:
-                path.rename(self.folder / ABANDONED / path.name)
+                path.rename(self.directory / ABANDONED_DIR / path.name)
         self._thin_out(newest)
         return state
 
 
-def most_redundant(rounds: list[int]) -> int:
+def find_most_redundant(rounds: list[int]) -> int:
     """Return the index of the checkpoint whose removal leaves the smallest gap relative to its age.
 
-    The newest `NUM_RECENT` and, if possible, the oldest are never chosen.
+    The newest `NUM_RECENT_CHECKPOINTS` and, if possible, the oldest are never chosen.
 
     Args:
         rounds: The checkpoints' rounds, newest first.
     """
     ages = [1 + max(0, rounds[0] - round_) for round_ in rounds]
-    inner = range(NUM_RECENT, len(rounds) - 1)
+    inner = range(NUM_RECENT_CHECKPOINTS, len(rounds) - 1)
     return min(inner, key=lambda index: ages[index + 1] / ages[index - 1], default=len(rounds) - 1)
 
 
@@ -355,7 +357,7 @@ def _checksums(arrays: dict[str, NDArray[Any]]) -> dict[str, int]:
 
 def _header(arrays: dict[str, NDArray[Any]], over: str, least: int = 0) -> bytes:
     described = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
-    return header_of(described, {"crc": json.dumps(_checksums(arrays)), "over": over}, least)
+    return encode_safetensors_header(described, {"crc": json.dumps(_checksums(arrays)), "over": over}, least)
 
 
 def _mapped(path: Path) -> dict[str, NDArray[Any]]:
@@ -372,14 +374,14 @@ def _mapped(path: Path) -> dict[str, NDArray[Any]]:
         }
 
 
-def read(path: Path) -> SavedState:
+def read_checkpoint(path: Path) -> SavedState:
     """Read and verify one checkpoint.
 
     Large arrays stay in the file, read-only: mostly the workers have a later state, which needs the memory.
 
     Raises:
         ConfigError: it is torn or corrupted.
-        MalformedError: it is whole but makes no sense, or was written by another version.
+        MalformedMessageError: it is whole but makes no sense, or was written by another version.
     """
     try:
         with safe_open(path, framework="numpy") as file:
@@ -394,4 +396,4 @@ def read(path: Path) -> SavedState:
         raise ConfigError(f"not a whole checkpoint: {error}") from None
     if "state" in arrays and checksums != _checksums(arrays):
         raise ConfigError("its checksums are wrong")
-    return replace(decode_state(arrays), over=metadata.get("over", ""))
+    return replace(decode_server_state(arrays), finish_reason=metadata.get("over", ""))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 
-LONGEST_S = 3.0
+MAX_CLOCK_GAP_S = 3.0
 """The clock is read at least every second while the process runs."""
 
 
-class Clock:
+class UptimeClock:
     """Seconds while this process runs, from `time.monotonic()` at the start.
 
     While its machine is asleep, or moved to another host, the workers' messages wait to be read. If that time counted,
@@ -22,6 +22,6 @@ class Clock:
     def __call__(self) -> float:
         now, before = time.monotonic(), self._read_s
         self._read_s = now
-        if now - before > LONGEST_S:
+        if now - before > MAX_CLOCK_GAP_S:
             self._stood_still_s += now - before
         return now - self._stood_still_s

@@ -17,7 +17,7 @@ its size limit, its lines replace the contents of FILE.1.
     finished, stepped-down, notice
                   The run finished, the server stepped down, or it logged a notice: text.
 
-Every line has `event`, `time` (Unix time in seconds) and `term`. PLAN stands for the fields of `written_plan`.
+Every line has `event`, `time` (Unix time in seconds) and `term`. PLAN stands for the fields of `plan_to_fields`.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from typing import Any
 
 import msgspec
 
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.history import bits
+from loscar_core.protocol.history import decode_bitmap
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.update_rule import BucketWeights
-from loscar_proto.system.atomic_files import Expendable, append, open_to_append
-from loscar_proto.system.log_rotation import previous_log, rotate_if_large
+from loscar_proto.system.atomic_files import BestEffortWrites, append_lines, open_to_append
+from loscar_proto.system.log_rotation import rotate_if_large, rotated_log_path
 
-MAX_EVENT_BYTES = 64 << 20
+MAX_EVENT_LOG_BYTES = 64 << 20
 
 
 class EventLog:
@@ -57,7 +57,9 @@ class EventLog:
         ConfigError: the file cannot be written.
     """
 
-    def __init__(self, path: Path, clock: Callable[[], float] = time.time, max_bytes: int = MAX_EVENT_BYTES) -> None:
+    def __init__(
+        self, path: Path, clock: Callable[[], float] = time.time, max_bytes: int = MAX_EVENT_LOG_BYTES
+    ) -> None:
         self._max_bytes = max_bytes
         self._path = path
         self._clock = clock
@@ -65,7 +67,7 @@ class EventLog:
             self._file = open_to_append(path)
         except OSError as error:
             raise ConfigError(f"--event-log {path} cannot be written: {error.strerror or error}") from None
-        self._expendable = Expendable(f"--event-log {path}")
+        self._expendable = BestEffortWrites(f"--event-log {path}")
         with self._expendable:
             self._end_torn_line()
 
@@ -75,7 +77,7 @@ class EventLog:
             with self._path.open("rb") as file:
                 file.seek(-1, os.SEEK_END)
                 if file.read() != b"\n":
-                    append(self._file, "\n")
+                    append_lines(self._file, "\n")
 
     def write(self, event: str, term: int, **values: Any) -> None:
         """Append one line. If that fails, the server goes on without it."""
@@ -83,13 +85,13 @@ class EventLog:
             return
         line = {"event": event, "time": round(self._clock(), 3), "term": term, **values}
         with self._expendable:
-            append(self._file, json.dumps(line, separators=(",", ":")) + "\n")
+            append_lines(self._file, json.dumps(line, separators=(",", ":")) + "\n")
             if os.fstat(self._file.fileno()).st_size > self._max_bytes:
                 rotate_if_large(self._path, self._max_bytes)
 
-    def note(self, effect: fx.ServerEffect, term: int) -> None:
+    def record(self, effect: fx.ServerEffect, term: int) -> None:
         """Log an effect, if it is one of the events above."""
-        line = line_of(effect)
+        line = effect_to_event(effect)
         if line is not None:
             self.write(term=term, **line)
 
@@ -97,12 +99,12 @@ class EventLog:
         self._file.close()
 
 
-def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
+def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
     """An effect's line, without time and term; None if it has none."""
     match effect:
         case fx.MemberJoined(name, slot, caller):
             return {"event": "joined", "name": name, "slot": slot, "address": caller.address, "ticket": caller.ticket}
-        case fx.MemberGone(d):
+        case fx.MemberLeft(d):
             return {"event": "gone", "name": d.name, "slot": d.slot, "reason": d.reason.value, "detail": d.detail}
         case fx.RunStarted(position, members, elapsed_s, remainder, taken_in):
             return {
@@ -114,19 +116,19 @@ def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "has_residual": remainder,
                 "async_applied": {incarnation.hex(): number for incarnation, number in taken_in.items()},
             }
-        case fx.TakenIn(position, plan, weights, incarnation, previous):
+        case fx.AsyncUpdateApplied(position, plan, weights, incarnation, previous):
             whose = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
-            return {"event": "async-update", **written_plan(plan), "weights": list(map(asdict, weights)), **whose}
+            return {"event": "async-update", **plan_to_fields(plan), "weights": list(map(asdict, weights)), **whose}
         case fx.RoundCommitted() as r:
             return {
                 "event": "round",
-                **written_plan(r.plan),
+                **plan_to_fields(r.plan),
                 "n": r.members,
                 "weights": list(map(asdict, r.weights)),
                 "digest": r.digest,
                 "previous": r.previous_digest,
-                "seconds": round(r.seconds, 6),
-                "buckets": [[(r.roster[slot] or b"").hex() for slot in bits(part)] for part in r.bitmaps],
+                "seconds": round(r.duration_s, 6),
+                "buckets": [[(r.roster[slot] or b"").hex() for slot in decode_bitmap(part)] for part in r.bitmaps],
             }
         case fx.RunFinished(why):
             return {"event": "finished", "text": why}
@@ -138,19 +140,19 @@ def line_of(effect: fx.ServerEffect) -> dict[str, Any] | None:
             return None
 
 
-def written_plan(plan: RoundPlan) -> dict[str, Any]:
+def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
     """A round's plan as fields of a line: with the run's seed, they tell its coordinates."""
-    kind, selection, values = plan.kind.name.lower(), plan.selection.value, plan.value_type.value
+    kind, selection, values = plan.kind.name.lower(), plan.selection.value, plan.wire_dtype.value
     return {"round": plan.round, "kind": kind, "selection": selection, "count": plan.count, "wire_dtype": values}
 
 
-def read_plan(line: Mapping[str, Any]) -> RoundPlan:
-    """The reverse of `written_plan`."""
+def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
+    """The reverse of `plan_to_fields`."""
     kind, selection, values = line["kind"].upper(), line["selection"], line["wire_dtype"]
-    return RoundPlan(line["round"], RoundKind[kind], SelectionKind(selection), line["count"], ValueType(values))
+    return RoundPlan(line["round"], RoundKind[kind], SelectionKind(selection), line["count"], WireDtype(values))
 
 
-def read_weights(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
+def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
     """Return the weights of each part of a `round` or `async-update` line."""
     return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
 
@@ -158,7 +160,7 @@ def read_weights(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
 def read_events(path: Path) -> list[dict[str, Any]]:
     """The events of a file and of its rotated part in order, without half-written lines."""
     events = []
-    older = previous_log(path).read_bytes() if previous_log(path).exists() else b""
+    older = rotated_log_path(path).read_bytes() if rotated_log_path(path).exists() else b""
     for line in (older + path.read_bytes()).decode(errors="replace").splitlines():
         try:
             events.append(json.loads(line))

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.compression.integers import DIGITS, digits_of
-from loscar_core.errors import ConfigError, LoscarError, WrongModelError
-from loscar_core.protocol.layout import Layout, Segment, offsets, require_same, whole_tensor
+from loscar_core.compression.integers import DIGITS_PER_DTYPE, split_digits
+from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
+from loscar_core.protocol.layout import Layout, TensorSpec, require_same_layout, tensor_offsets, unsharded_tensor
 from loscar_core.protocol.replica import Floats
-from loscar_server.checkpoint import read
+from loscar_server.checkpoint import read_checkpoint
 
 _DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
     f"I{8 * size}": f"<i{size}" for size in (1, 2, 4, 8)
@@ -38,7 +38,7 @@ class InitialModelFile:
         try:
             with safe_open(path, framework="numpy") as file:  # Validates the header.
                 is_checkpoint = "crc" in (file.metadata() or {})
-            self._checkpoint = read(path) if is_checkpoint else None
+            self._checkpoint = read_checkpoint(path) if is_checkpoint else None
             with path.open("rb") as raw:
                 header_size = int.from_bytes(raw.read(8), "little")
                 self._entries: dict[str, Any] = json.loads(raw.read(header_size))
@@ -54,20 +54,20 @@ class InitialModelFile:
                 raise ConfigError(f"--init-from {path}: tensor {name} holds NaN or infinity")
 
     def check(self, layout: Layout) -> None:
-        """Raise WrongModelError if the file lacks a trainable parameter, or a tensor has another shape."""
+        """Raise ModelMismatchError if the file lacks a trainable parameter, or a tensor has another shape."""
         if self._checkpoint is not None:
-            require_same(self._checkpoint.layout, layout)
+            require_same_layout(self._checkpoint.layout, layout)
             return
         for segment in layout.parameters:
-            name = whole_tensor(segment)[0].name
+            name = unsharded_tensor(segment)[0].name
             if name not in self._entries:
                 examples = ", ".join(list(self._entries)[:3])
-                raise WrongModelError(f"wrong model: --init-from {self._path} has no {name}; it has {examples}, …")
-        for segment in (*layout.parameters, *layout.statistics):
-            tensor = whole_tensor(segment)[0]
+                raise ModelMismatchError(f"wrong model: --init-from {self._path} has no {name}; it has {examples}, …")
+        for segment in (*layout.parameters, *layout.buffers):
+            tensor = unsharded_tensor(segment)[0]
             entry = self._entries.get(tensor.name)
             if entry is not None and (tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _DTYPES):
-                raise WrongModelError(
+                raise ModelMismatchError(
                     f"wrong model: this worker has {tensor.describe()}, but in --init-from {self._path} it is "
                     f"{entry['dtype']}{entry['shape']}"
                 )
@@ -76,18 +76,18 @@ class InitialModelFile:
         """Overwrite flat float32 vectors of a checked layout. Buffers that the file lacks keep their values."""
         if self._checkpoint is not None:
             parameters[:] = self._checkpoint.replica.vector
-            buffers[:] = self._checkpoint.replica.statistics
+            buffers[:] = self._checkpoint.replica.buffers
             return
-        for segments, vector in ((layout.parameters, parameters), (layout.statistics, buffers)):
-            for segment, start in zip(segments, offsets(segments), strict=False):
-                if whole_tensor(segment)[0].name in self._entries:
+        for segments, vector in ((layout.parameters, parameters), (layout.buffers, buffers)):
+            for segment, start in zip(segments, tensor_offsets(segments), strict=False):
+                if unsharded_tensor(segment)[0].name in self._entries:
                     vector[start : start + segment.size] = self._values_of(segment)
 
-    def _values_of(self, segment: Segment) -> NDArray[Any]:
-        tensor, start, stop = whole_tensor(segment)
+    def _values_of(self, segment: TensorSpec) -> NDArray[Any]:
+        tensor, start, stop = unsharded_tensor(segment)
         values = self._values(tensor.name)
-        if tensor.dtype in DIGITS:
-            return np.stack(digits_of(values.astype(np.int64), DIGITS[tensor.dtype]), axis=1).ravel()
+        if tensor.dtype in DIGITS_PER_DTYPE:
+            return np.stack(split_digits(values.astype(np.int64), DIGITS_PER_DTYPE[tensor.dtype]), axis=1).ravel()
         return values[start:stop]
 
     def _values(self, name: str) -> NDArray[Any]:

@@ -22,58 +22,58 @@ from loscar_core.errors import (
     ConfigError,
     InterruptedRunError,
     PortInUseError,
+    ResourceError,
+    RunMismatchError,
     ServerLostError,
-    SystemRefusedError,
-    WrongRunError,
 )
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.config import run_id_bytes
+from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
-from loscar_core.server.status import settings_of
+from loscar_core.server.status import config_to_dict
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import (
     SERVER_OPTIONS,
-    SERVICE,
+    SERVICE_NAME,
     add_port,
-    check_exposure,
-    check_free,
+    check_port_free,
+    check_server_security,
     format_address,
     parse_address,
 )
-from loscar_proto.system.memory import in_temporary_file
-from loscar_proto.system.signals import EndSignals
-from loscar_server.checkpoint import Checkpoints
+from loscar_proto.system.memory import allocate_in_temp_file
+from loscar_proto.system.signals import ShutdownSignalHandler
+from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import InitialModelFile
 from loscar_server.service import ParameterService
-from loscar_server.sockets import room
+from loscar_server.sockets import raise_connection_limit
 
 if TYPE_CHECKING:
     from loscar_server.metrics import ServerMetrics
 
 log = logging.getLogger("loscar.server")
 
-INTERRUPT_S = 5.0
+SECOND_INTERRUPT_WINDOW_S = 5.0
 """Time for a second Ctrl+C after the first one."""
 
 
-def describe(effect: fx.ServerEffect) -> tuple[int, str] | None:
+def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
     """The log line of an effect: (level, text), or None if it is not logged."""
     match effect:
         case fx.MemberJoined(name, slot, caller):
             return logging.INFO, f"{name} joined at slot {slot}" + (f" ({caller})" if caller.address else "")
-        case fx.MemberGone(d):
+        case fx.MemberLeft(d):
             return logging.INFO, f"{d.name} left: {d.reason.value}" + (f" ({d.detail})" if d.detail else "")
         case fx.RunStarted(position, members):
             return logging.INFO, f"run on at {position} with {members} workers"
         case fx.RoundCommitted() as r:
-            text = f"round {r.position} committed: {len(r.included)} of {r.members} in {r.seconds:.3f} s"
+            text = f"round {r.position} committed: {len(r.included)} of {r.members} in {r.duration_s:.3f} s"
             return logging.DEBUG, text
         case fx.RunFinished(why):
             return logging.INFO, f"run finished: {why}"
@@ -90,21 +90,23 @@ class ServerProcess:
 
     Args:
         options: see `ServerOptions`.
-        observe: called with every effect that is not about sending.
+        on_effect: called with every effect that is not about sending.
     """
 
-    def __init__(self, options: ServerOptions, observe: Callable[[fx.ServerEffect], None] | None = None) -> None:
+    def __init__(self, options: ServerOptions, on_effect: Callable[[fx.ServerEffect], None] | None = None) -> None:
         self._options = options
-        self._observe = observe
+        self._observe = on_effect
         self._events = None if options.event_log is None else EventLog(options.event_log)
         self.address = ""
         self._has_restarted = False
-        limits = replace(options.limits, spill=in_temporary_file)
+        limits = replace(options.limits, file_allocator=allocate_in_temp_file)
         self._checkpoints = (
-            None if options.checkpoint_dir is None else Checkpoints(options.checkpoint_dir, options.keep_checkpoints)
+            None
+            if options.checkpoint_dir is None
+            else CheckpointStore(options.checkpoint_dir, options.keep_checkpoints)
         )
         saved, name = self._saved_state()
-        run_id = run_id_bytes(name) if name else os.urandom(16)
+        run_id = run_id_from_name(name) if name else os.urandom(16)
         if options.init_from is not None and saved is None:  # The file may be gone by the time a run is resumed.
             limits = replace(limits, initial_model=InitialModelFile(options.init_from))
         elif options.init_from is not None:
@@ -114,24 +116,24 @@ class ServerProcess:
             limits = replace(limits, minority=saved.replica.position)
         machine = ServerMachine(replace(options.config, name=name), limits, run_id, time.monotonic(), saved)
         self._claim_folder(machine.run_name)
-        own = machine, options.security.token, self._note, options.guard
+        own = machine, options.security.token, self._note, options.stream_limits
         if self._checkpoints is None:
             self.service = ParameterService(*own)
         else:
             save_end = partial(self._save, self._checkpoints)
-            self.service = ParameterService(*own, save_end, self._checkpoints.room)
+            self.service = ParameterService(*own, save_end, self._checkpoints.allocate_copy)
         self._saving: asyncio.Task[None] | None = None
         self._writing: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._saved: Position | None = None
-        self._saved_ending = "", ""  # `SavedState.over` and `stop_requested` of the last checkpoint
+        self._saved_ending = "", ""  # `SavedState.finish_reason` and `pending_stop_reason` of the last checkpoint
         self._resumed = None if saved is None else saved.replica.position
         self._saved_at = -math.inf
         self._worth_saving = asyncio.Event()
         self._server: grpc.aio.Server | None = None
         self._ticking: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        if saved is not None and saved.over:
+        if saved is not None and saved.finish_reason:
             self._report_ignored_options()
 
     def _saved_state(self) -> tuple[SavedState | None, str]:
@@ -140,25 +142,31 @@ class ServerProcess:
         if checkpoints is None:
             return None, named or ""
         try:
-            there = len(checkpoints.paths())
+            there = len(checkpoints.list_paths())
             if there and not resume:
                 raise ConfigError(
-                    f"{checkpoints.folder} holds checkpoints of a run: go on with --resume, or name another folder"
+                    f"{checkpoints.directory} holds checkpoints of a run: go on with --resume, or name another folder"
                 )
-            saved = checkpoints.select(resume) if isinstance(resume, str) else checkpoints.newest() if resume else None
-            if saved is not None and named is None and checkpoints.run is not None and isinstance(resume, str):
-                named = checkpoints.run  # A file of another run must not replace this folder's run.
+            saved = (
+                checkpoints.load_selected(resume)
+                if isinstance(resume, str)
+                else checkpoints.load_newest()
+                if resume
+                else None
+            )
+            if saved is not None and named is None and checkpoints.run_name is not None and isinstance(resume, str):
+                named = checkpoints.run_name  # A file of another run must not replace this folder's run.
             if saved is not None and saved.config.shard != self._options.config.shard:
                 ours, theirs = self._options.config.shard, saved.config.shard
-                raise WrongRunError(f"the checkpoint is of shard {theirs}, not {ours}")
-            if saved is not None and named is not None and saved.run_id != run_id_bytes(named):
-                raise WrongRunError(f"the checkpoint is of run {saved.run_name}, not {named}").with_hint(
+                raise RunMismatchError(f"the checkpoint is of shard {theirs}, not {ours}")
+            if saved is not None and named is not None and saved.run_id != run_id_from_name(named):
+                raise RunMismatchError(f"the checkpoint is of run {saved.run_name}, not {named}").with_hint(
                     "a new run needs a folder of its own; to go on with that one, give its --run-name"
                 )
             if saved is None and there and named is None:
                 # A new run would have another id, and the old run's workers could not return their state to it.
                 raise ConfigError(
-                    f"none of the {there} checkpoints in {checkpoints.folder} is intact: give --run-name to recover "
+                    f"none of the {there} checkpoints in {checkpoints.directory} is intact: give --run-name to recover "
                     "the run from its workers, or name another folder to begin a new one"
                 )
             if saved is not None:
@@ -170,11 +178,11 @@ class ServerProcess:
             log.info("resuming run %s from its checkpoint at %s", saved.run_name, saved.replica.position)
             return saved, named or saved.config.name
         if resume:
-            log.warning("no checkpoint to resume from in %s", checkpoints.folder)
-            named = named or checkpoints.run  # its workers may hold it
+            log.warning("no checkpoint to resume from in %s", checkpoints.directory)
+            named = named or checkpoints.run_name  # its workers may hold it
         return None, named or ""
 
-    def _restart_if_asked(self, checkpoints: Checkpoints, saved: SavedState) -> SavedState:
+    def _restart_if_asked(self, checkpoints: CheckpointStore, saved: SavedState) -> SavedState:
         """Roll the run back or extend it if the options ask for that, and return the state to continue from."""
         round_, config = saved.replica.position.round, self._options.config
         if isinstance(self._options.resume, str):
@@ -184,11 +192,11 @@ class ServerProcess:
         elif saved.is_extended_by(config):
             text = f"extending the finished run from round {round_}"
         else:
-            if saved.over:
+            if saved.finish_reason:
                 log.warning(
                     "the run finished at round %d after %.0f s (%s), so this server only serves its model. To continue "
                     "it, raise --rounds, --duration or --max-steps; to start a new run from it, use --init-from",
-                    *(round_, saved.elapsed_s, saved.over),
+                    *(round_, saved.elapsed_s, saved.finish_reason),
                 )
             return saved
         log.warning("%s", text)
@@ -196,37 +204,37 @@ class ServerProcess:
         try:
             return checkpoints.restart_from(saved)
         except OSError as error:
-            raise SystemRefusedError(f"checkpoints in {checkpoints.folder}: {error.strerror or error}") from None
+            raise ResourceError(f"checkpoints in {checkpoints.directory}: {error.strerror or error}") from None
 
     def _claim_folder(self, run: str) -> None:
         if self._checkpoints is None:
             return
         try:
-            self._checkpoints.belong_to(run)
+            self._checkpoints.set_run_name(run)
         except OSError as error:
             self._checkpoints.close()
             reason = error.strerror or error  # not a wrong option: whoever watches over this process may try again
-            raise SystemRefusedError(f"checkpoints in {self._checkpoints.folder}: {reason}") from None
+            raise ResourceError(f"checkpoints in {self._checkpoints.directory}: {reason}") from None
 
     @property
     def run_id(self) -> bytes:
         return self.service.machine.run_id
 
     def _note(self, effect: fx.ServerEffect) -> None:
-        line = describe(effect)
+        line = format_effect(effect)
         if line is not None:
             log.log(*line)
         if self._events is not None:
-            self._events.note(effect, self.service.machine.term)
+            self._events.record(effect, self.service.machine.term)
         if isinstance(effect, fx.RunStarted):
             self._report_ignored_options()
         if self._ending != self._saved_ending and not self.service.machine.members.by_peer:
             self._worth_saving.set()  # No worker would repeat the request to stop to the next server.
         # Not after every one: the few checkpoints that are kept should lie some time apart.
         due = time.monotonic() >= self._saved_at + self._options.checkpoint_every_s / 2
-        if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.CONSOLIDATION and due:
-            following = self.service.machine.round
-            if following is None or following.plan.kind is not RoundKind.CONSOLIDATION:
+        if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.FULL_SYNC and due:
+            following = self.service.machine.open_round
+            if following is None or following.plan.kind is not RoundKind.FULL_SYNC:
                 self._worth_saving.set()
         if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.FINAL:
             self._settle(effect.plan)
@@ -235,22 +243,22 @@ class ServerProcess:
 
     def _report_ignored_options(self) -> None:
         """Log the given options that differ from those of the run that was recovered."""
-        given, kept = settings_of(self._options.config), settings_of(self.service.machine.config)
+        given, kept = config_to_dict(self._options.config), config_to_dict(self.service.machine.config)
         ignored = [
             f"--{name.replace('_', '-')} {given[name]} (the run has {kept[name]})"
             for name in given
-            if name in self._options.given and given[name] != kept[name]
+            if name in self._options.explicit_options and given[name] != kept[name]
         ]
         if ignored:
             log.warning("ignored, since the run keeps its configuration: %s", ", ".join(ignored))
 
     @property
     def _ending(self) -> tuple[str, str]:
-        """The `SavedState.over` and `stop_requested` that a checkpoint would have now."""
+        """The `SavedState.finish_reason` and `pending_stop_reason` that a checkpoint would have now."""
         machine = self.service.machine
         if machine.phase is Phase.FINISHED:
             return machine.stop_reason or "", ""
-        return "", "" if machine.stop_run is None else machine.stop_run.why
+        return "", "" if machine.stop_request is None else machine.stop_request.reason
 
     def _settle(self, plan: RoundPlan) -> None:
         """A final round has made its range of a large model what it will be in the end: save that already."""
@@ -260,13 +268,13 @@ class ServerProcess:
         if machine.phase is Phase.FINISHED:
             return  # all of it is saved
         vector, checkpoints = machine.replica.vector, self._checkpoints
-        where = plan.where(machine.config.seed, vector.size)
+        where = plan.indexer(machine.config.seed, vector.size)
         assert isinstance(where, slice)
 
         async def settle() -> None:
             if before is not None:
                 await before
-            await asyncio.to_thread(checkpoints.settle, vector, where)
+            await asyncio.to_thread(checkpoints.write_final_range, vector, where)
 
         self._settling = asyncio.create_task(settle(), name="settle")
 
@@ -278,18 +286,18 @@ class ServerProcess:
             ConfigError: a public address without TLS and token.
         """
         host, port = parse_address(self._options.listen, "--listen")
-        missing = check_exposure(host, self._options.security)
+        missing = check_server_security(host, self._options.security)
         if missing is not None:
             log.warning("%s is served without %s: anyone who reaches it can join, read and end the run", host, missing)
-        check_free(host, port)
-        options = [*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", room())]
-        server = grpc.aio.server(interceptors=(self.service.door,), options=options)
-        server.add_generic_rpc_handlers((self.service.handler(),))
+        check_port_free(host, port)
+        options = [*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", raise_connection_limit())]
+        server = grpc.aio.server(interceptors=(self.service.admission,), options=options)
+        server.add_generic_rpc_handlers((self.service.make_rpc_handler(),))
         checks = health.aio.HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(checks, server)
-        names = (SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME)
+        names = (SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
-        assert pb.DESCRIPTOR.services_by_name["ParameterServer"].full_name == SERVICE
+        assert pb.DESCRIPTOR.services_by_name["ParameterServer"].full_name == SERVICE_NAME
         try:
             bound = add_port(server, format_address(host, port), self._options.security)
         except RuntimeError:
@@ -297,20 +305,22 @@ class ServerProcess:
         if bound == 0:  # another process was faster
             raise PortInUseError(f"cannot listen on {format_address(host, port)}")
         await server.start()
-        for name in ("", SERVICE):
+        for name in ("", SERVICE_NAME):
             await checks.set(name, health_pb2.HealthCheckResponse.SERVING)
         self._server = server
         if self._events is not None:
             self._events.write("serving", self.service.machine.term, pid=os.getpid(), run=self.run_id.hex())
-        self._ticking = asyncio.create_task(self.service.tick(), name="tick")
+        self._ticking = asyncio.create_task(self.service.run_timer(), name="tick")
         self._ticking.add_done_callback(self._tick_ended)
-        self._watching = asyncio.create_task(self.service.door.watch(bound), name="watch connections")
+        self._watching = asyncio.create_task(
+            self.service.admission.monitor_connections(bound), name="watch connections"
+        )
         if self._checkpoints is not None:
             self._saving = asyncio.create_task(self._save_regularly(self._checkpoints), name="checkpoints")
         self.address = format_address(host, bound)
         return self.address
 
-    async def _save_regularly(self, checkpoints: Checkpoints) -> None:
+    async def _save_regularly(self, checkpoints: CheckpointStore) -> None:
         while True:  # also after the run's end, as long as that is not saved
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._worth_saving.wait(), self._options.checkpoint_every_s)
@@ -322,12 +332,12 @@ class ServerProcess:
     def _ends_soon(self) -> bool:
         """Whether the next checkpoint can be that of the run's end, which it would hold up: its final rounds are on,
         and have not taken long."""
-        rounds = self.service.machine.rounds
+        rounds = self.service.machine.aggregator
         young = time.monotonic() < self._saved_at + 2 * self._options.checkpoint_every_s
-        is_ending = rounds is not None and rounds.open is not None and rounds.is_last
+        is_ending = rounds is not None and rounds.open_round is not None and rounds.is_final_round
         return young and is_ending and bool(self.service.machine.members.by_peer)
 
-    async def _save(self, checkpoints: Checkpoints) -> None:
+    async def _save(self, checkpoints: CheckpointStore) -> None:
         """Write a checkpoint off the loop, unless nothing has changed since the last one."""
         machine = self.service.machine
         while self._writing is not None and not self._writing.done():
@@ -338,9 +348,9 @@ class ServerProcess:
         # A write cannot be cancelled half-way; the next one waits for it.
         await asyncio.shield(self._writing)
 
-    async def _write(self, checkpoints: Checkpoints) -> None:
+    async def _write(self, checkpoints: CheckpointStore) -> None:
         try:
-            state = await self.service.copied()
+            state = await self.service.copy_state()
             if state is None:
                 return  # a recovery has begun meanwhile
             if self._settling is not None:
@@ -354,7 +364,7 @@ class ServerProcess:
                 log.error("no checkpoint could be written: %s; the run goes on, and the last one is kept", reason)
             return
         self._saved, self._saved_at = state.replica.position, time.monotonic()
-        self._saved_ending = state.over, state.stop_requested
+        self._saved_ending = state.finish_reason, state.pending_stop_reason
         log.debug("checkpoint %s", path)
 
     def _tick_ended(self, task: asyncio.Task[None]) -> None:
@@ -370,8 +380,8 @@ class ServerProcess:
             ServerLostError: this process stepped down for a later term, or its clock died.
         """
         await self.service.finished.wait()
-        if self.service.stepped_down is not None:
-            raise ServerLostError(self.service.stepped_down)
+        if self.service.step_down_reason is not None:
+            raise ServerLostError(self.service.step_down_reason)
         if self._ticking is not None and self._ticking.done():
             self._ticking.result()
 
@@ -400,16 +410,16 @@ class ServerProcess:
         if self._events is not None:
             self._events.close()
 
-    def check_saved(self) -> None:
-        """Raises SystemRefusedError if, after `close`, there is no checkpoint of the run's end, but should be."""
+    def check_final_model_saved(self) -> None:
+        """Raises ResourceError if, after `close`, there is no checkpoint of the run's end, but should be."""
         replica = self.service.machine.replica
         if self._options.checkpoint_dir and replica and replica.position not in (self._saved, self._resumed):
-            raise SystemRefusedError(
+            raise ResourceError(
                 f"the final model of run {self.service.machine.run_name} is not in {self._options.checkpoint_dir}: "
                 "only its workers may have it"
             )
 
-    def say_paused(self) -> None:
+    def log_paused(self) -> None:
         """Log, after `close`, where the run's state is."""
         replica, name = self.service.machine.replica, self.service.machine.run_name
         next_one = "" if self._options.run_name else f"; to go on, start the next server with --run-name {name}"
@@ -422,17 +432,17 @@ class ServerProcess:
 
 
 async def serve(
-    options: ServerOptions, ready: Callable[[ServerProcess], None], metrics: ServerMetrics | None = None
+    options: ServerOptions, on_ready: Callable[[ServerProcess], None], metrics: ServerMetrics | None = None
 ) -> bool:
     """Run a server until its run is over and it has lingered, or a signal stops it.
 
     SIGTERM pauses the run: a checkpoint is written, workers are told to look for the next server, and the process ends.
-    So do the other `EndSignals`. SIGINT does the same after `INTERRUPT_S`; a second SIGINT before that ends the run for
+    So do the other `ShutdownSignalHandler`. SIGINT does the same after `SECOND_INTERRUPT_WINDOW_S`; a second SIGINT before that ends the run for
     all workers, with its final round, and then the process. The next signal pauses a run that is still ending, and one
     more of the same kind ends the process at once.
 
     Args:
-        ready: called once the server listens.
+        on_ready: called once the server listens.
         metrics: gets every effect and the server's figures.
 
     Returns:
@@ -440,12 +450,12 @@ async def serve(
 
     Raises:
         ServerLostError: see `ServerProcess.wait_finished`.
-        SystemRefusedError: see `ServerProcess.check_saved`.
+        ResourceError: see `ServerProcess.check_final_model_saved`.
     """
     loop = asyncio.get_running_loop()
-    process = ServerProcess(options, None if metrics is None else metrics.note)
+    process = ServerProcess(options, None if metrics is None else metrics.record)
     if metrics is not None:
-        metrics.watch(process.service, loop)
+        metrics.set_service(process.service, loop)
     await process.start()
     leave = asyncio.Event()
     paused = asyncio.Event()
@@ -467,8 +477,8 @@ async def serve(
                 interrupted.cancel()
         elif interrupted is None:
             text = "stopping in %g s: workers train on, and the next server goes on; Ctrl+C again ends the run"
-            log.info(text, INTERRUPT_S)
-            interrupted = loop.call_later(INTERRUPT_S, on_signal, signal.SIGTERM, False)
+            log.info(text, SECOND_INTERRUPT_WINDOW_S)
+            interrupted = loop.call_later(SECOND_INTERRUPT_WINDOW_S, on_signal, signal.SIGTERM, False)
         else:
             interrupted.cancel()
             log.info("ending the run; once more to stop at once")
@@ -480,15 +490,15 @@ async def serve(
             os._exit(128 + number)
         loop.call_soon_threadsafe(on_signal, number, again)
 
-    EndSignals(hear).listen()
-    ready(process)
+    ShutdownSignalHandler(hear).install()
+    on_ready(process)
     running = asyncio.create_task(process.wait_finished())
     pause = asyncio.create_task(paused.wait())
     try:
         await asyncio.wait({running, pause}, return_when=asyncio.FIRST_COMPLETED)
         if not running.done():
             await process.close()
-            process.say_paused()
+            process.log_paused()
             return True
         running.result()
         lingering = asyncio.create_task(leave.wait())
@@ -501,14 +511,14 @@ async def serve(
         running.cancel()
         pause.cancel()
         await process.close()
-    process.check_saved()
+    process.check_final_model_saved()
     return False
 
 
 async def _end_of(service: ParameterService, *, seen: bool) -> None:
     """Wait until all have the run's end: workers, those who are fetching it, and those that watch it, unless there was
     time enough for them."""
-    await service.delivered()
+    await service.wait_for_final_delivery()
     if seen:
-        await service.seen()
-    await service.fetched()
+        await service.wait_for_status_clients()
+    await service.wait_for_fetches()

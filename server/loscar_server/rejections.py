@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_core.errors import LoscarError
-from loscar_core.server.status import RefusalStatus
+from loscar_core.server.status import RejectionStatus
 
 MAX_ENTRIES = 256
-MAX_NAME = 200
-MAX_DETAIL = 300
+MAX_NAME_LENGTH = 200
+MAX_DETAIL_LENGTH = 300
 
 
 @dataclass(slots=True)
-class Refusal:
+class Rejection:
     """One peer's refusals of one kind.
 
     Attributes:
@@ -22,7 +22,7 @@ class Refusal:
         kind: the error's class.
         count: how often.
         detail: the last reason.
-        at_s: when that was, on the server clock.
+        last_rejected_s: when that was, on the server clock.
     """
 
     address: str
@@ -30,10 +30,10 @@ class Refusal:
     kind: str
     count: int = 0
     detail: str = ""
-    at_s: float = 0.0
+    last_rejected_s: float = 0.0
 
 
-class Refusals:
+class RejectionTable:
     """Refusals by address, name and kind.
 
     Callers choose their names, so only the latest `MAX_ENTRIES` are listed. Older ones are summed by kind, so that the
@@ -41,38 +41,43 @@ class Refusals:
     """
 
     def __init__(self) -> None:
-        self._listed: dict[tuple[str, str, str], Refusal] = {}  # oldest first
-        self._others: dict[str, Refusal] = {}
+        self._listed: dict[tuple[str, str, str], Rejection] = {}  # oldest first
+        self._others: dict[str, Rejection] = {}
 
-    def note(self, address: str, name: str, error: LoscarError, now: float) -> bool:
+    def record(self, address: str, name: str, error: LoscarError, now: float) -> bool:
         """Count a refusal; returns whether it makes a new entry."""
-        key = address, _line(name, MAX_NAME), type(error).__name__
+        key = address, _line(name, MAX_NAME_LENGTH), type(error).__name__
         entry = self._listed.pop(key, None)
         first = entry is None
         if entry is None:
-            entry = Refusal(*key)
+            entry = Rejection(*key)
         self._listed[key] = entry
-        self._add(entry, 1, _line(str(error), MAX_DETAIL), now)
+        self._add(entry, 1, _line(str(error), MAX_DETAIL_LENGTH), now)
         if len(self._listed) > MAX_ENTRIES:
             oldest = self._listed.pop(next(iter(self._listed)))
-            others = self._others.setdefault(oldest.kind, Refusal("", "", oldest.kind))
-            self._add(others, oldest.count, oldest.detail, oldest.at_s)
+            others = self._others.setdefault(oldest.kind, Rejection("", "", oldest.kind))
+            self._add(others, oldest.count, oldest.detail, oldest.last_rejected_s)
         return first
 
-    def entries(self) -> list[Refusal]:
+    def entries(self) -> list[Rejection]:
         """The listed ones, latest first, then the sums over the others."""
         return [*reversed(self._listed.values()), *self._others.values()]
 
-    def status(self, now: float) -> list[RefusalStatus]:
+    def status(self, now: float) -> list[RejectionStatus]:
         """The entries as the run's status shows them; `now` is on the server clock."""
         return [
-            RefusalStatus(
-                address=r.address, name=r.name, kind=r.kind, count=r.count, detail=r.detail, ago_s=now - r.at_s
+            RejectionStatus(
+                address=r.address,
+                name=r.name,
+                kind=r.kind,
+                count=r.count,
+                detail=r.detail,
+                ago_s=now - r.last_rejected_s,
             )
             for r in self.entries()
         ]
 
-    def by_kind(self) -> dict[str, int]:
+    def count_by_kind(self) -> dict[str, int]:
         """The number of refusals for each kind of error."""
         totals: dict[str, int] = {}
         for entry in self.entries():
@@ -80,10 +85,10 @@ class Refusals:
         return totals
 
     @staticmethod
-    def _add(entry: Refusal, count: int, detail: str, at_s: float) -> None:
+    def _add(entry: Rejection, count: int, detail: str, at_s: float) -> None:
         entry.count += count
         entry.detail = detail
-        entry.at_s = at_s
+        entry.last_rejected_s = at_s
 
 
 def _line(text: str, limit: int) -> str:

@@ -12,27 +12,27 @@ import resource
 import socket
 from collections.abc import Iterable, Iterator
 
-Peer = tuple[str, int]
+PeerAddress = tuple[str, int]
 """(host address, port) of a connection's other end."""
 
-MOST_FILES = 1 << 16
-OWN_FILES = 128
+MAX_OPEN_FILES = 1 << 16
+RESERVED_FILE_DESCRIPTORS = 128
 """File descriptors kept for checkpoints, logs, metrics and the dashboard."""
 
 
-def room() -> int:
+def raise_connection_limit() -> int:
     """Raise this process's limit of open files as far as allowed; returns how many connections fit into it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = hard if 0 <= hard < MOST_FILES else MOST_FILES
+    most = hard if 0 <= hard < MAX_OPEN_FILES else MAX_OPEN_FILES
     if 0 <= soft < most:
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
             soft = most
-    files = soft if 0 <= soft < MOST_FILES else MOST_FILES
-    return files - min(OWN_FILES, files // 2)
+    files = soft if 0 <= soft < MAX_OPEN_FILES else MAX_OPEN_FILES
+    return files - min(RESERVED_FILE_DESCRIPTORS, files // 2)
 
 
-def peer_of(host: str, port: int) -> Peer:
+def normalize_peer(host: str, port: int) -> PeerAddress:
     """A peer as the system reports it: without an interface name, and IPv4 addresses not mapped to IPv6."""
     return host.partition("%")[0].removeprefix("::ffff:"), port
 
@@ -47,7 +47,7 @@ def _socket_of(descriptor: int) -> Iterator[socket.socket]:
         borrowed.detach()
 
 
-def connections(port: int) -> dict[Peer, int]:
+def list_connections(port: int) -> dict[PeerAddress, int]:
     """The peers that are connected to a port of this process, with their descriptors."""
     descriptors: Iterable[str | int]
     try:
@@ -59,12 +59,12 @@ def connections(port: int) -> dict[Peer, int]:
         # Most descriptors are something else, and some are closed meanwhile.
         with contextlib.suppress(OSError, IndexError), _socket_of(descriptor) as connection:
             if connection.getsockname()[1] == port:
-                found[peer_of(*connection.getpeername()[:2])] = descriptor
+                found[normalize_peer(*connection.getpeername()[:2])] = descriptor
     return found
 
 
-def shut_down(descriptor: int, peer: Peer) -> None:
+def close_connection(descriptor: int, peer: PeerAddress) -> None:
     """End a connection, unless the descriptor has been reused for another one."""
     with contextlib.suppress(OSError, IndexError), _socket_of(descriptor) as connection:
-        if peer_of(*connection.getpeername()[:2]) == peer:
+        if normalize_peer(*connection.getpeername()[:2]) == peer:
             connection.shutdown(socket.SHUT_RDWR)

@@ -43,10 +43,10 @@ DATA = (
     "loscar_cli/schemas/summary.schema.json",
 )
 ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError LoscarError ModelChangedError
-NonFiniteError DivergedError ProtocolError RefusedError ReplicaDivergedError RunOverError ServerLostError
-SessionFailedError SupersededError VersionMismatchError WrongModelError WrongRunError"""
+NonFiniteError DivergedError ProtocolError RejectedError ReplicaDivergedError RunFinishedError ServerLostError
+SessionFailedError SupersededError VersionMismatchError ModelMismatchError RunMismatchError"""
 EXPORTED = {
-    "loscar": {"RoundRecord", "Session", "attach", "join", "schedule", *ERRORS.split()},
+    "loscar": {"RoundRecord", "Session", "attach", "join", "lr_scheduler", *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},
 }
 SESSION = {"all_reduce", "close", "finished", "resume", "should_stop", "state_dict", "step", "stop_run"}

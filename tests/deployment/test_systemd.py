@@ -33,15 +33,15 @@ pytestmark = pytest.mark.long
 IN_VAIN: dict[str, set[type[LoscarError]]] = {
     "loscar-server.service": {
         errors.ConfigError,
-        errors.WrongRunError,
+        errors.RunMismatchError,
         errors.AuthenticationError,
         errors.ServerLostError,  # the run goes on at another server
     },
     "loscar-worker@.service": {
         errors.ConfigError,
-        errors.WrongModelError,
+        errors.ModelMismatchError,
         errors.VersionMismatchError,
-        errors.WrongRunError,
+        errors.RunMismatchError,
         errors.UnknownTaskError,
         errors.DataMissingError,
         errors.AuthenticationError,
@@ -57,14 +57,15 @@ CURABLE: set[type[LoscarError]] = {
     LoscarError,
     errors.ConnectError,
     errors.PortInUseError,
-    errors.RefusedError,
+    errors.RejectedError,
     errors.SessionFailedError,
-    errors.SystemRefusedError,
+    errors.ResourceError,
 }
 # A server does not meet these, and a worker not the last.
 ELSEWHERE: dict[str, set[type[LoscarError]]] = {
-    "loscar-server.service": IN_VAIN["loscar-worker@.service"] | {errors.WorkerFailedError, errors.NoModelError},
-    "loscar-worker@.service": {errors.WorkerFailedError, errors.NoModelError},
+    "loscar-server.service": IN_VAIN["loscar-worker@.service"]
+    | {errors.WorkerFailedError, errors.ModelUnavailableError},
+    "loscar-worker@.service": {errors.WorkerFailedError, errors.ModelUnavailableError},
 }
 ASKED_FOR = {errors.InterruptedRunError.exit_code, 128 + signal.SIGTERM}
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paths import ROOT
 
-from loscar._sync.connection import COMEBACK
+from loscar._sync.connection import RECONNECT_REASONS
 from loscar_core.errors import all_errors
 from loscar_core.protocol.messages import Reason
 
@@ -54,7 +54,9 @@ def quotations() -> set[str]:
 def test_reasons_are_those_of_the_code() -> None:
     rows = table(PAGE, "reason")
     assert [reason for reason, _ in rows] == [f"`{r.value}`" for r in Reason]
-    assert {reason for reason, text in rows if "comes back by itself" in text} == {f"`{r.value}`" for r in COMEBACK}
+    assert {reason for reason, text in rows if "comes back by itself" in text} == {
+        f"`{r.value}`" for r in RECONNECT_REASONS
+    }
 
 
 def test_exit_codes_are_those_of_the_code() -> None:

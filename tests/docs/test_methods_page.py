@@ -14,7 +14,7 @@ import pytest
 
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError
-from loscar_core.methods import METHODS, Arrival
+from loscar_core.methods import METHODS, MergeInput
 from loscar_proto.system.plugins import load_method
 
 Capture = pytest.CaptureFixture[str]
@@ -67,10 +67,10 @@ def test_the_example_is_a_method(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert (summary["density"], summary["rounds"]) == (1.0, 2)
 
     method = load_method("elastic:Elastic:pull=0.3")
-    assert load_method(method.text()) == method
+    assert load_method(method.to_spec()) == method
     live, anchor, average, sent = np.random.default_rng(0).normal(size=(4, 10)).astype(np.float32)
     expected = live + np.float32(0.3) * (average - (anchor + sent))
-    merge = method.merge(Arrival(anchor, average, sent))
+    merge = method.merge(MergeInput(anchor, average, sent))
     assert merge is not None
     np.testing.assert_allclose(merge(live), expected, rtol=1e-5, atol=1e-6)
     with pytest.raises(ConfigError, match=r"^method elastic:Elastic: pull=2 is outside"):

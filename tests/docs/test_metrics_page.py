@@ -11,8 +11,8 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from loscar.metrics import WorkerMetrics
 from loscar_cli.log_format import EXTRA, JsonLines
 from loscar_core.errors import LoscarError
-from loscar_core.server.status import MemberStatus, RunStatus, numbers
-from loscar_server.metrics import OUTCOMES, ServerMetrics, _unit
+from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
+from loscar_server.metrics import REASONS_BY_OUTCOME, ServerMetrics, _unit
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \|(.*?)\|(.+)\|$", re.MULTILINE)
@@ -46,8 +46,10 @@ def all_families() -> list[Metric]:
 
 def test_the_page_has_every_metric_and_no_other() -> None:
     """Apart from figures of the status, which have names by a rule."""
-    by_rule = {f"loscar_server_{of}{_unit(name)}" for of in ("mean_", "max_") for name in numbers(MemberStatus())}
-    by_rule |= {f"loscar_server_{_unit(name)}" for name in numbers(RunStatus())}
+    by_rule = {
+        f"loscar_server_{of}{_unit(name)}" for of in ("mean_", "max_") for name in numeric_fields(MemberStatus())
+    }
+    by_rule |= {f"loscar_server_{_unit(name)}" for name in numeric_fields(RunStatus())}
     described = {name: (kind, tuple(sorted(labels))) for name, (kind, labels) in documented().items()}
     found = exposed(all_families())
     assert described == {name: about for name, about in found.items() if name not in by_rule - described.keys()}
@@ -77,7 +79,7 @@ def test_what_is_mentioned_exists() -> None:
 
 def test_the_outcomes_are_those_of_the_code() -> None:
     section = PAGE.partition("### Contributions by outcome and reason")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(OUTCOMES)
+    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(REASONS_BY_OUTCOME)
 
 
 def test_the_fields_of_a_log_line_are_those_of_the_code() -> None:

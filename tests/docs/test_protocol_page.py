@@ -9,18 +9,18 @@ import torch
 from doc_pages import ROOT
 
 from loscar._sync.connection import may_retry
-from loscar._torch.flat_model import ModelView
-from loscar_core.compression.dtypes import ValueType, encode
+from loscar._torch.flat_model import FlatModel
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
-from loscar_core.protocol.history import incarnation_of
+from loscar_core.protocol.history import make_incarnation
 from loscar_core.protocol.layout import Shard
-from loscar_core.protocol.messages import COMEBACK
-from loscar_core.protocol.replica import Replica, checksum_of
+from loscar_core.protocol.messages import RECONNECT_REASONS
+from loscar_core.protocol.replica import Replica, state_checksum
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_proto.rpc.join_url import fingerprint_of, token_of
-from loscar_server.process import run_id_bytes
+from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
+from loscar_server.process import run_id_from_name
 
 PAGE = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
 
@@ -34,15 +34,15 @@ def table(heading: str) -> list[list[str]]:
 
 def test_values() -> None:
     values = np.array([1, -2.5, 0.1, 0], np.float32)
-    assert dict(table("Values")) == {kind.value: encode(values, kind).hex() for kind in ValueType}
+    assert dict(table("Values")) == {kind.value: encode(values, kind).hex() for kind in WireDtype}
 
 
 def test_parts() -> None:
     for selection, round_, dimension, count, size, parts in table("Parts"):
         kind = SelectionKind(selection.split("`")[1])
-        plan = RoundPlan(int(round_), RoundKind.TRAIN, kind, int(count), ValueType.INT8)
+        plan = RoundPlan(int(round_), RoundKind.TRAIN, kind, int(count), WireDtype.INT8)
         assert plan.size(1, int(dimension)) == int(size)
-        assert " ".join(str(part.size) for part in plan.parts(1, int(dimension))) == parts
+        assert " ".join(str(part.size) for part in plan.buckets(1, int(dimension))) == parts
 
 
 def test_indices() -> None:
@@ -55,22 +55,22 @@ def test_indices() -> None:
 def test_names_and_checksums() -> None:
     model = torch.nn.Linear(2, 3)
     model.base = torch.nn.Parameter(torch.arange(10.0), requires_grad=False)
-    (frozen,) = ModelView(model).layout.frozen
+    (frozen,) = FlatModel(model).layout.frozen
     parameters, none = np.array([1, 2, 3, 4], np.float32), np.empty(0, np.float32)
     state = Replica.initial(parameters, none)
     digests = []
     for kind in (SelectionKind.RANDOM, SelectionKind.TOPK):
-        plan = RoundPlan(1, RoundKind.TRAIN, kind, 2, ValueType.FLOAT32)
+        plan = RoundPlan(1, RoundKind.TRAIN, kind, 2, WireDtype.FLOAT32)
         digests.append(state.next_digest(plan, np.array([1, 3]), np.array([2.5, 4.5], np.float32), None))
     assert [result for _, result in table("Names and checksums")] == [
-        run_id_bytes("first-run").hex(),
-        incarnation_of(bytes(range(16)), bytes([1, 2, 3, 4])).hex(),
-        str(Shard(1, 2).seed(42)),
-        " ".join(f"{value:g}" for value in frozen.sketch),
-        fingerprint_of(bytes(range(16))),
-        token_of(bytes(range(32)), "anna", 1_800_000_000),
+        run_id_from_name("first-run").hex(),
+        make_incarnation(bytes(range(16)), bytes([1, 2, 3, 4])).hex(),
+        str(Shard(1, 2).derive_seed(42)),
+        " ".join(f"{value:g}" for value in frozen.fingerprint),
+        compute_fingerprint(bytes(range(16))),
+        sign_token(bytes(range(32)), "anna", 1_800_000_000),
         f"{state.digest:08x}",
-        f"{checksum_of(parameters, np.array([7], np.float32)):08x}",
+        f"{state_checksum(parameters, np.array([7], np.float32)):08x}",
         *(f"{digest:08x}" for digest in digests),
     ]
 
@@ -84,9 +84,9 @@ def test_the_rules_are_those_that_can_be_switched_off() -> None:
 
 def test_who_comes_back() -> None:
     rows = {what: set(re.findall(r"`([\w-]+):?`", cell)) for what, cell in table("Come back, or stop")}
-    assert rows["`Goodbye.reason`"] == {reason.value for reason in COMEBACK}
+    assert rows["`Goodbye.reason`"] == {reason.value for reason in RECONNECT_REASONS}
     always, joined = rows["status whose details begin with"], rows["the same, if the worker has been a member"]
     # No server ends a member's stream with these.
-    away = {"ConnectError", "ServerLostError", "NoModelError", "RunOverError", "StopDeniedError"}
+    away = {"ConnectError", "ServerLostError", "ModelUnavailableError", "RunFinishedError", "StopDeniedError"}
     assert {e.__name__ for e in all_errors() if may_retry(e(""))} - away == always
-    assert {e.__name__ for e in all_errors() if may_retry(e(""), joined=True)} - away - always == joined
+    assert {e.__name__ for e in all_errors() if may_retry(e(""), has_joined=True)} - away - always == joined

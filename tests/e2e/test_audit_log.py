@@ -12,26 +12,30 @@ from chaos_run.audit_log import AuditLog, read_sent, write_sent
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar.tasks.models import mlp
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.contribution_log import Record
-from loscar_core.worker.effects import Averaged, Moved, Reset, Update
+from loscar_core.worker.contribution_log import ContributionRecord
+from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, ResetUpdate
 
 SIZE = 4 * 2 + 2
 NOTHING = np.empty(0, np.float32)
 
 
 def plan(round_: int, selection: SelectionKind) -> RoundPlan:
-    return RoundPlan(round_, RoundKind.TRAIN, selection, 5, ValueType.INT4)
+    return RoundPlan(round_, RoundKind.TRAIN, selection, 5, WireDtype.INT4)
 
 
 def test_contributions_are_read_as_they_were_written(tmp_path: Path) -> None:
     """A process that is killed leaves half of the last one."""
     path = tmp_path / f"w0.{'ab' * 16}.7.sent"
     records = [
-        Record(plan(1, SelectionKind.SWEEP), slice(0, 5), np.arange(5, dtype=np.float32), (), (), terms={1}),
-        Record(plan(2, SelectionKind.TOPK), np.arange(10, 15), np.full(5, 0.1, np.float32), (), (), terms={3}),
+        ContributionRecord(
+            plan(1, SelectionKind.SWEEP), slice(0, 5), np.arange(5, dtype=np.float32), (), (), terms={1}
+        ),
+        ContributionRecord(
+            plan(2, SelectionKind.TOPK), np.arange(10, 15), np.full(5, 0.1, np.float32), (), (), terms={3}
+        ),
     ]
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
     for record in records:
@@ -63,10 +67,10 @@ class Trained:
         self.change(by)
         self.books.stepped()
 
-    def merge(self, update: Update, by: float) -> None:
-        self.books.merging(update)
+    def merge(self, update: ModelUpdate, by: float) -> None:
+        self.books.before_merge(update)
         self.change(by)
-        self.books.merged(update)
+        self.books.after_merge(update)
 
 
 @pytest.fixture
@@ -76,35 +80,35 @@ def trained(tmp_path: Path) -> Trained:
 
 def test_only_steps_count(trained: Trained) -> None:
     trained.step(0.5)
-    average = Averaged(plan(1, SelectionKind.SWEEP), None, NOTHING, NOTHING, None, None, True, True)
+    average = AggregateUpdate(plan(1, SelectionKind.SWEEP), None, NOTHING, NOTHING, None, None, True, True)
     trained.merge(average, 3.0)
     np.testing.assert_allclose(trained.books.learned, np.full(SIZE, 0.5), atol=1e-6)
 
 
 def test_a_step_in_the_middle_of_a_merge_counts_once(trained: Trained) -> None:
     """A large merge is spread over several steps."""
-    moved = Moved(None, np.zeros(SIZE, np.float32), np.full(SIZE, 0.5, np.float32), None, long_absence=False)
-    trained.books.merging(moved)
+    moved = CatchUpUpdate(None, np.zeros(SIZE, np.float32), np.full(SIZE, 0.5, np.float32), None, long_absence=False)
+    trained.books.before_merge(moved)
     trained.change(0.25)
     trained.step(1.0)
     trained.change(0.25)
-    trained.books.merged(moved)
+    trained.books.after_merge(moved)
     np.testing.assert_allclose(trained.books.learned, np.ones(SIZE), atol=1e-6)
 
 
 def test_what_is_left_out_after_a_long_absence_does_not_count(trained: Trained) -> None:
     trained.step(1.0)
     before, after = np.zeros(SIZE, np.float32), np.full(SIZE, 2.0, np.float32)
-    trained.merge(Moved(None, before, after, None, long_absence=False), 2.0)
+    trained.merge(CatchUpUpdate(None, before, after, None, long_absence=False), 2.0)
     np.testing.assert_allclose(trained.books.learned, np.ones(SIZE), atol=1e-6)
-    trained.merge(Moved(None, before, after, None, long_absence=True), 1.75)
+    trained.merge(CatchUpUpdate(None, before, after, None, long_absence=True), 1.75)
     np.testing.assert_allclose(trained.books.learned, np.full(SIZE, 0.75), atol=1e-6)
 
 
 def test_after_progress_of_unknown_size_was_dropped_the_books_begin_anew(trained: Trained) -> None:
     trained.books.lives = [("former", 0, 3)]
     trained.step(1.0)
-    trained.merge(Reset(None, NOTHING), -7.0)
+    trained.merge(ResetUpdate(None, NOTHING), -7.0)
     assert trained.books.lives == []
     assert not trained.books.learned.any()
     trained.step(0.5)

@@ -13,8 +13,8 @@ import pytest
 from doc_pages import ROOT
 from processes import Process, Processes, status_of, wait_until
 
-from loscar_core.data.ranges import samples, without
-from loscar_server.checkpoint import read
+from loscar_core.data.ranges import sample_indices, subtract_ranges
+from loscar_server.checkpoint import read_checkpoint
 
 pytestmark = pytest.mark.timeout(900)
 LENGTH = 400
@@ -31,10 +31,12 @@ def with_library(kind: str) -> Any:
 
 def said_to_be_trained(checkpoint: Path) -> Counter[int]:
     """How often each sample was trained, as the server knows."""
-    [told] = read(checkpoint).data
-    known = (n for start, stop in without([(0, told.held[-1][0])], told.held) for n in range(start, stop))
+    [told] = read_checkpoint(checkpoint).data
+    known = (
+        n for start, stop in subtract_ranges([(0, told.assigned[-1][0])], told.assigned) for n in range(start, stop)
+    )
     size = LENGTH // told.length  # of a unit
-    places = (place for n in known for place in samples((n, n + 1), told.length, told.seed))
+    places = (place for n in known for place in sample_indices((n, n + 1), told.length, told.seed))
     return Counter(place * size + i for place in places for i in range(size))
 
 

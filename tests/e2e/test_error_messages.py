@@ -27,11 +27,11 @@ from loscar_core.errors import (
     ConfigError,
     ConnectError,
     PortInUseError,
-    SystemRefusedError,
+    ResourceError,
     all_errors,
 )
 from loscar_core.server.status import RunStatus
-from loscar_proto.rpc.channel import check_free, parse_address
+from loscar_proto.rpc.channel import check_port_free, parse_address
 from loscar_proto.rpc.errors import from_status
 
 TINY = ["--task", "tiny_task:Tiny"]
@@ -157,7 +157,7 @@ def test_a_run_whose_server_cannot_start_ends_with_its_code(held: str, processes
 
 def test_addresses_that_are_not_to_be_had_have_a_step_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(PortInUseError) as found:
-        check_free("192.0.2.1", 5000)
+        check_port_free("192.0.2.1", 5000)
     assert "address of this machine" in found.value.hint
 
     def refused(*_: Any) -> None:
@@ -165,7 +165,7 @@ def test_addresses_that_are_not_to_be_had_have_a_step_of_their_own(monkeypatch: 
 
     monkeypatch.setattr(socket.socket, "bind", refused)
     with pytest.raises(PortInUseError) as denied:
-        check_free("127.0.0.1", 80)
+        check_port_free("127.0.0.1", 80)
     assert "below 1024" in denied.value.hint
     assert PortInUseError.hint not in (found.value.hint, denied.value.hint), "the class keeps its own"
 
@@ -189,7 +189,7 @@ def test_a_full_disk_is_said_with_the_file(tmp_path: Path, monkeypatch: pytest.M
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(run_folder, "to_json", full)
-    with pytest.raises(SystemRefusedError, match=r"out/metrics\.jsonl cannot be written: No space left on device"):
+    with pytest.raises(ResourceError, match=r"out/metrics\.jsonl cannot be written: No space left on device"):
         folder.append_metrics(RunStatus())
 
 

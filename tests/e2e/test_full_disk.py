@@ -19,17 +19,17 @@ from PIL import Image
 from processes import Processes
 from safetensors.numpy import load_file
 
-from loscar._runner.checkpoint import write_state
-from loscar._runner.eval_snapshots import EvaluationWriter
+from loscar._runner.checkpoint import save_worker_checkpoint
+from loscar._runner.eval_snapshots import EvalSnapshotWriter
 from loscar.tasks.tiny_imagenet import _pixels
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_cli.tls.certificates import make_identity
-from loscar_core.errors import LoscarError, SystemRefusedError
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.errors import LoscarError, ResourceError
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.server.status import RunStatus
 from loscar_lab.report import plots
 from loscar_proto.formats.model_file import save_model
-from loscar_proto.rpc.join_url import Issuer
+from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system.atomic_files import write_json
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog, read_events
@@ -52,11 +52,11 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 def state(folder: Path) -> None:
-    write_state(folder / "w.state", {"session": {"live": torch.rand(500)}, "optimizer": {}, "batches": {}})
+    save_worker_checkpoint(folder / "w.state", {"session": {"live": torch.rand(500)}, "optimizer": {}, "batches": {}})
 
 
 def model(folder: Path) -> None:
-    layout = Layout((Segment("weight", (500,), "float32"),))
+    layout = Layout((TensorSpec("weight", (500,), "float32"),))
     save_model(folder / "m.safetensors", layout, np.random.rand(500).astype(np.float32), np.empty(0, np.float32))
 
 
@@ -65,7 +65,7 @@ def figures(folder: Path) -> None:
 
 
 def identity(folder: Path) -> None:
-    make_identity(folder / Issuer.IDENTITY)
+    make_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
 
 
 def picture(folder: Path) -> None:
@@ -106,16 +106,16 @@ def test_a_file_stays_what_it_was(write: Callable[[Path], None], tmp_path: Path)
 def test_a_large_state_says_why_it_cannot_be_written(tmp_path: Path) -> None:
     large = {"session": {"live": torch.rand(100_000)}, "optimizer": {}, "batches": {}}
     with room_for(10_000), pytest.raises(OSError, match="File too large"):
-        write_state(tmp_path / "w.state", large)
+        save_worker_checkpoint(tmp_path / "w.state", large)
 
 
 def test_a_file_that_is_mapped_has_its_room_from_the_beginning(tmp_path: Path) -> None:
     """Otherwise the process ends by a signal once the disk is full."""
     path = tmp_path / "w.slots"
     with room_for(50_000), pytest.raises(OSError, match="large"):
-        EvaluationWriter(path, 100_000)
+        EvalSnapshotWriter(path, 100_000)
     assert list(tmp_path.iterdir()) == []
-    EvaluationWriter(path, 100_000)
+    EvalSnapshotWriter(path, 100_000)
     assert 512 * path.stat().st_blocks >= 2 * 4 * 100_000
 
 
@@ -159,7 +159,7 @@ def test_a_run_waits_for_room_for_its_model(processes: Processes, tmp_path: Path
 
 def test_a_disk_that_is_full_from_the_start_is_no_wrong_option(tmp_path: Path) -> None:
     """systemd starts a server again after this error, and not after one that another attempt does not change."""
-    with room_for(0), pytest.raises(SystemRefusedError, match=f"checkpoints in {tmp_path}: File too large"):
+    with room_for(0), pytest.raises(ResourceError, match=f"checkpoints in {tmp_path}: File too large"):
         ServerProcess(ServerOptions(checkpoint_dir=tmp_path))
 
 

@@ -374,7 +374,7 @@ def test_a_worker_that_is_not_of_the_run(
         reply = status_of(server.address)
         assert reply.phase == "running"
         assert [m.name for m in reply.members] == ["first"]
-        counts = {"WrongModelError": 1, "WrongRunError": 1, "ConfigError": 2, "VersionMismatchError": 1}
+        counts = {"ModelMismatchError": 1, "RunMismatchError": 1, "ConfigError": 2, "VersionMismatchError": 1}
         assert dict(reply.rejection_counts) == counts
 
 

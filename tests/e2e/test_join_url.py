@@ -30,7 +30,7 @@ from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, L
 from loscar_proto.rpc import channel
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity, parse_server
-from loscar_proto.rpc.join_url import Issuer, Ticket
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 
@@ -67,7 +67,7 @@ def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_
     model = load_task("digits").make_model(0)
     with eval(call, {"loscar": loscar, "model": model}) as session:
         session.finish()
-    token = Ticket.read(shlex.split(command)[-1]).token
+    token = JoinUrl.parse(shlex.split(command)[-1]).token
     for worker in workers:
         assert worker.wait() == 0, worker.err
         assert " joined run " in worker.err
@@ -119,7 +119,7 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
         ask(anna)
     assert "loscar invite" in refused.value.hint
     with pytest.raises(TicketError, match="the ticket late expired on "):
-        ask(Issuer(Path(kept)).ticket("late", int(time.time()) - 1))
+        ask(JoinUrlIssuer(Path(kept)).issue("late", int(time.time()) - 1))
     reached = session.engine.anchor.position.round
     wait_until(lambda: session.step() or session.engine.anchor.position.round > reached + 2, "it trains on")
     assert session.reconnects == 0
@@ -140,8 +140,8 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
 
 def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Processes, tmp_path: Path) -> None:
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
-    issuer = Issuer(tmp_path)
-    anna, admin = issuer.ticket("anna"), issuer.ticket("admin", may_stop=True)
+    issuer = JoinUrlIssuer(tmp_path)
+    anna, admin = issuer.issue("anna"), issuer.issue("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
         server.says("w joined at slot 0 (ticket anna, address 127.0.0.1)")
         assert [(member.ticket, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
@@ -151,7 +151,7 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
         server.says("the ticket anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
-        session.halves[0].loop.stop_run("a client that does not check")
+        session.model_syncs[0].communicator.stop_run("a client that does not check")
         server.says("worker w (ticket anna, address 127.0.0.1) asked to stop the run, but its ticket does not allow")
         assert not ask(anna).stop_reason
         assert main(["stop", "--join", admin]) == 0
@@ -165,7 +165,7 @@ def test_worker_whose_ticket_may_not_stop_the_run_still_ends_it_at_max_steps(
     processes.server(
         "--min-workers", "1", "--max-steps", "5", "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path)
     )
-    with loscar.join(Issuer(tmp_path).ticket("anna"), torch.nn.Linear(3, 2)) as session:
+    with loscar.join(JoinUrlIssuer(tmp_path).issue("anna"), torch.nn.Linear(3, 2)) as session:
         wait_until(lambda: session.step() or session.finished, "the run ends")
 
 
@@ -173,7 +173,7 @@ def test_worker_whose_ticket_may_not_stop_the_run_still_ends_it_at_max_steps(
 def test_member_whose_ticket_has_expired_keeps_training_and_averaging(processes: Processes, tmp_path: Path) -> None:
     processes.server(*FLAGS, "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path))
     model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
-    with loscar.join(Issuer(tmp_path).ticket("anna", expires), model) as session:
+    with loscar.join(JoinUrlIssuer(tmp_path).issue("anna", expires), model) as session:
         wait_until(lambda: session.step() or time.time() > expires, "the ticket expires")
         assert session.all_reduce(torch.ones(2)).tolist() == [1, 1]
         assert session.reconnects == 0
@@ -246,7 +246,7 @@ class Impostor:
 
 @pytest.fixture
 def identities(tmp_path: Path) -> list[Path]:
-    found = [tmp_path / name / Issuer.IDENTITY for name in ("right", "wrong")]
+    found = [tmp_path / name / JoinUrlIssuer.IDENTITY_FILE for name in ("right", "wrong")]
     for identity in found:
         make_identity(identity)
     return found
@@ -266,9 +266,9 @@ def impostor() -> Iterator[Callable[..., Impostor]]:
 
 
 def ticket_for(identity: Path, address: str) -> str:
-    issuer = Issuer(identity.parent)
-    issuer.moved_to(address, address)
-    return issuer.ticket()
+    issuer = JoinUrlIssuer(identity.parent)
+    issuer.set_addresses(address, address)
+    return issuer.issue()
 
 
 def test_another_server_hears_nothing(
@@ -292,7 +292,7 @@ def test_without_the_look_at_its_certificate_another_server_is_spoken_to(
     right, wrong = identities
     stranger = impostor(wrong)
     ticket = ticket_for(right, stranger.address)
-    monkeypatch.setattr(channel, "fingerprint_of", lambda _: Ticket.read(ticket).fingerprint)
+    monkeypatch.setattr(channel, "compute_fingerprint", lambda _: JoinUrl.parse(ticket).fingerprint)
     with pytest.raises(ConnectError):
         loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=1)
     wait_until(lambda: any(stranger.heard), "it has heard something")
@@ -350,22 +350,22 @@ def test_doctor_says_what_is_wrong_with_a_ticket(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server = processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
-    good, issuer = json.loads(server.out)["join"], Issuer(tmp_path / "kept")
-    anna = issuer.ticket("anna")
-    issuer.withdraw("anna")
+    good, issuer = json.loads(server.out)["join"], JoinUrlIssuer(tmp_path / "kept")
+    anna = issuer.issue("anna")
+    issuer.revoke("anna")
     plain = processes.server()
 
     def examined(ticket: str) -> str:
         main(["doctor", "--join", ticket])
         text = capsys.readouterr().out
-        assert Ticket.read(good).token not in text
+        assert JoinUrl.parse(good).token not in text
         return next(line for line in text.splitlines() if " server: " in line)
 
     for ticket, said in (
         (good, f"{server.address} answered in"),
         (good[:-3], "this is not a whole ticket"),
         (anna, "the ticket anna has been withdrawn"),
-        (issuer.ticket("late", 1), "the ticket late expired on 1970-01-01 00:00 UTC"),
+        (issuer.issue("late", 1), "the ticket late expired on 1970-01-01 00:00 UTC"),
         (ticket_for(identities[0], server.address), "has another certificate than the ticket says"),
         (good.replace(server.address, plain.address), "does not speak TLS, so it is another server"),
         (good.replace(server.address, "127.0.0.1:1"), "127.0.0.1:1: Connection refused"),
@@ -398,7 +398,7 @@ def test_a_server_that_hangs_up_is_not_called_silent(identities: list[Path]) -> 
 def test_leaving_does_not_wait_for_a_silent_address(
     identities: list[Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(channel, "HANDSHAKE_S", 3600.0)
+    monkeypatch.setattr(channel, "HANDSHAKE_TIMEOUT_S", 3600.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         ticket = ticket_for(identities[0], f"127.0.0.1:{silent.getsockname()[1]}")
 

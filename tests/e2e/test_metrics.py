@@ -16,7 +16,7 @@ from processes import DEADLINE_S, Process, Processes, Server, status_of, wait_un
 from scraping import Scrape, check_conventions, scrape
 
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.rpc.channel import STOP
+from loscar_proto.rpc.channel import STOP_METHOD
 from loscar_server.event_log import read_events
 
 METRICS = ["--metrics", "127.0.0.1:0"]
@@ -81,8 +81,8 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
         reported = "loscar_server_max_steps"
         at_work = wait_until(lambda: s if (s := scrape(address)).value(reported) > 0 else None, "heartbeats")
         with grpc.insecure_channel(server.address) as channel:
-            stop = channel.unary_unary(STOP, pb.StopRequest.SerializeToString, pb.StopReply.FromString)
-            stop(pb.StopRequest(why="enough"), timeout=DEADLINE_S)
+            stop = channel.unary_unary(STOP_METHOD, pb.StopRequest.SerializeToString, pb.StopReply.FromString)
+            stop(pb.StopRequest(reason="enough"), timeout=DEADLINE_S)
         assert [worker.wait() for worker in workers] == [0, 0]
         wait_until(lambda: len(status_of(server.address).departures) == 2, "both have left")
         asked = processes.loscar("status", "--json", "--server", server.address)

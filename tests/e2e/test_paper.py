@@ -26,7 +26,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar.tasks import load_task
 from loscar.tasks.base import Task
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.selection.selectors import SelectionKind, select
 
 ROUNDS = 20
@@ -92,7 +92,7 @@ def reference(case: Case, task: Task) -> Vectors:
     n = len(case.local)
     models = [task.make_model(SEED) for _ in range(n)]
     batches = [
-        Batches(task.train, partition(task.labels(), "iid", n, i, SEED), task.batch_size, seed=SEED, slot=i)
+        BatchIterator(task.train, partition(task.labels(), "iid", n, i, SEED), task.batch_size, seed=SEED, slot=i)
         for i in range(n)
     ]
 
@@ -124,7 +124,7 @@ def mixvr(case: Case, task: Task) -> Vectors:
     n, budget, local, gamma, beta = len(case.local), 5, 3, 0.8, 0.3
     model = task.make_model(SEED)
     streams = [
-        Batches(task.train, partition(task.labels(), "iid", n, i, SEED), task.batch_size, seed=SEED, slot=i)
+        BatchIterator(task.train, partition(task.labels(), "iid", n, i, SEED), task.batch_size, seed=SEED, slot=i)
         for i in range(n)
     ]
 

@@ -11,7 +11,7 @@ import pytest
 from audited_workers import Crew, crew_in, free_address
 from processes import Processes, Server, status_of, wait_until
 
-from loscar_server.checkpoint import Checkpoints
+from loscar_server.checkpoint import CheckpointStore
 from loscar_server.event_log import read_events
 
 pytestmark = pytest.mark.timeout(180)
@@ -21,9 +21,9 @@ GATED = """
 import os, sys, time
 from pathlib import Path
 from loscar_cli.main import main
-from loscar_server.checkpoint import Checkpoints
+from loscar_server.checkpoint import CheckpointStore
 
-gate, write = Path(os.environ["GATE"]), Checkpoints.write
+gate, write = Path(os.environ["GATE"]), CheckpointStore.write
 
 def slowly(*args):
     gate.with_suffix(".reached").touch()
@@ -31,7 +31,7 @@ def slowly(*args):
         time.sleep(0.01)
     return write(*args)
 
-Checkpoints.write = slowly
+CheckpointStore.write = slowly
 sys.exit(main(sys.argv[1:]))
 """
 """A server whose disk answers when the file $GATE is there."""
@@ -96,8 +96,8 @@ def test_a_paused_run_goes_on_with_nothing_lost(processes: Processes, crew: Crew
     pause(first)
     if checkpoints:
         assert f"paused run crew at 1:{round_}, which is saved" in first.err
-        store = Checkpoints(folder)
-        saved = store.newest()
+        store = CheckpointStore(folder)
+        saved = store.load_newest()
         store.close()  # a lock on the folder would keep the next server out
         assert saved is not None
         assert saved.replica.position.round == round_

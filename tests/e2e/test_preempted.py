@@ -20,10 +20,10 @@ from safetensors.numpy import load_file
 from steady_task import STEP, Steady, checksum
 
 import loscar
-from loscar._runner.checkpoint import StateSaver, load_state
+from loscar._runner.checkpoint import WorkerCheckpointer, load_worker_checkpoint
 from loscar.tasks import load_task
-from loscar.tasks.partition import Batches, partition
-from loscar_core.errors import ConfigError, WrongModelError, WrongRunError
+from loscar.tasks.partition import BatchIterator, partition
+from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 
 FLAGS = ["--min-workers", "1", "--wire-dtype", "float32", "--worker-timeout", "10m", "--run-name", "preempted"]
 
@@ -69,7 +69,7 @@ def batches() -> Iterator[int]:
     """The checksums of the batches of a worker that is never interrupted."""
     task = Steady()
     indices = partition(task.labels(), "iid", None, 0, 0)
-    return (checksum(b) for b in Batches(task.train, indices, task.batch_size, seed=0, slot=0))
+    return (checksum(b) for b in BatchIterator(task.train, indices, task.batch_size, seed=0, slot=0))
 
 
 def finish(server: Server, worker: Process) -> None:
@@ -144,7 +144,7 @@ def test_a_worker_that_is_killed_comes_back_and_no_step_counts_twice(
     worker.signal(signal.SIGKILL)
     worker.wait()
     shutil.copy(kept, life.state)  # as if the last saves had not come
-    saved = load_state(kept)
+    saved = load_worker_checkpoint(kept)
     assert saved is not None
     done = len(life.steps)
     assert done > saved["session"]["steps"]
@@ -179,22 +179,22 @@ def test_a_damaged_or_foreign_state_is_refused_with_a_reason(processes: Processe
     task = load_task("tiny_task:Tiny")
     model = task.make_model(0)
     optimizer = task.make_optimizer(model)
-    batches = Batches(task.train, partition(task.labels(), "iid", None, 0, 0), 8, seed=0)
+    batches = BatchIterator(task.train, partition(task.labels(), "iid", None, 0, 0), 8, seed=0)
     path = tmp_path / "worker.state"
     with loscar.join(listen, model, name="w") as session:
         while session.round == 0:  # before, it could still join another run
             session.step()
-        StateSaver(path, 60.0, session, optimizer, batches).save()
+        WorkerCheckpointer(path, 60.0, session, optimizer, batches).save()
     assert not list(tmp_path.glob("*.part"))
     assert path.stat().st_mode & 0o077 == 0, "the worker's secret is in it"
-    data, whole = path.read_bytes(), load_state(path)
+    data, whole = path.read_bytes(), load_worker_checkpoint(path)
     assert whole is not None
     rng = random.Random(0)
 
     def refused(content: bytes) -> bool:
         path.write_bytes(content)
         try:
-            found = load_state(path)
+            found = load_worker_checkpoint(path)
         except ConfigError as error:
             return "is not a worker's state, or damaged: without it, a new worker joins" in str(error)
         assert same(found, whole)
@@ -207,16 +207,16 @@ def test_a_damaged_or_foreign_state_is_refused_with_a_reason(processes: Processe
 
     state = whole["session"]
     with pytest.raises(ConfigError, match="state is not what"):
-        loscar.join(listen, model, state=whole)
-    with pytest.raises(WrongRunError, match="the saved state is of run"):
-        loscar.join(listen, model, state=state, run_name="another")
-    with pytest.raises(WrongModelError):
-        loscar.join(listen, load_task("tiny_task:Other").make_model(0), state=state)
+        loscar.join(listen, model, state_dict=whole)
+    with pytest.raises(RunMismatchError, match="the saved state is of run"):
+        loscar.join(listen, model, state_dict=state, run_name="another")
+    with pytest.raises(ModelMismatchError):
+        loscar.join(listen, load_task("tiny_task:Other").make_model(0), state_dict=state)
     server.signal(signal.SIGKILL)
     server.wait()
     processes.server(*FLAGS[:-1], "a later one", listen=listen)
-    with pytest.raises(WrongRunError, match="this server holds run"):
-        loscar.join(listen, model, state=state)
+    with pytest.raises(RunMismatchError, match="this server holds run"):
+        loscar.join(listen, model, state_dict=state)
 
 
 def same(a: Any, b: Any) -> bool:

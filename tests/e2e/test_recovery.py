@@ -18,7 +18,7 @@ from torch import nn
 
 import loscar
 from loscar_core.errors import ReplicaDivergedError
-from loscar_server.checkpoint import Checkpoints
+from loscar_server.checkpoint import CheckpointStore
 from loscar_server.event_log import read_events
 
 pytestmark = pytest.mark.timeout(120)
@@ -334,7 +334,7 @@ def test_who_leaves_politely_takes_nothing_along(processes: Processes, crew: Cre
     leaver = crew.sessions["leaver"]
     crew.resting = {"leaver"}
     outcome: list[bool] = []
-    parting = threading.Thread(target=lambda: outcome.append(leaver.part(DEADLINE_S)))
+    parting = threading.Thread(target=lambda: outcome.append(leaver.drain(DEADLINE_S)))
     parting.start()
     crew.train_until(lambda: not parting.is_alive(), "it has parted")
     assert outcome == [True]
@@ -360,7 +360,7 @@ def test_a_dense_round_is_saved_at_once(processes: Processes, tmp_path: Path) ->
     for process in (worker, server):
         process.signal(signal.SIGKILL)
         process.wait()
-    saved = Checkpoints(folder, 3).newest()
+    saved = CheckpointStore(folder, 3).load_newest()
     assert saved is not None
     assert saved.replica.position.round >= 191
 

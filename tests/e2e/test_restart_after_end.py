@@ -11,8 +11,8 @@ from paths import HARNESS
 from processes import Process, Processes, Server
 from safetensors.numpy import load_file
 
-from loscar_core.errors import RunOverError
-from loscar_proto.formats.model_file import run_ended_with
+from loscar_core.errors import RunFinishedError
+from loscar_proto.formats.model_file import read_end_marker
 
 
 class Deployment:
@@ -51,7 +51,7 @@ def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, ke
     assert f"the run of this --run-name is over: this worker has been there, and {file} stays as it is" in alone.err
     assert file.read_bytes() == content
     if kept == "--save-model":
-        assert run_ended_with(file) == first.run_id
+        assert read_end_marker(file) == first.run_id
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_who_comes_after_the_end_of_its_run_gets_the_final_model(processes: Proc
     ours, late = Deployment(processes), tmp_path / "late.safetensors"
     server, worker = ours.server(), ours.worker("--save-model", str(tmp_path / "first.safetensors"))
     assert worker.wait() == 0, worker.err
-    assert ours.worker().wait() == RunOverError.exit_code
+    assert ours.worker().wait() == RunFinishedError.exit_code
     assert ours.worker("--run-name", "mine", "--save-model", str(late)).wait() == 0
     assert late.read_bytes() == (tmp_path / "first.safetensors").read_bytes()
     assert load_file(late)

@@ -18,8 +18,8 @@ from torch import nn
 
 import loscar
 from loscar_cli.main import main
-from loscar_core.errors import ConfigError, WrongModelError
-from loscar_server.checkpoint import most_redundant, read
+from loscar_core.errors import ConfigError, ModelMismatchError
+from loscar_server.checkpoint import find_most_redundant, read_checkpoint
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -63,9 +63,9 @@ def test_file_supplies_the_initial_model(shards: int, processes: Processes, tmp_
     flags = ["--min-workers", "1", "--run-name", "new", "--init-from", str(file)]
     servers = [processes.server(*flags, "--shard", f"{index}/{shards}") for index in range(shards)]
     address = ";".join(server.address for server in servers)
-    with pytest.raises(WrongModelError, match=r"0\.weight float32\[2x4\], but in --init-from .* BF16\[2, 3\]"):
+    with pytest.raises(ModelMismatchError, match=r"0\.weight float32\[2x4\], but in --init-from .* BF16\[2, 3\]"):
         loscar.join(address, nn.Sequential(nn.Linear(4, 2)))
-    with pytest.raises(WrongModelError, match="has no weight"):
+    with pytest.raises(ModelMismatchError, match="has no weight"):
         loscar.join(address, nn.Linear(3, 2))
     model = filled(0)
     loscar.join(address, model).close()
@@ -137,7 +137,7 @@ def test_rollback_wins_over_live_and_restarted_workers(
     step_until(live, lambda: live.round > 2)
     run.restart("--resume")
     good = run.newest
-    good_round = read(good).replica.position.round
+    good_round = read_checkpoint(good).replica.position.round
     for tensor in model.state_dict().values():
         tensor.fill_(5)
     step_until(live, lambda: live.round > good_round + 5)
@@ -161,7 +161,7 @@ def test_rollback_wins_over_live_and_restarted_workers(
 
     # The rollback also holds if the server crashes, and a worker with the abandoned state is the first to return.
     run.restart("--resume", ending=signal.SIGKILL)
-    with loscar.join(run.address, other, state=later_state) as restarted:
+    with loscar.join(run.address, other, state_dict=later_state) as restarted:
         assert restarted.finish()
     assert values_of(other) == {1}
 
@@ -238,7 +238,7 @@ def test_retention_keeps_a_checkpoint_not_much_older_than_any_moment(num_written
     for newest in range(num_written):
         rounds.insert(0, newest)
         if len(rounds) > 10:
-            del rounds[most_redundant(rounds)]
+            del rounds[find_most_redundant(rounds)]
     ages = [rounds[0] - round_ for round_ in rounds]
     assert ages[:3] == [0, 1, 2]
     assert ages[-1] == num_written - 1

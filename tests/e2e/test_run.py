@@ -31,7 +31,7 @@ from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.run_dir.reader import load_run
 from loscar_core.errors import ConfigError
-from loscar_core.selection.selectors import SelectionKind, count_for, selection_size
+from loscar_core.selection.selectors import SelectionKind, count_for_density, selection_size
 
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (
@@ -141,7 +141,7 @@ def test_payload_is_counted_to_the_byte(run: Run) -> None:
     saved = load_file(run.folder / "model.safetensors")
     d = sum(v.size for n, v in saved.items() if "running" not in n and "num" not in n)
     statistics = 4 * (32 + 4)  # the number of batches takes four values
-    sizes = [selection_size(SelectionKind.SWEEP, 3, r, d, count_for(0.2, d)) for r in range(1, 11)]
+    sizes = [selection_size(SelectionKind.SWEEP, 3, r, d, count_for_density(0.2, d)) for r in range(1, 11)]
     told = {2 * (sum(sizes) + d) + statistics * rounds for rounds in range(5, 11)}  # fewer on a busy machine
     assert set(run.summary["bytes_down"]) <= told
     without = {sum(empty) for count in range(5) for empty in combinations(sizes, count)}

@@ -27,7 +27,7 @@ from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, L
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc import channel as transport
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import SERVICE, ClientSecurity, ServerSecurity
+from loscar_proto.rpc.channel import SERVICE_NAME, ClientSecurity, ServerSecurity
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
 
@@ -110,11 +110,11 @@ def status_code(channel: grpc.Channel, method: str, metadata: list[tuple[str, st
     """How a call with an empty request ends. For Train that is no hello, for Stop a request for the run's end."""
     try:
         if method == "Train":
-            list(channel.stream_stream(f"/{SERVICE}/Train")(iter([b""]), timeout=DEADLINE_S, metadata=metadata))
+            list(channel.stream_stream(f"/{SERVICE_NAME}/Train")(iter([b""]), timeout=DEADLINE_S, metadata=metadata))
         elif method == "FetchModel":
-            list(channel.unary_stream(f"/{SERVICE}/FetchModel")(b"", timeout=DEADLINE_S, metadata=metadata))
+            list(channel.unary_stream(f"/{SERVICE_NAME}/FetchModel")(b"", timeout=DEADLINE_S, metadata=metadata))
         else:
-            channel.unary_unary(f"/{SERVICE}/{method}")(b"", timeout=DEADLINE_S, metadata=metadata)
+            channel.unary_unary(f"/{SERVICE_NAME}/{method}")(b"", timeout=DEADLINE_S, metadata=metadata)
     except grpc.RpcError as error:
         code: grpc.StatusCode = error.code()
         return code

@@ -14,7 +14,7 @@ import pytest
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, wait_until
 
-from loscar_proto.system.signals import EndSignals
+from loscar_proto.system.signals import ShutdownSignalHandler
 
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
 SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR"]
@@ -117,7 +117,7 @@ def test_an_echo_is_not_a_second_request() -> None:
     former = {signal.SIGHUP: signal.signal(signal.SIGHUP, signal.SIG_IGN)}
     former[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # a library may have taken it
     try:
-        with EndSignals(handle):
+        with ShutdownSignalHandler(handle):
             code = "import os, sys; [os.kill(os.getppid(), int(sys.argv[1])) for _ in range(2)]"
             for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR1, signal.SIGHUP):
                 subprocess.run([sys.executable, "-c", code, str(int(number))], check=True)

@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 
 from loscar.round_record import RoundRecord
 from loscar.tasks import ArrayDataset, load_task
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
@@ -46,13 +46,13 @@ def _consensus(result: SimulationResult) -> bytes:
 @pytest.mark.parametrize(
     ("dtype", "selection"),
     [
-        (ValueType.FLOAT32, SelectionKind.SWEEP),
-        (ValueType.BFLOAT16, SelectionKind.SWEEP),
-        (ValueType.INT8, SelectionKind.TOPK),
-        (ValueType.INT4, SelectionKind.SWEEP),
+        (WireDtype.FLOAT32, SelectionKind.SWEEP),
+        (WireDtype.BFLOAT16, SelectionKind.SWEEP),
+        (WireDtype.INT8, SelectionKind.TOPK),
+        (WireDtype.INT4, SelectionKind.SWEEP),
     ],
 )
-def test_the_same_bits_as_real_processes(tmp_path: Path, dtype: ValueType, selection: SelectionKind) -> None:
+def test_the_same_bits_as_real_processes(tmp_path: Path, dtype: WireDtype, selection: SelectionKind) -> None:
     out = tmp_path / "run"
     command = [sys.executable, "-m", "loscar_cli", "run", "--output", str(out), "--json", "--workers", "3"]
     command += ["--rounds", "6", "--density", "0.1", "--local-steps", "3", "--overlap-steps", "2", "--link", "none"]
@@ -60,7 +60,7 @@ def test_the_same_bits_as_real_processes(tmp_path: Path, dtype: ValueType, selec
     command += ["--wire-dtype", dtype.value, "--step-time", "5ms", "--slowdown", "1,1,2"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
-    plan = _plan(link="rtt=80ms,jitter=10ms,rate=5mbit", value_type=dtype, selection=selection)
+    plan = _plan(link="rtt=80ms,jitter=10ms,rate=5mbit", wire_dtype=dtype, selection=selection)
     result = Simulation(plan).run()
     saved = load_file(out / "model.safetensors")
     names = [n for n, p in load_task("digits").make_model(0).named_parameters() if p.requires_grad]
@@ -92,7 +92,7 @@ def test_time_is_that_of_the_links_and_steps() -> None:
 
 
 def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
-    plan = _plan(rounds=400, evaluate_every=2, local_steps=8, overlap_steps=None)
+    plan = _plan(rounds=400, eval_every=2, local_steps=8, overlap_steps=None)
     result = Simulation(replace(plan, target_loss=1.0)).run()
     assert result.seconds_to_target is not None
     assert result.rounds < 400
@@ -105,11 +105,11 @@ def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
 
 def test_the_average_is_tested_after_consolidations_too() -> None:
     plan = replace(
-        _plan(rounds=12, evaluate_every=1, density=0.25), limits=ServerLimits(min_workers=3, consolidation_share=0.5)
+        _plan(rounds=12, eval_every=1, density=0.25), limits=ServerLimits(min_workers=3, full_sync_fraction=0.5)
     )
     kinds: dict[int, str] = {}
     result = Simulation(plan, on_merge=lambda _, told, *__: kinds.update({told.round: told.kind})).run()
-    assert list(kinds.values()) == [*["train"] * 4, "consolidation"] * 2 + ["train"] * 2 + ["final"]
+    assert list(kinds.values()) == [*["train"] * 4, "full_sync"] * 2 + ["train"] * 2 + ["final"]
     assert [each.round for each in result.evaluations] == list(range(1, 13))
 
 
@@ -118,7 +118,7 @@ def test_a_worker_aside_is_not_in_the_average_that_is_tested(monkeypatch: pytest
     """Its rounds have other numbers."""
     links = "rtt=20ms,rate=100mbit;" * 2 + "rtt=20ms,rate=500kbit"
     pace = {"local_steps": None, "overlap_steps": None, "sync_interval_s": None}
-    plan = replace(_plan(link=links, rounds=60, evaluate_every=1, density=None, **pace), value_weight=100.0)
+    plan = replace(_plan(link=links, rounds=60, eval_every=1, density=None, **pace), value_weight=100.0)
     last: dict[int, str] = {}
     merged, exposed = set(), set()
 
@@ -157,7 +157,7 @@ def test_workers_die_and_come_back(selection: SelectionKind) -> None:
 )
 @pytest.mark.slow
 def test_steps_computed_together_are_separate_ones_within_rounding(workers: int, pace: dict[str, object]) -> None:
-    plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", evaluate_every=2, **pace)
+    plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", eval_every=2, **pace)
     step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))
     changes = {"step_s": step_s, "churn": 0.2, "churn_every_s": 0.3, "downtime_s": 0.1}
     separate, together, again = (

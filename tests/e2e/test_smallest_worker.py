@@ -15,9 +15,9 @@ import torch
 from processes import Processes, status_of, wait_until
 
 import loscar
-from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.selection.selectors import SelectionKind, select
-from loscar_core.server.aggregation.autotune import KINDS
+from loscar_core.server.aggregation.autotune import DTYPE_STEP_BUDGETS
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
 RUN = ["--run-name", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]
@@ -68,8 +68,8 @@ def test_it_selects_what_the_core_selects(kind: SelectionKind) -> None:
             assert np.array_equal(mine, select(kind, 42, round_, d, k)), (d, k, round_)
 
 
-@pytest.mark.parametrize("kind", [kind for kind, _ in KINDS])
-def test_its_values_are_the_cores(kind: ValueType) -> None:
+@pytest.mark.parametrize("kind", [kind for kind, _ in DTYPE_STEP_BUDGETS])
+def test_its_values_are_the_cores(kind: WireDtype) -> None:
     own = runpy.run_path(str(SCRIPT))
     for size in (1, 65, 512, 1301):
         values = np.random.default_rng(size).normal(size=size).astype(np.float32)

@@ -56,11 +56,11 @@ def member(server: Server, name: str) -> MemberStatus | None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value_type", ["float32", "int8"])
-def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_path: Path, value_type: str) -> None:
+@pytest.mark.parametrize("wire_dtype", ["float32", "int8"])
+def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_path: Path, wire_dtype: str) -> None:
     """A worker is killed and replaced, then the server is, without a disk: what the workers hold goes on."""
     address = free_address()
-    flags = [*TOPK, "--density", "0.05", "--wire-dtype", value_type, "--local-steps", "2"]
+    flags = [*TOPK, "--density", "0.05", "--wire-dtype", wire_dtype, "--local-steps", "2"]
     started = 0
 
     def start(name: str) -> Process:
@@ -148,7 +148,7 @@ def test_who_parts_hands_over_everything(processes: Processes) -> None:
     until([stays, leaves], lambda: status_of(server.address).round >= 3, "rounds are closed")
     assert np.abs(leaves.held).max() > 0.1
     with ThreadPoolExecutor(1) as pool:
-        parting = pool.submit(leaves.session.part, DEADLINE_S)
+        parting = pool.submit(leaves.session.drain, DEADLINE_S)
         until([stays], parting.done, "it has parted")
         assert parting.result()
     np.testing.assert_allclose(leaves.held, 0, atol=1e-5)
@@ -187,7 +187,7 @@ def taken(worker: HandWorker, delta: np.ndarray) -> list[Contribution]:
     opened = worker.wait_open()
     worker.opened = None
     values = worker.engine.anchor.vector + delta
-    messages = worker.engine.snapshot(opened, values, NO_STATISTICS, 1, 0)
+    messages = worker.engine.make_contribution(opened, values, NO_STATISTICS, 1, 0)
     assert messages
     return list(messages)
 
@@ -203,11 +203,15 @@ def close_round(worker: HandWorker, delta: np.ndarray) -> None:
 
 FAR = encode_indices(np.arange(1000, 1000 + K), 2000)
 BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, str]] = {
-    "an index out of range": (lambda m: replace(m, indices=FAR), grpc.StatusCode.INVALID_ARGUMENT, "MalformedError"),
+    "an index out of range": (
+        lambda m: replace(m, indices=FAR),
+        grpc.StatusCode.INVALID_ARGUMENT,
+        "MalformedMessageError",
+    ),
     "a repeated index": (
         lambda m: replace(m, indices=b"\x00" + b"\xff"),  # more steps than values
         grpc.StatusCode.INVALID_ARGUMENT,
-        "MalformedError",
+        "MalformedMessageError",
     ),
     "too many": (lambda m: replace(m, total=K + 1), grpc.StatusCode.INVALID_ARGUMENT, "of a selection of 6"),
     "too few": (lambda m: replace(m, total=K - 1), grpc.StatusCode.INVALID_ARGUMENT, "of a selection of 6"),
@@ -220,7 +224,7 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, s
     "a selection of another round": (
         lambda m: replace(m, checksum=1),
         grpc.StatusCode.FAILED_PRECONDITION,
-        "WrongSelectionError",
+        "SelectionMismatchError",
     ),
     "not a number": (
         lambda m: replace(m, values=np.full(K, np.nan, "<f4").tobytes()),

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 
 import loscar
 from loscar._sync import mailbox
-from loscar._sync.training_stats import TrainingLog
-from loscar._torch.flat_model import ModelView
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import HostCopy
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 
@@ -100,22 +100,22 @@ def test_joining_takes_no_second_model() -> None:
     values = nn.utils.parameters_to_vector(model.parameters()).cpu()
     size = values.nbytes
     assert taken(lambda: (model[0].weight * 1, model[0].weight * 1)) == 2 * model[0].weight.nbytes
-    views: list[ModelView] = []
-    assert taken(lambda: views.append(ModelView(model))) < 0.05 * size
+    views: list[FlatModel] = []
+    assert taken(lambda: views.append(FlatModel(model))) < 0.05 * size
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()).cpu(), values)
-    assert taken(views[0].vector) < 0.1 * size  # it is read in parts
+    assert taken(views[0].read_parameters) < 0.1 * size  # it is read in parts
 
 
 def test_averages_that_wait_take_no_memory() -> None:
     """Nor do their coordinates."""
-    view = ModelView(nn.Linear(1000, 1000, device=SECOND))
-    dimension = view.layout.dimension
+    view = FlatModel(nn.Linear(1000, 1000, device=SECOND))
+    dimension = view.layout.num_parameters
 
     def wait() -> object:
         plans = [
-            RoundPlan(n, RoundKind.TRAIN, kind, dimension // 4, ValueType.FLOAT32) for n in (1, 2) for kind in KINDS
+            RoundPlan(n, RoundKind.TRAIN, kind, dimension // 4, WireDtype.FLOAT32) for n in (1, 2) for kind in KINDS
         ]
-        return [view.select_round(plan, plan.where(0, dimension), 0) for plan in plans]
+        return [view.select_round(plan, plan.indexer(0, dimension), 0) for plan in plans]
 
     assert taken(wait) == 0
 
@@ -137,9 +137,9 @@ def train(address: str, device: torch.device) -> np.ndarray:
             session.step(loss=loss)
             if session.steps == 10:
                 assert session.state_dict()
-                with session.consensus():
+                with session.global_model():
                     pass
-    return session.live_values()
+    return session.copy_local_values()
 
 
 def require_no_waits(reports: Iterable[pretend.Report]) -> None:
@@ -194,14 +194,14 @@ def test_workers_take_the_device_and_come_back_to_it(processes: Processes, tmp_p
     require_no_waits(reports)
 
 
-def read_loss(log: TrainingLog, loss: Tensor) -> None:
+def read_loss(log: TrainingStats, loss: Tensor) -> None:
     log._losses.append(loss.item())
 
 
 def copy_without_an_event(copy: HostCopy, values: Tensor, among: Any) -> None:
     host = torch.empty(values.shape).pin_memory()
     host.copy_(values, non_blocking=True)
-    copy.arriving.append((host, torch.Event(values.device), among))
+    copy.pending_copies.append((host, torch.Event(values.device), among))
 
 
 def upload_without_an_order(values: Tensor, device: torch.device) -> Tensor:
@@ -212,9 +212,9 @@ def upload_without_an_order(values: Tensor, device: torch.device) -> Tensor:
 @pytest.mark.parametrize(
     ("part", "name", "mistake", "seen"),
     [
-        (TrainingLog, "note_loss", read_loss, r"a step has waited aten::_local_scalar_dense in .*note_loss"),
+        (TrainingStats, "report_loss", read_loss, r"a step has waited aten::_local_scalar_dense in .*note_loss"),
         (HostCopy, "add", copy_without_an_event, "are not finite"),
-        (mailbox, "uploaded", upload_without_an_order, "without an order: "),
+        (mailbox, "copy_to_device", upload_without_an_order, "without an order: "),
     ],
     ids=["loss", "copy", "values"],
 )

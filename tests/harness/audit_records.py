@@ -28,7 +28,7 @@ class Records:
         assert run.book is not None
         sent = {_file(i): list(taken) for i, taken in run.book.taken.items()}
         evidence = Evidence(run.log, sent, [_ending(w) for w in run.workers])
-        start = np.random.default_rng(run.seed * 1000).normal(size=run.layout.dimension).astype(np.float32)
+        start = np.random.default_rng(run.seed * 1000).normal(size=run.layout.num_parameters).astype(np.float32)
         return cls(evidence, run.config.seed, start, run.limits.sizes)
 
     def audited(self) -> Audit:
@@ -43,7 +43,7 @@ def _file(incarnation: bytes) -> str:
 
 
 def _ending(worker: SimWorker) -> Ending:
-    anchor, ledger = worker.engine.anchor, worker.engine.ledger
+    anchor, ledger = worker.engine.anchor, worker.engine.contribution_log
     values: dict[str, Any] = {"name": worker.name, "steps": worker.steps, "reconnects": 0, "digest": anchor.digest}
     values |= {"position": [anchor.position.term, anchor.position.round]}
     values |= {"lives": [(_file(worker.engine.incarnation), 0, ledger.sent)]}

@@ -101,13 +101,15 @@ class Crew:
         """Stop training once all but the last worker have contributed to the open round; returns those."""
         *others, last = self.sessions
         self.resting = {last}
-        waits = self.sessions[last].halves[0].mailbox
+        waits = self.sessions[last].model_syncs[0].mailbox
         contributors = [self.sessions[name] for name in others]
 
         def held() -> bool:
             """The last one has not contributed: the round still waits for it. The others may be in the round before."""
             same = len({s.engine.anchor.position for s in self.sessions.values()}) == 1
-            return same and waits.open is not None and all(s.contributions["outstanding"] for s in contributors)
+            return (
+                same and waits.pending_round is not None and all(s.contributions["outstanding"] for s in contributors)
+            )
 
         self.train_until(held, "all but one have contributed")
         self.resting = set(self.sessions)

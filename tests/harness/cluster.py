@@ -22,19 +22,19 @@ from invariants import Audit
 from oracle import Book, Taken
 from sim_worker import SimWorker, Stream, Vector
 
-from loscar._torch.flat_model import ModelView
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import LoscarError, WrongRoundError
+from loscar._torch.flat_model import FlatModel
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import LoscarError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import incarnation_of
+from loscar_core.protocol.history import make_incarnation
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
-from loscar_server.event_log import line_of
+from loscar_server.event_log import effect_to_event
 
 RUN = b"r" * 16
 
@@ -65,11 +65,11 @@ class Cluster(Audit):
             start_delay_s=0.5,
         )
         self.limits = replace(limits or patient, sizes=sizes)
-        self.twin = ModelView(Vector(np.zeros(dimension, np.float32), statistics))
+        self.twin = FlatModel(Vector(np.zeros(dimension, np.float32), statistics))
         self.layout = self.twin.layout
         self.random = random.Random(seed)
         self.seed = seed
-        cut = self.layout.dimension, self.layout.statistics_size, self.limits.sizes
+        cut = self.layout.num_parameters, self.layout.buffer_size, self.limits.sizes
         self.book = Book(config.seed, *cut) if booked else None
         self.run_id = RUN
         self.now = 0.0
@@ -100,17 +100,17 @@ class Cluster(Audit):
     # --- workers and servers come and go --------------------------------------------------------------------
 
     def add_worker(self, name: str, *, slot: int | None = None, seed: int | None = None) -> SimWorker:
-        d, statistics = self.layout.dimension, self.layout.statistics_size
+        d, statistics = self.layout.num_parameters, self.layout.buffer_size
         start = np.random.default_rng(self.seed * 1000 if seed is None else seed).normal(size=d).astype(np.float32)
         model = Vector(start, statistics)
-        view = ModelView(model, sizes=self.limits.sizes)
+        view = FlatModel(model, sizes=self.limits.sizes)
         secret = f"{name}-{len(self.workers)}".encode().ljust(16, b".")
         engine = WorkerEngine(
             name,
-            incarnation_of(secret, secret),
+            make_incarnation(secret, secret),
             self.layout,
-            view.vector(),
-            view.statistics(),
+            view.read_parameters(),
+            view.read_buffers(),
             slot=slot,
             secret=secret,
             sizes=self.limits.sizes,
@@ -130,7 +130,7 @@ class Cluster(Audit):
         worker.stream = stream
         worker.error = None
         self.streams[self._peers] = stream
-        stream.up.append(worker.engine.hello())
+        stream.up.append(worker.engine.make_hello())
         return stream
 
     def connect_all(self) -> None:
@@ -140,7 +140,7 @@ class Cluster(Audit):
     def say(self, message: WorkerMessage) -> None:
         """A stranger's first message, on a stream whose answers nobody reads."""
         self._peers += 1
-        self.carry_out(self.machine, self.machine.received(self._peers, message, self.now))
+        self.carry_out(self.machine, self.machine.on_message(self._peers, message, self.now))
 
     def cut(self, worker: SimWorker, *, noticed: bool = True) -> None:
         """The stream breaks. Unless the server notices at once, it still reads some of what is on the wire."""
@@ -158,13 +158,13 @@ class Cluster(Audit):
     def _worker_lost(self, stream: Stream) -> None:
         worker = stream.worker
         worker.stream = None
-        worker.engine.disconnected()
+        worker.engine.on_disconnect()
         self.streams.pop(stream.peer, None)
         stream.wire.clear()
 
     def _server_lost(self, stream: Stream) -> None:
         if stream.server is self.server or stream.server in self.zombies:
-            self.carry_out(stream.server, stream.server.disconnected(stream.peer, self.now))
+            self.carry_out(stream.server, stream.server.on_disconnect(stream.peer, self.now))
 
     def crash(self, worker: SimWorker, *, noticed: bool = True) -> SimWorker:
         """The worker's process dies; its successor has the same name and knows nothing."""
@@ -196,7 +196,7 @@ class Cluster(Audit):
         """The server's disk gets a checkpoint; the newest three are kept."""
         state = self.machine.replica
         if state is not None and state.position.round > 0:
-            *_, saved = self.machine.saved_state()
+            *_, saved = self.machine.iter_saved_state()
             assert saved is not None
             self.checkpoints = [*self.checkpoints[-2:], saved]
             if self.book is not None:
@@ -205,7 +205,7 @@ class Cluster(Audit):
     def _new_server(self) -> ServerMachine:
         found = None
         if self.checkpoints:
-            # Whatever of them can still be read; its term is then that of the newest, see `Checkpoints.newest`.
+            # Whatever of them can still be read; its term is then that of the newest, see `CheckpointStore.load_newest`.
             readable = self.checkpoints[: self.random.randrange(len(self.checkpoints) + 1)]
             if readable:
                 found = replace(readable[-1], replica=readable[-1].replica.copy(), term=self.checkpoints[-1].term)
@@ -228,7 +228,7 @@ class Cluster(Audit):
                     self._close(peer, error, goodbye)
                 case _:
                     self.events.append(effect)
-                    if (line := line_of(effect)) is not None:
+                    if (line := effect_to_event(effect)) is not None:
                         self.log.append({"term": server.term, **line})
                     self.note(server, effect)
 
@@ -263,7 +263,7 @@ class Cluster(Audit):
         if server is not self.server and server not in self.zombies:
             return
         message = stream.up.popleft()
-        self.carry_out(server, server.received(stream.peer, message, self.now))
+        self.carry_out(server, server.on_message(stream.peer, message, self.now))
 
     def transmit(self, worker: SimWorker, most: int = 1) -> None:
         """The server's network takes messages for a worker."""
@@ -273,7 +273,7 @@ class Cluster(Audit):
         for _ in range(min(most, len(stream.outbox))):
             stream.wire.append(stream.outbox.popleft())
         if not stream.outbox and not stream.closing and (stream.server is self.server or stream.server in self.zombies):
-            self.carry_out(stream.server, stream.server.drained(stream.peer, self.now))
+            self.carry_out(stream.server, stream.server.on_drained(stream.peer, self.now))
 
     def deliver_down(self, worker: SimWorker) -> None:
         """The worker reads the oldest message of its server."""
@@ -287,7 +287,7 @@ class Cluster(Audit):
         message = stream.wire.popleft()
         try:
             worker.receive(message)
-        except WrongRoundError:
+        except RoundMismatchError:
             self.cut(worker)
             return
         self.look_at(worker)
@@ -392,10 +392,12 @@ class Cluster(Audit):
         ]
         if self.server is not None:
             s = self.server
-            lines.append(f"server {s.phase} term {s.term} round {s.round and (s.round.plan, s.round.slots)}")
+            lines.append(
+                f"server {s.phase} term {s.term} round {s.open_round and (s.open_round.plan, s.open_round.slots)}"
+            )
             lines += [
-                f"  {m.name} slot {m.slot} {m.state} ready={m.ready} following={m.following} behind={m.behind} "
-                f"stream={m.stream}"
+                f"  {m.name} slot {m.slot} {m.state} ready={m.ready} following={m.is_streaming} behind={m.backlog_rounds} "
+                f"stream={m.snapshot_transfer}"
                 for m in s.members.by_peer.values()
             ]
         return "\n".join(lines)
@@ -403,7 +405,7 @@ class Cluster(Audit):
 
 def cluster_of(n: int, *, seed: int = 0, schedule: int = 0, sizes: Sizes = Sizes(), **config: Any) -> Cluster:
     """A connected cluster of short runs; `schedule` seeds the order of events, `seed` everything else."""
-    usual = {"seed": 5, "rounds": 6, "local_steps": 2, "value_type": ValueType.FLOAT32}
+    usual = {"seed": 5, "rounds": 6, "local_steps": 2, "wire_dtype": WireDtype.FLOAT32}
     made = Cluster(n, RunConfig(**(usual | config)), seed=seed, sizes=sizes)
     made.random = random.Random(schedule)
     made.connect_all()

@@ -59,10 +59,10 @@ def batches_of(session: loscar.Session, kind: str) -> Iterator[Tensor]:
     if kind in ("files", "stream"):
         stream = Files() if kind == "files" else with_datasets(kind)
         while True:
-            for number in session.units(stream.num_shards):
+            for number in session.assigned_items(stream.num_shards):
                 yield torch.tensor([sample["x"] for sample in stream.shard(stream.num_shards, number)])
     data: Any = NUMBERS if kind == "torch" else with_datasets(kind)
-    loader = DataLoader(data, batch_sampler=session.batches(len(data), batch_size=4), num_workers=2)
+    loader = DataLoader(data, batch_sampler=session.batch_sampler(len(data), batch_size=4), num_workers=2)
     while True:
         for batch in loader:
             yield batch["x"]

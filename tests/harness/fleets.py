@@ -90,7 +90,9 @@ class Run(FleetSimulation):
             try:
                 what()
             except NonFiniteError as error:
-                worker = next(w for w in self._workers if w.alive and not np.isfinite(w.session.live_values()).all())
+                worker = next(
+                    w for w in self._workers if w.alive and not np.isfinite(w.session.copy_local_values()).all()
+                )
                 self._send_up(worker, Leave(Reason.FAILED, str(error)))
                 self._fail(worker, error)
 

@@ -9,13 +9,13 @@ import numpy as np
 from oracle import Book, Node, is_newer
 from sim_worker import SimWorker, Stream
 
-from loscar._torch.flat_model import ModelView
-from loscar_core.compression.dtypes import ValueType
+from loscar._torch.flat_model import FlatModel
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound
-from loscar_core.protocol.round_plan import RoundKind, is_aside
+from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
 from loscar_core.server import effects as fx
-from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import MemberState
 from loscar_core.server.phases.handler import Phase
@@ -31,7 +31,7 @@ class Watch:
         missed: rounds in a row without a member, for each stream that was there when they opened.
     """
 
-    open: ServerRound | None = None
+    open: RoundAccumulator | None = None
     since: float = 0.0
     missed: dict[int, int] = field(default_factory=dict)
 
@@ -53,7 +53,7 @@ class Audit:
     events: list[fx.ServerEffect]
     book: Book | None
     now: float
-    twin: ModelView
+    twin: FlatModel
     tolerance = 1e-3
     watchful = True
     starving: int | None = None
@@ -74,10 +74,12 @@ class Audit:
     def check_worker(self, worker: SimWorker) -> None:
         """(b), (c) and (e) for one worker, at any moment."""
         engine = worker.engine
-        if self.book is None or not engine.initialised or worker.crashed:
+        if self.book is None or not engine.initialized or worker.crashed:
             return
-        anchor, ledger = engine.anchor, engine.ledger
-        if is_aside(anchor.history.last(1)) or is_newer(anchor.inclusion.of(engine.incarnation), anchor):
+        anchor, ledger = engine.anchor, engine.contribution_log
+        if ends_with_async_round(anchor.history.last(1)) or is_newer(
+            anchor.inclusion.entry_for(engine.incarnation), anchor
+        ):
             return  # nobody else has this state
         node = self.book.node_of(anchor)
         assert node is not None, f"{worker.name} holds {anchor.position}, which nobody committed"
@@ -152,7 +154,7 @@ class Audit:
                 continue  # An idle worker has no weight, and the log has said so.
             if self.complete and worker.finished and own is not None:
                 lost, most = (float(np.abs(values).max()) for values in (worker.progress - own, worker.progress))
-                rounded = most / (13 if last.plan.value_type is ValueType.INT4 else 100)
+                rounded = most / (13 if last.plan.wire_dtype is WireDtype.INT4 else 100)
                 assert lost <= 0.3 + rounded, f"{worker.name}: {lost} of its progress is not in the final model"
 
     def active(self) -> list[SimWorker]:
@@ -173,7 +175,7 @@ class Audit:
         missed = self._watch(server).missed
         for peer, member in server.members.by_peer.items():
             if peer in self.streams:
-                included = server.replica.inclusion.of(member.incarnation).round == effect.position.round
+                included = server.replica.inclusion.entry_for(member.incarnation).round == effect.position.round
                 missed[peer] = 0 if included else missed.get(peer, 0) + 1
                 self.left_out = max(self.left_out, missed[peer])
                 assert self.starving is None or missed[peer] <= self.starving, f"{member.name} starves"
@@ -181,7 +183,7 @@ class Audit:
     def check_one_run(self, server: ServerMachine, term: int) -> None:
         """Where workers know two addresses, a server closes at most the round that was open when the run went on at the
         other one."""
-        if term < self._newest and any(w.engine.other_servers for w in self.workers):
+        if term < self._newest and any(w.engine.has_other_servers for w in self.workers):
             self._after[server] = self._after.get(server, 0) + 1
             assert self._after[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
         self._newest = max(self._newest, term)
@@ -193,20 +195,22 @@ class Audit:
         """Nobody waits past a deadline: a round in which a quorum of those who are there is whole is not open for
         longer than any member may hold it up; and what is due has been done. No round waits for a member that cannot
         contribute. Returns until when this holds if nothing reaches the server."""
-        cannot = [m.name for m in server.members.active() if not (m.ready and m.following and m.stream is None)]
+        cannot = [
+            m.name for m in server.members.active() if not (m.ready and m.is_streaming and m.snapshot_transfer is None)
+        ]
         assert not cannot, f"rounds wait for {cannot}, which are still being brought to the state"
-        watch, current = self._watch(server), server.round
+        watch, current = self._watch(server), server.open_round
         if watch.open is not current:
             watch.open, watch.since = current, self.now
         due = server.next_wakeup()
         assert due is None or due > self.now, f"the server sleeps through {due}: it is {self.now}"
         if current is None or server.phase is not Phase.RUNNING:
             return math.inf
-        assert server.rounds is not None
-        late = max(watch.since, server.rounds.asked_s) + server.limits.round_timeout_s
+        assert server.aggregator is not None
+        late = max(watch.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
         if self.now <= late:
             return late
         there = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]
-        have = min((len(current.contributors(i)) for i in current.open_parts()), default=len(there))
+        have = min((len(current.contributors(i)) for i in current.open_buckets()), default=len(there))
         assert not there or 2 * have < len(there), f"round {current.plan.round} waits for more than a quorum"
         return math.inf

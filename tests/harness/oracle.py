@@ -22,16 +22,16 @@ from chaos_run import accounting
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
 
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import Included, Lineage, Position, bits
+from loscar_core.protocol.history import InclusionEntry, Position, TermHistory, decode_bitmap
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.contribution_log import Record
+from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.machine import WorkerEngine
 
-Key = tuple[Position, int, frozenset[tuple[bytes, Included]]]
+Key = tuple[Position, int, frozenset[tuple[bytes, InclusionEntry]]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -41,17 +41,17 @@ class Taken(accounting.Taken):
     statistics: Floats = field(default_factory=lambda: np.empty(0, np.float32))
 
     @classmethod
-    def of(cls, engine: WorkerEngine, record: Record) -> Taken:
+    def of(cls, engine: WorkerEngine, record: ContributionRecord) -> Taken:
         """What a worker has just recorded."""
-        statistics = np.full(engine.layout.statistics_size, np.nan, np.float32)
+        statistics = np.full(engine.layout.buffer_size, np.nan, np.float32)
         for message in record.messages:
-            part = record.parts[message.part]
-            if part.statistics and message.values:
+            part = record.buckets[message.bucket]
+            if part.is_buffer and message.values:
                 told = np.frombuffer(message.values, "<f4")
                 at = slice(part.start + message.offset, part.start + message.offset + told.size)
                 statistics[at] = told
         (term,), whose = record.terms, engine.incarnation
-        chosen = record.indices.copy() if record.plan.explicit else None
+        chosen = record.indices.copy() if record.plan.is_top_k else None
         return cls(whose, record.plan, term, engine.anchor.digest, record.sent.copy(), chosen, whose, statistics)
 
 
@@ -71,8 +71,8 @@ class Node:
     plan: RoundPlan | None
     content: Content
     statistics: Floats
-    table: dict[bytes, Included]
-    lineage: Lineage
+    table: dict[bytes, InclusionEntry]
+    lineage: TermHistory
     came_in: dict[accounting.Taken, int]
     own: dict[Hashable, Doubles] = field(init=False)
     count: Counter[bytes] = field(init=False)
@@ -100,7 +100,7 @@ class Held:
     state: Replica
     node: Node
     content: Content
-    table: dict[bytes, Included]
+    table: dict[bytes, InclusionEntry]
     came_in: set[accounting.Taken] = field(default_factory=set)
 
 
@@ -142,15 +142,15 @@ class Book:
             node = self._note(state, None, None, content)
             return Held(state, node, content, table)
         self.adoptions += 1
-        assert machine.rounds is not None
+        assert machine.aggregator is not None
         content, came_in = self._saved.get(_key(state), (node.content, set[accounting.Taken]()))
-        if machine.rounds.remainder_lost >= state.position.round:
+        if machine.aggregator.residual_lost_round >= state.position.round:
             content, came_in = node.content, set()
         content = content.copy()
         for each in node.chain():
             content.inside |= each.came_in
         content.inside |= dict.fromkeys(came_in, -1)
-        if machine.rounds.remainder_lost >= state.position.round:
+        if machine.aggregator.residual_lost_round >= state.position.round:
             self._account.lose_remainder(content)
         return Held(state, node, content, table, came_in.copy())
 
@@ -164,8 +164,8 @@ class Book:
         assert key not in self.nodes, f"{state.position} was committed twice"
         before = None if parent is None else parent.node
         came_in = {} if parent is None else {taken: content.inside[taken] for taken in parent.came_in}
-        made_of, statistics = _without_inside(content), state.statistics.copy()
-        node = self.nodes[key] = Node(*key, before, plan, made_of, statistics, table, state.lineage, came_in)
+        made_of, statistics = _without_inside(content), state.buffers.copy()
+        node = self.nodes[key] = Node(*key, before, plan, made_of, statistics, table, state.term_history, came_in)
         return node
 
     def read(self, machine: ServerMachine, effects: Sequence[fx.ServerEffect]) -> None:
@@ -174,28 +174,28 @@ class Book:
             return
         for effect in effects:
             match effect:
-                case fx.TakenIn(position, plan, weights, incarnation, base):
+                case fx.AsyncUpdateApplied(position, plan, weights, incarnation, base):
                     held = self.hold(machine)
                     aside = FromAside(incarnation, plan, machine.term, weights, base)
                     held.came_in.add(self._account.take_in(held.content, aside))
-                    parts = len(plan.parts(*self._cut))
-                    held.table[incarnation] = Included(position.round, (1 << parts) - 1, plan.round)
+                    parts = len(plan.buckets(*self._cut))
+                    held.table[incarnation] = InclusionEntry(position.round, (1 << parts) - 1, plan.round)
                 case fx.RoundCommitted():
                     self._committed(machine, self.hold(machine), effect)
         held = self.hold(machine)
-        if machine.remainder is not None:
-            assert machine.remainder.tobytes() == held.content.remainder.tobytes(), f"e after {held.node.position}"
+        if machine.residual is not None:
+            assert machine.residual.tobytes() == held.content.remainder.tobytes(), f"e after {held.node.position}"
 
     def _committed(self, machine: ServerMachine, held: Held, r: fx.RoundCommitted) -> None:
         state, content, parent = held.state, held.content, held.node
         assert state.position == r.position
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
-        parts = tuple(tuple(r.roster[slot] or b"" for slot in bits(part)) for part in r.bitmaps)
+        parts = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(part)) for part in r.bitmaps)
         self._account.close(content, Closed(r.plan, machine.term, r.weights, parts))
         assert state.vector.tobytes() == content.vector.tobytes(), f"c of {r.position}"
-        for part, members, weights in zip(r.plan.parts(*self._cut), parts, r.weights, strict=True):
-            if part.statistics:
+        for part, members, weights in zip(r.plan.buckets(*self._cut), parts, r.weights, strict=True):
+            if part.is_buffer:
                 at = slice(part.start, part.stop)
                 taken = [self._account.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
                 known = parent.statistics[at]
@@ -204,10 +204,10 @@ class Book:
                 mean = (
                     np.average(values, axis=0, weights=weights.buffer_weights) if any(weights.buffer_weights) else known
                 )
-                np.testing.assert_allclose(state.statistics[at], mean, rtol=0, atol=1e-4)
+                np.testing.assert_allclose(state.buffers[at], mean, rtol=0, atol=1e-4)
         for incarnation in {incarnation for members in parts for incarnation in members}:
             mask = sum(1 << index for index, members in enumerate(parts) if incarnation in members)
-            held.table[incarnation] = Included(r.position.round, mask)
+            held.table[incarnation] = InclusionEntry(r.position.round, mask)
             held.came_in.add(self._account.find(incarnation, r.plan, machine.term)[-1])
         held.node, held.came_in = self._note(state, r.plan, held, content), set()
 
@@ -216,16 +216,16 @@ class Book:
     def check_equal(self, state: Replica, node: Node, whose: str) -> None:
         """(c) a replica is the state that it says it is, bit for bit."""
         assert state.vector.tobytes() == node.content.vector.tobytes(), f"{whose}: the vector at {state.position}"
-        assert state.statistics.tobytes() == node.statistics.tobytes(), f"{whose}: the statistics at {state.position}"
+        assert state.buffers.tobytes() == node.statistics.tobytes(), f"{whose}: the statistics at {state.position}"
         # Who was aside hears at once of what was taken in after the round, the others with the next one.
         told = {i: entry for i, entry in state.inclusion.entries().items() if is_newer(entry, state)}
         assert state.inclusion.entries() == node.table | told, f"{whose}: the inclusion table at {state.position}"
-        assert state.lineage == node.lineage, f"{whose}: the lineage at {state.position}"
+        assert state.term_history == node.lineage, f"{whose}: the lineage at {state.position}"
 
 
-def is_newer(entry: Included, state: Replica) -> bool:
+def is_newer(entry: InclusionEntry, state: Replica) -> bool:
     """Whether a contribution was made aside, and taken in after a state's last round."""
-    return entry.aside > 0 and entry.round == state.position.round
+    return entry.async_round > 0 and entry.round == state.position.round
 
 
 def _without_inside(content: Content) -> Content:

@@ -18,9 +18,9 @@ import torch
 from tiny_task import PlainSgd
 
 import loscar
-from loscar.optim.mixvr import MixVrOptimizer
+from loscar.optim.mixvr import MixVR
 from loscar.tasks import load_task
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.methods.mixvr import MixVr
 
 
@@ -33,15 +33,15 @@ def main(path: str) -> None:
         model = task.make_model(job["seed"])
         optimizer = PlainSgd(list(model.parameters()), task.lr)
         indices = partition(task.labels(), "iid", job["workers"], job["slot"], job["seed"])
-        batches = Batches(task.train, indices, task.batch_size, seed=job["seed"], slot=job["slot"])
+        batches = BatchIterator(task.train, indices, task.batch_size, seed=job["seed"], slot=job["slot"])
         own = {"local_steps": job["local"], "overlap_steps": job["overlap"]}
         losses = (partial(task.loss, model, batch) for batch in batches)
         with loscar.join(job["address"], model, name=job["name"], slot=job["slot"], **own) as session:
             is_mixvr = isinstance(session.method, MixVr)
-            mixvr = MixVrOptimizer(model, lr=task.lr, minibatch=partial(next, losses))
+            mixvr = MixVR(model, lr=task.lr, minibatch=partial(next, losses))
             while not session.finished:
                 if is_mixvr:
-                    mixvr.synchronise(session)
+                    mixvr.synchronize(session)
                     loss = mixvr.take_step(next(losses))
                 else:
                     loss = next(losses)()

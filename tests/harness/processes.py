@@ -20,7 +20,7 @@ from preloaded_cli import Command
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.status_json import from_json
-from loscar_proto.rpc.channel import STATUS
+from loscar_proto.rpc.channel import STATUS_METHOD
 
 DEADLINE_S = 45.0
 """How long anything may take; far more than it does, so that a loaded machine does not fail a test."""
@@ -201,5 +201,5 @@ class Processes:
 def status_of(address: str) -> RunStatus:
     """What `loscar status` asks for, over a blocking channel."""
     with grpc.insecure_channel(address) as channel:
-        call = channel.unary_unary(STATUS, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
+        call = channel.unary_unary(STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
         return from_json(call(pb.StatusRequest(), timeout=DEADLINE_S).json)

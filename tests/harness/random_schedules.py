@@ -14,18 +14,18 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from cluster import Cluster, SimWorker
 
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import RefusedError, SupersededError, WrongRoundError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import RejectedError, RoundMismatchError, SupersededError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.messages import Commit, Purpose, VectorChunk
-from loscar_core.protocol.round_plan import is_aside
+from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
-from loscar_core.worker.anchor import Trust
+from loscar_core.worker.anchor import AnchorStatus
 from loscar_core.worker.machine import WorkerEngine
 
 
@@ -99,7 +99,7 @@ class Chaos:
         SelectionKind.ALL,
         SelectionKind.TOPK,
     )
-    value_type: ValueType | None = ValueType.FLOAT32
+    wire_dtype: WireDtype | None = WireDtype.FLOAT32
     final: FinalRound = FinalRound.DENSE
     limits: dict[str, float] = field(default_factory=dict)
     sizes: Sizes = Sizes()
@@ -131,7 +131,7 @@ class _Schedule:
             rounds=None if chaos.asks else chaos.rounds,
             density=pick(chaos.density),
             selection=pick(chaos.selections),
-            value_type=chaos.value_type,
+            wire_dtype=chaos.wire_dtype,
             local_steps=pick(chaos.paces[0]),
             overlap_steps=pick(chaos.paces[1]),
             final_round=chaos.final,
@@ -159,17 +159,17 @@ class _Schedule:
         self.cluster.late_snapshots = chaos.late_snapshots
         # Who is late for the final round loses something. A worker may be at a stale server for longer than it waits.
         self.cluster.complete = limits.round_timeout_s >= 1e6 and not chaos.zombies
-        self.cluster.retried = (WrongRoundError, RefusedError)  # who has lost its way tries again, or elsewhere
+        self.cluster.retried = (RoundMismatchError, RejectedError)  # who has lost its way tries again, or elsewhere
         self.traitors = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.traitors)]
         if self.traitors:
             for worker in self.cluster.workers:
-                worker.engine.wanted_slot = None  # a slot that is taken is refused, whoever has it
+                worker.engine.requested_slot = None  # a slot that is taken is refused, whoever has it
         if chaos.slow:
             for worker in self.cluster.workers:
                 worker.speed = pick([1.0, 1.0, 0.2, 0.05])
                 worker.link = pick([1.0, 1.0, 0.3, 0.1])
         if chaos.unready:
-            self.cluster.workers[-1].engine.held_back = True
+            self.cluster.workers[-1].engine.ready_withheld = True
         self.asked: SimWorker | None = None
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
@@ -336,7 +336,7 @@ class _Schedule:
     def _replay(self, worker: SimWorker) -> None:
         """The worker sends something again that it has sent to this server before."""
         engine, stream = worker.engine, worker.stream
-        records = [r for r in engine.ledger.all() if r.messages[0].term == engine.term]
+        records = [r for r in engine.contribution_log.all_records() if r.messages[0].term == engine.term]
         if stream is None or not records or worker.followed is not stream.server:
             return
         record = self.random.choice(records)
@@ -352,21 +352,21 @@ class _Schedule:
             return
         if stream is None:
             return
-        held_back = (Purpose.INITIAL_MODEL, Purpose.ANCHOR)
-        kept = [m for m in stream.up if not isinstance(m, VectorChunk) or m.purpose not in held_back]
+        held_back = (SnapshotKind.INITIAL_MODEL, SnapshotKind.ANCHOR)
+        kept = [m for m in stream.up if not isinstance(m, SnapshotChunk) or m.kind not in held_back]
         stream.up.clear()
         stream.up.extend(kept)
         if self.random.random() < 0.02:
             victim = self.random.choice([w for w in cluster.workers if not w.turned])
             claimed = self.random.choice([victim.engine.incarnation, self.random.randbytes(16)])
             secret = self.random.choice([b"", traitor.engine.secret])
-            size = cluster.layout.dimension, cluster.layout.statistics_size
+            size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
             liar = WorkerEngine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
-            cluster.say(liar.hello())
+            cluster.say(liar.make_hello())
         # In the first round, after what it had contributed before it turned, and in the last one.
         member = cluster.machine.members.by_peer.get(stream.peer)
-        assert member is None or member.missed <= 3, f"rounds wait for {traitor.name} again and again"
+        assert member is None or member.rounds_missed <= 3, f"rounds wait for {traitor.name} again and again"
 
     def _garble(self, worker: SimWorker) -> None:
         stream, engine = worker.stream, worker.engine
@@ -374,8 +374,8 @@ class _Schedule:
         if (
             stream is None
             or not stream.wire
-            or engine.anchor.trust is not Trust.SOUND
-            or engine.transfer.state is not None
+            or engine.anchor.status is not AnchorStatus.IN_SYNC
+            or engine.snapshot_receiver.incoming is not None
         ):
             return
         commit = stream.wire[0]
@@ -390,14 +390,14 @@ class _Schedule:
             cluster.pass_time(self.random.choice([1.0, 20.0, 100.0]))
 
     def _beat(self, worker: SimWorker) -> None:
-        worker.send([worker.session.heartbeat(0, rtt_s=0.1 / worker.link)])
+        worker.send([worker.session.make_heartbeat(0, rtt_s=0.1 / worker.link)])
 
     def _ask(self) -> None:
         """A worker asks for the run's end, also while no server is there."""
         worker = self.random.choice(self.cluster.workers)
         if worker.engine.anchor.position.round > self.chaos.rounds // 3 and not worker.out:
             self.asked = worker
-            worker.send(worker.engine.stop_run("enough"))
+            worker.send(worker.engine.request_stop("enough"))
 
     def _round(self) -> int:
         state = self.cluster.machine.replica
@@ -420,15 +420,15 @@ class _Schedule:
         if self.chaos.standby:
             attempt = self.tried[worker] = self.tried.get(worker, -1) + 1
             server = self.addresses[attempt % len(self.addresses)]
-            worker.engine.other_servers, worker.engine.further_address = True, server is not self.addresses[0]
+            worker.engine.has_other_servers, worker.engine.is_fallback_address = True, server is not self.addresses[0]
             other = self.addresses[(attempt + 1) % len(self.addresses)]
-            worker.engine.looked = None if other is None else other.running or Position()
+            worker.engine.probed_position = None if other is None else other.running_position or Position()
             if server is not None:
                 cluster.connect(worker, server)
             return
         for zombie in cluster.zombies:
             if worker.followed is cluster.machine and self.random.random() < 0.3:
-                expected, cluster.expected = cluster.expected, (WrongRoundError,)
+                expected, cluster.expected = cluster.expected, (RoundMismatchError,)
                 cluster.connect(worker, zombie)
                 cluster.deliver_up(worker)
                 cluster.expected = expected
@@ -456,7 +456,7 @@ class _Schedule:
 
     def _known(self) -> list[SimWorker]:
         """Those that hold a state which others may have, too."""
-        return [w for w in self.cluster.workers if not w.out and w.engine.initialised and not aside(w)]
+        return [w for w in self.cluster.workers if not w.out and w.engine.initialized and not aside(w)]
 
     def _note_what_stays(self) -> None:
         """The furthest state, when a majority holds it and the others cannot be taken for one."""
@@ -478,7 +478,11 @@ class _Schedule:
             return False
         if cluster.machine.phase is Phase.FINISHED or cluster.book is None:
             return False
-        if self.crashes and self.chaos.restarts and any(w.engine.is_new for w in cluster.workers if not w.out):
+        if (
+            self.crashes
+            and self.chaos.restarts
+            and any(w.engine.has_never_contributed for w in cluster.workers if not w.out)
+        ):
             return False  # only the server has what the last processes knew
         known = self._known()
         rounds = [w.engine.anchor.position.round for w in known]
@@ -502,7 +506,7 @@ class _Schedule:
 
 def aside(worker: SimWorker) -> bool:
     """Whether it holds a state that no other has."""
-    return is_aside(worker.engine.anchor.history.last(1))
+    return ends_with_async_round(worker.engine.anchor.history.last(1))
 
 
 DEFAULTS = Chaos(
@@ -512,7 +516,7 @@ DEFAULTS = Chaos(
     rounds=30,
     density=(None,),
     selections=(SelectionKind.SWEEP,),
-    value_type=None,
+    wire_dtype=None,
     paces=((None,), (None,)),
     events=200_000,
 )

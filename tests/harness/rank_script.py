@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import loscar
 from loscar._runner.process import choose_device
 from loscar.metrics import WorkerMetrics
-from loscar.optim.mixvr import Loss, MixVrOptimizer
+from loscar.optim.mixvr import LossClosure, MixVR
 
 RANK = int(os.environ.get("RANK", 0))
 DEVICE = choose_device("auto")
@@ -45,7 +45,7 @@ def alike(value: Any) -> bool:
 def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -> None:
     """For so many steps, or until the run is over. At every step boundary the ranks compare their models."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=0.01)
-    schedule = loscar.schedule(optimizer, session)
+    schedule = loscar.lr_scheduler(optimizer, session)
     data = torch.Generator().manual_seed(10 * session.slot + RANK)
     until = None if steps is None else session.steps + steps
     while not session.finished and session.steps != until:
@@ -57,8 +57,8 @@ def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -
         optimizer.zero_grad()
         schedule.step()
         session.step(loss=loss)
-        values = session.live_values()
-        assert alike((session.finished, session.round, zlib.crc32(values[: session.layout.dimension].tobytes())))
+        values = session.copy_local_values()
+        assert alike((session.finished, session.round, zlib.crc32(values[: session.layout.num_parameters].tobytes())))
         assert session.round == merged or alike(zlib.crc32(values.tobytes())), "the statistics differ after a merge"
 
 
@@ -76,7 +76,7 @@ def wrap_first(server: str) -> None:
             session.step()
             with torch.no_grad():
                 model.module[0].weight.add_(0.01)  # type: ignore[operator, index]
-    print(zlib.crc32(session.live_values().tobytes()))
+    print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
 def join_first(server: str) -> None:
@@ -84,7 +84,7 @@ def join_first(server: str) -> None:
     with loscar.join(server, model) as session:
         session.all_reduce(torch.tensor([1.0, 3.0]))
         train(session, Ddp(model), 10)  # and wait for the others' end
-    print(zlib.crc32(session.live_values().tobytes()))
+    print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
 def mixvr(server: str) -> None:
@@ -92,22 +92,22 @@ def mixvr(server: str) -> None:
     model, metrics = Ddp(model_of(RANK)), WorkerMetrics()
     data = torch.Generator().manual_seed(RANK)
 
-    def minibatch() -> Loss:
+    def minibatch() -> LossClosure:
         x = torch.randn(16, 20, generator=data).to(DEVICE)
         return lambda: (model(x) - x[:, :1].sin()).square().mean()
 
-    with loscar.join(server, model, on_round=metrics.merged) as session:
-        metrics.joined(session)
-        optimizer = MixVrOptimizer(model, lr=0.05, minibatch=minibatch)
+    with loscar.join(server, model, on_round=metrics.record_round) as session:
+        metrics.set_session(session)
+        optimizer = MixVR(model, lr=0.05, minibatch=minibatch)
         while not session.finished:
-            optimizer.synchronise(session)
+            optimizer.synchronize(session)
             session.step(loss=optimizer.take_step(minibatch()))
-            assert alike(zlib.crc32(session.live_values()[: session.layout.dimension].tobytes()))
+            assert alike(zlib.crc32(session.copy_local_values()[: session.layout.num_parameters].tobytes()))
     found = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
     assert found["loscar_worker_round"] == session.round
     assert found["loscar_worker_term"] == 1
     assert found["loscar_worker_steps_total"] == session.steps > 0
-    print(zlib.crc32(session.live_values().tobytes()))
+    print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
 def apart(server: str) -> None:
@@ -145,28 +145,28 @@ def save_alone(session: loscar.Session, model: nn.Module) -> None:
 def errors(server: str) -> None:
     """What goes wrong is raised on both ranks; the last case leaves them apart."""
     with pytest.raises(loscar.ConfigError, match="not the group over which DistributedDataParallel"):
-        loscar.join(server, Ddp(model_of(0)), group=None)
-    with pytest.raises(loscar.WrongModelError, match=r"0\.weight"):
+        loscar.join(server, Ddp(model_of(0)), process_group=None)
+    with pytest.raises(loscar.ModelMismatchError, match=r"0\.weight"):
         loscar.join(server, nn.Sequential(nn.Linear(20 + RANK, 1)))
-    with pytest.raises(loscar.WrongRunError):
+    with pytest.raises(loscar.RunMismatchError):
         loscar.join(server, model_of(0), run_name="another")
 
     model = Ddp(model_of(0))
     session = loscar.join(server, model, name="again")
     train(session, model, 10)
-    own = session.live_values()
-    with session.consensus():
-        assert not np.array_equal(session.live_values(), own)
-        assert alike(zlib.crc32(session.live_values().tobytes()))
-    size = session.layout.dimension
-    assert np.array_equal(session.live_values()[:size], own[:size])
+    own = session.copy_local_values()
+    with session.global_model():
+        assert not np.array_equal(session.copy_local_values(), own)
+        assert alike(zlib.crc32(session.copy_local_values().tobytes()))
+    size = session.layout.num_parameters
+    assert np.array_equal(session.copy_local_values()[:size], own[:size])
     state = session.state_dict()
     assert bool(state) == (RANK == 0)
     session.close()
     with pytest.raises(loscar.SessionFailedError, match="was closed"):
         session.step()
     model = Ddp(model_of(1))
-    session = loscar.join(server, model, state=state)
+    session = loscar.join(server, model, state_dict=state)
     assert (session.name, session.steps) == ("again", 10)
     train(session, model, 10)
     session.close()

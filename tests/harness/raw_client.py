@@ -17,12 +17,12 @@ import grpc
 import numpy as np
 from processes import DEADLINE_S
 
-from loscar_core.protocol.layout import Layout, Segment
-from loscar_core.protocol.messages import Answer, Commit, Heartbeat, Leave, Reason, ServerMessage, WorkerMessage
-from loscar_core.worker.effects import Averaged, Emit, RoundOpen, WorkerEffect
+from loscar_core.protocol.layout import Layout, TensorSpec
+from loscar_core.protocol.messages import AggregateChunk, Commit, Heartbeat, Leave, Reason, ServerMessage, WorkerMessage
+from loscar_core.worker.effects import AggregateUpdate, RoundOpened, SendMessage, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
-from loscar_proto.rpc.channel import TRAIN
+from loscar_proto.rpc.channel import TRAIN_METHOD
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """What a client begins a connection of HTTP/2 with, settings included."""
@@ -31,7 +31,7 @@ NO_STATISTICS = np.empty(0, np.float32)
 
 
 def layout_of(dimension: int) -> Layout:
-    return Layout((Segment("w", (dimension,), "float32"),))
+    return Layout((TensorSpec("w", (dimension,), "float32"),))
 
 
 def engine_of(name: str, dimension: int, incarnation: bytes | None = None) -> WorkerEngine:
@@ -153,7 +153,7 @@ class RawStream:
     ) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         requests = iter(self._requests.get, None)
-        self.call = channel.stream_stream(TRAIN)(requests, timeout=deadline_s, metadata=metadata)
+        self.call = channel.stream_stream(TRAIN_METHOD)(requests, timeout=deadline_s, metadata=metadata)
         self.together: list[int] = []
         """How many messages came at a time."""
         self._waiting: deque[ServerMessage] = deque()
@@ -200,26 +200,26 @@ class HandWorker:
     def __init__(self, stream: RawStream, engine: WorkerEngine) -> None:
         self.stream = stream
         self.engine = engine
-        self.opened: RoundOpen | None = None
+        self.opened: RoundOpened | None = None
         self.received: list[ServerMessage] = []
-        stream.send(engine.hello())
+        stream.send(engine.make_hello())
 
     def pump(self) -> list[WorkerEffect]:
         """Take one message in and answer it; returns what else it asks for."""
         message = self.stream.read()
         self.received.append(message)
-        effects = self.engine.received(message)
+        effects = self.engine.on_message(message)
         for effect in effects:
             match effect:
-                case Emit(reply):
+                case SendMessage(reply):
                     self.stream.send(reply)
-                case RoundOpen():
+                case RoundOpened():
                     self.opened = effect
                 case _:
                     pass
         return effects
 
-    def wait_open(self) -> RoundOpen:
+    def wait_open(self) -> RoundOpened:
         """Until a round is open that nothing was contributed to."""
         while self.opened is None or self.opened.contributed:
             self.pump()
@@ -231,7 +231,7 @@ class HandWorker:
         self.opened = None
         plan, size = opened.plan, opened.indices.size
         values = self.engine.anchor.gather(plan, opened.indices, 0, size) + np.float32(value)
-        for message in self.engine.snapshot(opened, values, NO_STATISTICS, 1, 0) or []:
+        for message in self.engine.make_contribution(opened, values, NO_STATISTICS, 1, 0) or []:
             self.stream.send(message)
         return plan
 
@@ -241,9 +241,9 @@ class HandWorker:
         self.received.clear()
         while True:
             for effect in self.pump():
-                if isinstance(effect, Averaged) and effect.plan.round == plan.round:
+                if isinstance(effect, AggregateUpdate) and effect.plan.round == plan.round:
                     [commit] = [m for m in self.received if isinstance(m, Commit)]
-                    included = [m.included for m in self.received if isinstance(m, Answer) and m.offset == 0]
+                    included = [m.included for m in self.received if isinstance(m, AggregateChunk) and m.offset == 0]
                     return Outcome(effect.new_anchor - effect.anchor, commit.members, included)
 
     def keep_alive(self) -> None:

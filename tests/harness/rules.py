@@ -10,30 +10,30 @@ import pytest
 from random_schedules import DEFAULTS, Chaos
 from unstable_links import DEATHS, Links
 
-from loscar._sync.communicator import LoopHalf
-from loscar._sync.mailbox import ReadyUpdate
-from loscar_core.protocol.history import Included, Lineage
-from loscar_core.protocol.messages import Answer, Commit, Hello, ServerMessage
+from loscar._sync.communicator import Communicator
+from loscar._sync.mailbox import PreparedUpdate
+from loscar_core.protocol.history import InclusionEntry, TermHistory
+from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import as_indices
-from loscar_core.server.aggregation.autotune import Speed, Tuning
+from loscar_core.server.aggregation.autotune import AutoTuner, SpeedEstimator
 from loscar_core.server.membership import members as server_members
 from loscar_core.server.membership import quorum as server_attendance
-from loscar_core.server.membership.disconnected import MissingWorkers
+from loscar_core.server.membership.disconnected import DisconnectedWorkers
 from loscar_core.server.membership.members import Member, MemberTable
-from loscar_core.server.membership.quorum import Attendance
-from loscar_core.server.membership.terms import Terms
+from loscar_core.server.membership.quorum import Quorum
+from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases import recovery as server_search
-from loscar_core.server.phases.recovery import Search
-from loscar_core.server.phases.training import Run
-from loscar_core.server.recovery.election import Choice, Claim
-from loscar_core.server.rounds.straggler_aggregator import Aside
-from loscar_core.server.rounds.sync_aggregator import Rounds
+from loscar_core.server.phases.recovery import Recovery
+from loscar_core.server.phases.training import Training
+from loscar_core.server.recovery.election import RecoverySource, ReplicaReport
+from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile
-from loscar_core.worker.contribution_log import Ledger, Record
-from loscar_core.worker.effects import Averaged, Moved, RoundOpen, Update, WorkerEffect
+from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
+from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, RoundOpened, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
-from loscar_core.worker.sync_schedule import Action, Cycle
+from loscar_core.worker.sync_schedule import Action, SyncSchedule
 
 KILLS = Chaos(cut=0.004, kill=0.0012, kills=6)
 BARELY = Chaos(cut=0.004, kill=0.05, kills=6, barely=True)
@@ -45,72 +45,74 @@ CUTS = Chaos(cut=0.008, cuts=20)
 
 def commit_by_part(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: commit by round. A worker takes every part over as it is answered."""
-    received = WorkerEngine.received
+    received = WorkerEngine.on_message
 
     def eager(self: WorkerEngine, message: ServerMessage) -> list[WorkerEffect]:
         effects, current = received(self, message), self.open_round
-        if not isinstance(message, Answer) or current is None or self.transfer.state is not None:
+        if not isinstance(message, AggregateChunk) or current is None or self.snapshot_receiver.incoming is not None:
             return effects
-        part = current.parts[message.part]
-        if part.statistics or current.filled[part.index] < part.size:
+        part = current.buckets[message.bucket]
+        if part.is_buffer or current.filled[part.index] < part.size:
             return effects
-        at = as_indices(current.where)[part.start : part.stop]
+        at = as_indices(current.indexer)[part.start : part.stop]
         old = self.anchor.vector[at].copy()
         self.anchor.vector[at] += current.delta[part.start : part.stop]
         current.delta[part.start : part.stop] = 0
-        return [*effects, Moved(at, old, self.anchor.vector[at].copy(), None, long_absence=False)]
+        return [*effects, CatchUpUpdate(at, old, self.anchor.vector[at].copy(), None, long_absence=False)]
 
-    patch.setattr(WorkerEngine, "received", eager)
+    patch.setattr(WorkerEngine, "on_message", eager)
     return KILLS
 
 
 def no_inclusion(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: what a caught-up state includes decides. A contribution whose answer was not heard counts as not in."""
 
-    def resolve(self: Ledger, own: Included | None, round_: int, lineage: Lineage) -> list[tuple[Record, int, int]]:
+    def resolve(
+        self: ContributionLog, own: InclusionEntry | None, round_: int, lineage: TermHistory
+    ) -> list[tuple[ContributionRecord, int, int]]:
         todo = []
-        for record in self.all():
+        for record in self.all_records():
             if record.plan.round > round_:
-                todo.append((record, 0, self.undecide(record)))
+                todo.append((record, 0, self.revert_outcome(record)))
             else:
-                self.decide(record, record.subtracted, lineage.term_of(record.plan.round))
+                self.record_outcome(record, record.subtracted_mask, lineage.term_of(record.plan.round))
         return todo
 
-    patch.setattr(Ledger, "resolve", resolve)
+    patch.setattr(ContributionLog, "reconcile", resolve)
     return CUTS
 
 
 def no_undo(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: abandoned rounds are undone. What they held stays subtracted."""
-    undecide = Ledger.undecide
+    undecide = ContributionLog.revert_outcome
 
-    def keep(self: Ledger, record: Record) -> int:
-        was = record.subtracted
+    def keep(self: ContributionLog, record: ContributionRecord) -> int:
+        was = record.subtracted_mask
         undecide(self, record)
-        record.subtracted = was
+        record.subtracted_mask = was
         return 0
 
-    patch.setattr(Ledger, "undecide", keep)
+    patch.setattr(ContributionLog, "revert_outcome", keep)
     return BARELY
 
 
 def no_terms(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: every server process opens a new term."""
-    patch.setattr(Terms, "own", property(lambda self: 1, lambda self, value: None), raising=False)
+    patch.setattr(TermTracker, "current", property(lambda self: 1, lambda self, value: None), raising=False)
     return Chaos(cut=0.004, kill=0.0012, kills=6, zombies=True)
 
 
 def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a majority decides what is recovered. The first worker that holds anything does."""
 
-    def first(claims: list[Claim], *, waited: bool) -> Choice | None:
+    def first(claims: list[ReplicaReport], *, waited: bool) -> RecoverySource | None:
         holders = [c for c in claims if c.position.round > 0]
         if not holders:
             return None
         chosen = holders[0]
-        return Choice(chosen.peer, chosen.position, chosen.digest, chosen.checksum, 1, False)
+        return RecoverySource(chosen.peer, chosen.position, chosen.digest, chosen.checksum, 1, False)
 
-    patch.setattr(server_search, "choose", first)
+    patch.setattr(server_search, "choose_recovery_source", first)
     return KILLS
 
 
@@ -119,10 +121,10 @@ def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
     announce = WorkerEngine._announce
 
     def forget(self: WorkerEngine) -> list[WorkerEffect]:
-        record = None if self.open_round is None else self.ledger.in_flight(self.open_round.plan.round)
+        record = None if self.open_round is None else self.contribution_log.in_flight_record(self.open_round.plan.round)
         if record is not None:
-            self.ledger.decide(record, 0)
-            del self.ledger.records[record.plan.round]
+            self.contribution_log.record_outcome(record, 0)
+            del self.contribution_log.records[record.plan.round]
         return announce(self)
 
     patch.setattr(WorkerEngine, "_announce", forget)
@@ -131,34 +133,34 @@ def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
 
 def forgotten_at_once(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: what was sent is kept until a majority has gone on. It is dropped with the answer."""
-    patch.setattr(Ledger, "forget_before", lambda self, round_, *, young: self.records.clear() or [])
+    patch.setattr(ContributionLog, "prune_before", lambda self, round_, *, young: self.records.clear() or [])
     return KILLS
 
 
 def own_slot(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: the roster says whose a slot was when the round opened. A worker goes by the slot that it has now."""
 
-    received = WorkerEngine.received
+    received = WorkerEngine.on_message
 
     def present(self: WorkerEngine, message: ServerMessage) -> list[WorkerEffect]:
         if isinstance(message, Commit):
-            self.anchor.own_slots = (self.slot,)
+            self.anchor.local_slots = (self.slot,)
         return received(self, message)
 
-    patch.setattr(WorkerEngine, "received", present)
+    patch.setattr(WorkerEngine, "on_message", present)
     return Chaos(crash=0.004, crashes=8, rounds=20)
 
 
 def no_attendance(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: where workers know other addresses, half of the last round's members are needed. Whoever is left goes on."""
-    patch.setattr(Attendance, "suffices", lambda self, members: True)
-    patch.setattr(Attendance, "may_be_elsewhere", lambda self, position: False)
+    patch.setattr(Quorum, "has_quorum", lambda self, members: True)
+    patch.setattr(Quorum, "requires_majority", lambda self, position: False)
     return Chaos(workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recovery_timeout_s": 3.0})
 
 
 def no_look_elsewhere(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a restarted process speaks for the one before it only if it has found the run nowhere else."""
-    patch.setattr(server_attendance, "speaks_for", lambda process, member, limit: True)
+    patch.setattr(server_attendance, "can_vote_for", lambda process, member, limit: True)
     return RESTARTS
 
 
@@ -168,74 +170,74 @@ TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_ti
 def names_for_all(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a name and an incarnation belong to their worker. The newest process that says them has them."""
     patch.setattr(server_members, "require_owner", lambda secret, incarnation: None)
-    patch.setattr(MemberTable, "name_for", lambda self, hello, now: hello.name)
+    patch.setattr(MemberTable, "resolve_name", lambda self, hello, now: hello.name)
     return TRAITORS
 
 
 def waits_for_promises(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: rounds wait for members that contribute. They wait for all that say that they are ready."""
-    patch.setattr(Member, "contributes", property(lambda self: True, lambda self, value: None), raising=False)
+    patch.setattr(Member, "is_contributing", property(lambda self: True, lambda self, value: None), raising=False)
     return TRAITORS
 
 
 def patient_with_donors(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a worker that does not give the model that it is asked for is replaced."""
-    patch.setattr(Search, "_replace_slow_donor", lambda self: None)
+    patch.setattr(Recovery, "_replace_slow_donor", lambda self: None)
     return replace(TRAITORS, kill=0.01, kills=3)
 
 
 def final_answer_at_once(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: the final round's answer is taken over at once. It waits for the fixed Q steps, which are lost."""
-    following = Cycle.next
+    following = SyncSchedule.next_action
 
-    def late(self: Cycle, update: Update | None, opened: RoundOpen | None, now: float) -> Action:
-        own = isinstance(update, Averaged) and update.plan.round == self.in_flight
+    def late(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
+        own = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
         return Action.TRAIN if own and self._too_early() else following(self, update, opened, now)
 
-    patch.setattr(Cycle, "next", late)
+    patch.setattr(SyncSchedule, "next_action", late)
     return Chaos(paces=((1,), (4,)))
 
 
 def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: an update waits for the fixed Q steps only while it answers what is in flight. Each round's answer does,
     though the next step may wait for the service."""
-    following = Cycle.next
+    following = SyncSchedule.next_action
 
-    def stuck(self: Cycle, update: Update | None, opened: RoundOpen | None, now: float) -> Action:
-        if isinstance(update, Averaged) and self.in_flight is None and self._too_early():
+    def stuck(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
+        if isinstance(update, AggregateUpdate) and self.in_flight_round is None and self._too_early():
             return Action.WAIT if self._snapshot_due(now) else Action.TRAIN
         return following(self, update, opened, now)
 
-    patch.setattr(Cycle, "next", stuck)
+    patch.setattr(SyncSchedule, "next_action", stuck)
     return Chaos(cut=0.02, cuts=50, kill=0.002, kills=6, paces=((0,), (4,)))
 
 
 def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a worker that wants the run to end tells every server that goes on with it. It tells the present one."""
-    hello = WorkerEngine.hello
+    hello = WorkerEngine.make_hello
 
     def forget(self: WorkerEngine) -> Hello:
         self._stop = None
         return hello(self)
 
-    patch.setattr(WorkerEngine, "hello", forget)
+    patch.setattr(WorkerEngine, "make_hello", forget)
     return Chaos(cut=0.01, kill=0.002, asks=True)
 
 
 def the_start_has_a_limit(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: round 1 opens without a worker that is never ready. All others wait for it."""
-    patch.setattr(Run, "_latest_start", lambda self: float("inf"))
+    patch.setattr(Training, "_latest_start", lambda self: float("inf"))
     return Chaos(deadlines=True, unready=True)
 
 
 def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
     """Off: all members hear what was taken in from aside. Only the server's own inclusion table has it."""
-    tell = Rounds.commit_message
+    tell = SyncAggregator.make_commit_message
 
-    def forget(self: Rounds, plan: RoundPlan, elapsed_s: float) -> Commit:
-        return replace(tell(self, plan, elapsed_s), taken_in={})
+    def forget(self: SyncAggregator, plan: RoundPlan, elapsed_s: float) -> Commit:
+        return replace(tell(self, plan, elapsed_s), async_applied={})
 
-    patch.setattr(Rounds, "commit_message", forget, raising=False)
+    patch.setattr(SyncAggregator, "make_commit_message", forget, raising=False)
     return Links(DEATHS)
 
 
@@ -248,7 +250,7 @@ def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
 
 def the_end_waits(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: the final round waits for workers that were lost a moment ago. It is held with those that are here."""
-    patch.setattr(MissingWorkers, "expected", lambda self, now: {})
+    patch.setattr(DisconnectedWorkers, "return_deadlines", lambda self, now: {})
     return Chaos(cut=0.01, cuts=50, rounds=5)
 
 
@@ -287,39 +289,39 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
 
 def waiting_averages_are_joined(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: of two averages that wait for the same coordinates, the model takes both. It takes the later one."""
-    joined = LoopHalf._with_earlier
+    joined = Communicator._with_earlier
 
-    def last(self: LoopHalf, new: ReadyUpdate) -> ReadyUpdate:
+    def last(self: Communicator, new: PreparedUpdate) -> PreparedUpdate:
         values = [values.clone() for values in new.values]
         found = joined(self, new)
         return found if found is new else replace(new, values=values)
 
-    patch.setattr(LoopHalf, "_with_earlier", last)
+    patch.setattr(Communicator, "_with_earlier", last)
     return DEFAULTS
 
 
 def pauses_have_a_reason(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a pause is as long as measured rounds ask for. It grows with every look."""
-    adapt = Tuning.adapt
+    adapt = AutoTuner.autotune
 
-    def slower(self: Tuning, speeds: Collection[Speed], now: float) -> str | None:
+    def slower(self: AutoTuner, speeds: Collection[SpeedEstimator], now: float) -> str | None:
         told = adapt(self, speeds, now)
         self.pause_s = 1000 * max(self.pause_s, 1.0)
         return told
 
-    patch.setattr(Tuning, "adapt", slower)
+    patch.setattr(AutoTuner, "autotune", slower)
     return replace(DEFAULTS, events=40_000)
 
 
 def aside_with_the_others_table(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: who is put aside is told what the others have taken in. Its copy of the inclusion table lacks that."""
-    begin = Aside.__init__
+    begin = StragglerAggregator.__init__
 
-    def forget(self: Aside, *arguments: Any) -> None:
+    def forget(self: StragglerAggregator, *arguments: Any) -> None:
         begin(self, *arguments)
-        self.taken_in = {}
+        self.async_applied = {}
 
-    patch.setattr(Aside, "__init__", forget)
+    patch.setattr(StragglerAggregator, "__init__", forget)
     return DEFAULTS
 
 

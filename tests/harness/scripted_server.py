@@ -7,22 +7,22 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from loscar_core.compression.dtypes import ValueType, encode
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import (
     Contribution,
     Hello,
-    Purpose,
     Ready,
-    SendState,
     ServerMessage,
-    VectorChunk,
+    SnapshotChunk,
+    SnapshotKind,
+    SnapshotRequest,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
@@ -40,8 +40,8 @@ def incarnation(text: str) -> bytes:
 
 def layout(dimension: int = 8, statistics: int = 0, name: str = "w") -> Layout:
     return Layout(
-        (Segment(name, (dimension,), "float32"),),
-        (Segment("mean", (statistics,), "float32"),) if statistics else (),
+        (TensorSpec(name, (dimension,), "float32"),),
+        (TensorSpec("mean", (statistics,), "float32"),) if statistics else (),
     )
 
 
@@ -92,13 +92,13 @@ class Desk:
         return effects
 
     def send(self, peer: int, message: WorkerMessage) -> list[fx.ServerEffect]:
-        return self._carry(self.machine.received(peer, message, self.now))
+        return self._carry(self.machine.on_message(peer, message, self.now))
 
     def drop(self, peer: int) -> None:
-        self._carry(self.machine.disconnected(peer, self.now))
+        self._carry(self.machine.on_disconnect(peer, self.now))
 
     def drained(self, peer: int) -> None:
-        self._carry(self.machine.drained(peer, self.now))
+        self._carry(self.machine.on_drained(peer, self.now))
 
     def tick(self, now: float | None = None) -> None:
         self.now = self.now if now is None else now
@@ -118,13 +118,13 @@ class Desk:
             incarnation(name),
             None,
             self.layout,
-            checksum_of(self.vector, self.statistics),
+            state_checksum(self.vector, self.statistics),
         )
         return self.send(peer, replace(told, **changes))
 
     def give_model(self, peer: int) -> None:
         values = np.concatenate([self.vector, self.statistics])
-        self.send(peer, VectorChunk(Purpose.INITIAL_MODEL, 0, values.size, values.tobytes()))
+        self.send(peer, SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, values.size, values.tobytes()))
 
     def ready(self, *peers: int) -> None:
         state = self.machine.replica
@@ -137,7 +137,7 @@ class Desk:
         for peer in peers:
             self.hello(peer, **changes)
         self.tick(self.now + self.machine.limits.start_delay_s)
-        donor = next(p for p in peers if self.last(p, SendState) is not None)
+        donor = next(p for p in peers if self.last(p, SnapshotRequest) is not None)
         self.give_model(donor)
         self.ready(*peers)
         self.tick(self.now + self.machine.limits.start_delay_s)
@@ -146,18 +146,18 @@ class Desk:
 
     def contribution(self, value: float = 1.0, *, part: int = 0, **changes: Any) -> Contribution:
         """One whole part of the open round, all of it the same value."""
-        current = self.machine.round
+        current = self.machine.open_round
         assert current is not None
-        which = current.parts[part]
-        kind = ValueType.FLOAT32 if which.statistics else current.plan.value_type
+        which = current.buckets[part]
+        kind = WireDtype.FLOAT32 if which.is_buffer else current.plan.wire_dtype
         payload = encode(np.full(which.size, value, np.float32), kind)
         message = Contribution(self.machine.term, current.plan.round, part, 0, payload, current.checksum)
         return replace(message, **changes)
 
     def contribute(self, peer: int, value: float = 1.0) -> None:
-        current = self.machine.round
+        current = self.machine.open_round
         assert current is not None
-        for message in [self.contribution(value, part=p.index) for p in current.parts]:
+        for message in [self.contribution(value, part=p.index) for p in current.buckets]:
             self.send(peer, message)
 
     # --- what came of it ------------------------------------------------------------------------------------

@@ -17,9 +17,9 @@ MILLISECONDS = {"grpc.server_handshake_timeout_ms": 500, "grpc.max_connection_id
 class Impatient(config.StreamLimits):
     """What is not among the options would not be shortened: then a test waits in vain."""
 
-    fetches: int = FETCHES
-    hello_s: float = HELLO_S
-    stall_s: float = STALL_S
+    max_fetches: int = FETCHES
+    hello_timeout_s: float = HELLO_S
+    stall_timeout_s: float = STALL_S
 
 
 if __name__ == "__main__":

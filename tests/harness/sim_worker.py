@@ -14,14 +14,14 @@ import torch
 from oracle import Taken
 from torch import nn
 
-from loscar._sync.model_sync import Hooks, TrainingHalf
-from loscar._torch.flat_model import ModelView
+from loscar._sync.model_sync import ModelSync, SessionHooks
+from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.protocol.replica import Floats
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker import effects as we
-from loscar_core.worker.contribution_log import Record
+from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.worker import SimulatedSession
 
@@ -80,7 +80,7 @@ class SimWorker:
     def __init__(
         self,
         model: Vector,
-        view: ModelView,
+        view: FlatModel,
         engine: WorkerEngine,
         rng: np.random.Generator,
         clock: Callable[[], float],
@@ -94,10 +94,10 @@ class SimWorker:
         self.speed = self.link = 1.0
         self.crashed = self.turned = self.resumed = False
         self.error: LoscarError | None = None
-        self.progress = np.zeros(view.layout.dimension)
+        self.progress = np.zeros(view.layout.num_parameters)
         self.began = 0
         self.posted: deque[Callable[[], None]] = deque()
-        self.history: list[we.Update] = []
+        self.history: list[we.ModelUpdate] = []
         self._model = model
         self._view = view
         self._clock = clock
@@ -109,9 +109,9 @@ class SimWorker:
             engine,
             lambda message: self.send([message]),
             clock=clock,
-            later=lambda seconds, what: self._timers.append((clock() + seconds, what)),
-            post=self.posted.append,
-            hooks=Hooks(observer=self),
+            call_later=lambda seconds, what: self._timers.append((clock() + seconds, what)),
+            call_soon=self.posted.append,
+            hooks=SessionHooks(observer=self),
         )
 
     # --- its model ------------------------------------------------------------------------------------------
@@ -143,8 +143,8 @@ class SimWorker:
         return None if self.stream is None else self.stream.peer
 
     @property
-    def half(self) -> TrainingHalf:
-        return self.session.halves[0]
+    def half(self) -> ModelSync:
+        return self.session.model_syncs[0]
 
     @property
     def steps(self) -> int:
@@ -159,13 +159,13 @@ class SimWorker:
         return self.session.finished
 
     @property
-    def open(self) -> we.RoundOpen | None:
+    def open(self) -> we.RoundOpened | None:
         """The round that waits for its training thread."""
-        found = self.session.mailbox.open
-        return None if found is None else found.announced
+        found = self.session.mailbox.pending_round
+        return None if found is None else found.announcement
 
     @property
-    def updates(self) -> list[we.Update]:
+    def updates(self) -> list[we.ModelUpdate]:
         """What it has not merged yet."""
         return [ready.update for ready in self.session.mailbox.updates]
 
@@ -174,7 +174,7 @@ class SimWorker:
         """Nothing more is to be expected of it."""
         return self.finished or self.crashed or self.turned or self.error is not None
 
-    def settled(self, twin: ModelView) -> Floats | None:
+    def settled(self, twin: FlatModel) -> Floats | None:
         """The live vector as it will be once everything that waits is merged; None if that depends on more than the
         updates.
 
@@ -182,20 +182,20 @@ class SimWorker:
             twin: of a model like its own, whose values do not matter.
         """
         waiting = self.session.mailbox.updates
-        if any(isinstance(ready.update, we.Moved) and ready.update.long_absence for ready in waiting):
+        if any(isinstance(ready.update, we.CatchUpUpdate) and ready.update.long_absence for ready in waiting):
             return None
         if not waiting:
             return self.live.copy()
-        twin.load_vector(self.live)
+        twin.load_parameters(self.live)
         for ready in waiting:
-            twin.change(ready.selected, ready.applied)
-        return twin.vector()
+            twin.update_values(ready.selection, ready.apply_to)
+        return twin.read_parameters()
 
     # --- what happens ---------------------------------------------------------------------------------------
 
     def train(self) -> None:
         """One boundary: everything that is due between two steps, then perhaps a step."""
-        if self.session.try_join() and self.session.may_train():
+        if self.session.try_join() and self.session.advance_until_trainable():
             self.step()
 
     def step(self) -> None:
@@ -204,18 +204,18 @@ class SimWorker:
         self.live += step
         self.progress += step
         self.statistics += self.rng.normal(size=self.statistics.size).astype(np.float32)
-        self.session.note_step()
+        self.session.record_step()
 
     def gather(self) -> None:
         """Take a snapshot for the open round, whatever the pace says."""
         assert self.session.try_join()
-        opened = self.session.mailbox.open
+        opened = self.session.mailbox.pending_round
         assert opened is not None
         self.half._snapshot(opened)
 
     def merge(self) -> None:
         """Merge all that waits, whatever the pace says."""
-        self.half.merge_waiting()
+        self.half.merge_pending()
 
     def hand_over(self) -> None:
         """Its background thread does what it was told to."""
@@ -238,23 +238,23 @@ class SimWorker:
     def receive(self, message: ServerMessage) -> None:
         for effect in self.session.receive(message):
             match effect:
-                case we.Initialise():
+                case we.InitializeModel():
                     self.progress[:] = 0
                     self.began = self.engine.anchor.position.round
-                case we.RoundOpen():
+                case we.RoundOpened():
                     self.followed = None if self.stream is None else self.stream.server
 
     # --- as the session's observer --------------------------------------------------------------------------
 
-    def contributing(self, engine: WorkerEngine, record: Record) -> None:
+    def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
         self._take(Taken.of(engine, record))
 
-    def merging(self, update: we.Update) -> None:
+    def before_merge(self, update: we.ModelUpdate) -> None:
         self._before = self.live.copy()
 
-    def merged(self, update: we.Update) -> None:
+    def after_merge(self, update: we.ModelUpdate) -> None:
         self.history.append(update)
-        if isinstance(update, we.Moved) and update.long_absence:
+        if isinstance(update, we.CatchUpUpdate) and update.long_absence:
             # By the rejoin rule it may have given up some of its progress.
             at = slice(None) if update.indices is None else update.indices
             self.progress[at] += (self.live - self._before)[at] - (update.new_anchor - update.anchor)

@@ -83,8 +83,8 @@ class Road(Cluster):
                 self.train(worker)
                 self.hand_over(worker)
                 took_s = self.slow_s if worker is self.thin else QUICK_S
-                report = WorkerReport(steps=worker.steps, run_s=self.now, rtt_s=took_s)
-                worker.send([worker.engine.heartbeat(0, report)])
+                report = WorkerReport(steps=worker.steps, elapsed_s=self.now, rtt_s=took_s)
+                worker.send([worker.engine.make_heartbeat(0, report)])
         self.exchange(*workers)
 
     def exchange(self, *workers: SimWorker) -> None:
@@ -127,8 +127,8 @@ class Road(Cluster):
     @property
     def held(self) -> np.ndarray:
         """What the rounds have carried, and what they still have to carry, float64."""
-        assert self.machine.remainder is not None
-        return self.replica.vector.astype(float) + self.machine.remainder
+        assert self.machine.residual is not None
+        return self.replica.vector.astype(float) + self.machine.residual
 
     @property
     def replica(self) -> Replica:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from loscar_core.protocol.sizes import Sizes
 
 SMALL = Sizes(
-    part=3,
-    explicit_part=9,
-    unit=2,
-    partial_catch_up=10,
-    large=7,
+    max_bucket_size=3,
+    top_k_bucket_size=9,
+    alignment=2,
+    max_partial_catch_up=10,
+    large_model_size=7,
     message_bytes=1,
-    stream=7,
-    least_stream=2,
-    saved=4,
-    merged=3,
-    gathered=3,
+    snapshot_chunk_size=7,
+    min_snapshot_chunk_size=2,
+    checkpoint_block_size=4,
+    merge_block_size=3,
+    gather_block_size=3,
 )
 """Rounds of many parts, parts of several messages, catch-ups of many slices, and soon of the whole vector; several
 rounds that consolidate the model or end a run; merges and copies with steps between their slices."""

@@ -2,12 +2,12 @@
 
 from dataclasses import dataclass
 
-from loscar_core.methods import Arrival, Merge, Method
+from loscar_core.methods import Merge, MergeInput, Method
 
 
 @dataclass(frozen=True)
 class Still(Method):
     """Workers learn nothing from each other."""
 
-    def merge(self, arrival: Arrival) -> Merge | None:
+    def merge(self, merge_input: MergeInput) -> Merge | None:
         return None

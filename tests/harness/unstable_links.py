@@ -9,7 +9,7 @@ from typing import Any
 from audit_records import Records
 from slow_link import QUICK_S, Road
 
-from loscar_core.errors import RefusedError, WrongRoundError
+from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.machine import ServerMachine
@@ -22,7 +22,7 @@ class Weather(Road):
     def __init__(self, seed: int, **config: Any) -> None:
         self.draw = random.Random(f"weather {seed}")
         super().__init__(workers=self.draw.choice([2, 3, 4]), seed=seed, **config)
-        self.retried = (WrongRoundError, RefusedError)
+        self.retried = (RoundMismatchError, RejectedError)
         self.slow_s = self.draw.choice([1.0, 2.0, 4.0])
         self.quick = list(self.workers)
 

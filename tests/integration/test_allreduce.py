@@ -22,13 +22,13 @@ from loscar_core.errors import (
     ConfigError,
     InterruptedRunError,
     LoscarError,
-    MalformedError,
+    MalformedMessageError,
     NonFiniteError,
-    RefusedError,
+    RejectedError,
     SessionFailedError,
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.history import incarnation_of
+from loscar_core.protocol.history import make_incarnation
 from loscar_core.worker.machine import WorkerEngine
 
 pytestmark = pytest.mark.timeout(120)
@@ -124,7 +124,7 @@ def test_who_does_not_come_in_time_gets_the_others_average(
     assert [float(x) for x in together(crew, pool, on_time, label="early", timeout_s=4.0)] == [1.5, 1.5]
     assert float(crew.sessions["w2"].all_reduce(torch.tensor(100.0), "early")) == 1.5
     assert "all-reduce 'early': this worker called too late; using the mean of 2 others" in caplog.text
-    with pytest.raises(RefusedError, match=r"'many': only 1 of at least 3 workers called within 0\.5 s"):
+    with pytest.raises(RejectedError, match=r"'many': only 1 of at least 3 workers called within 0\.5 s"):
         crew.sessions["w0"].all_reduce(torch.tensor(1.0), "many", timeout_s=0.5, at_least=3)
     # What one of three wants does not bind the others.
     assert float(crew.sessions["w1"].all_reduce(torch.tensor(5.0), "many", timeout_s=0.5)) == 5.0
@@ -239,7 +239,9 @@ def test_another_size_is_refused_and_the_others_have_theirs(
     server = joined(processes, crew)
     calls = [pool.submit(crew.sessions[name].all_reduce, torch.ones(3)) for name in ("w0", "w1")]
     wait_until(offered(server, 2), "two vectors are there")
-    with pytest.raises(MalformedError, match="'#1': other workers sent 3 values of float32, this worker 4 values"):
+    with pytest.raises(
+        MalformedMessageError, match="'#1': other workers sent 3 values of float32, this worker 4 values"
+    ):
         crew.sessions["w2"].all_reduce(torch.ones(4))
     assert torch.equal(crew.sessions["w2"].all_reduce(torch.full((3,), 4.0), "#1"), torch.full((3,), 2.0))
     assert all(torch.equal(call.result(DEADLINE_S), torch.full((3,), 2.0)) for call in calls)
@@ -249,7 +251,7 @@ def test_a_server_without_room_says_so(processes: Processes, crew: Crew) -> None
     joined(processes, crew, "--max-average-bytes", "1000", names=("w0",))
     session = crew.sessions["w0"]
     assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
-    with pytest.raises(RefusedError, match="needs 1008 bytes, but its limit is 1000"):
+    with pytest.raises(RejectedError, match="needs 1008 bytes, but its limit is 1000"):
         session.all_reduce(torch.ones(126))
 
 
@@ -260,10 +262,10 @@ def test_a_session_that_ends_does_not_leave_its_caller_waiting(
     coming: Future[Tensor] = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(offered(server, 1), "its vector is there")
     old = crew.sessions["w0"].engine
-    vectors = old.anchor.vector, old.anchor.statistics
-    heir = WorkerEngine("w0", incarnation_of(old.secret, bytes(16)), old.layout, *vectors, secret=old.secret)
+    vectors = old.anchor.vector, old.anchor.buffers
+    heir = WorkerEngine("w0", make_incarnation(old.secret, bytes(16)), old.layout, *vectors, secret=old.secret)
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
-        stream.send(heir.hello())  # as a process that goes on from its saved state
+        stream.send(heir.make_hello())  # as a process that goes on from its saved state
         with pytest.raises(LoscarError):
             coming.result(DEADLINE_S)
 
@@ -296,7 +298,7 @@ def test_a_label_is_not_used_twice(processes: Processes, crew: Crew, pool: Threa
     joined(processes, crew)
     on_time = {name: torch.tensor(v) for name, v in (("w0", 1.0), ("w1", 2.0))}
     together(crew, pool, on_time, label="epoch", timeout_s=4.0)
-    with pytest.raises(RefusedError, match="'epoch': this worker has used the label already"):
+    with pytest.raises(RejectedError, match="'epoch': this worker has used the label already"):
         crew.sessions["w0"].all_reduce(torch.tensor(5.0), "epoch")
 
 
@@ -305,14 +307,17 @@ def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, 
     engine = crew.sessions["w0"].engine
     first = AllReduceChunk(1, "x", 4, "float32", 30.0, values=bytes(8))
     cases = (
-        ([replace(first, label="")], "MalformedError: an all-reduce label must have"),
-        ([replace(first, size=0)], "MalformedError: all-reduce 'x': expected float32 or float64 values, got 0"),
-        ([replace(first, dtype="int8")], "MalformedError: all-reduce 'x': expected float32 or float64 values"),
-        ([replace(first, timeout_s=float("nan"))], "MalformedError: timeout_s of nan s"),
-        ([replace(first, values=bytes(7))], "MalformedError: all-reduce 'x': 7 bytes at offset 0 do not fit"),
-        ([replace(first, values=bytes(20))], "MalformedError: all-reduce 'x': 20 bytes at offset 0 do not fit"),
-        ([first, replace(first, offset=4)], "MalformedError: all-reduce 'x': expected the chunk at byte 8"),
-        ([first, replace(first, offset=8, size=9)], "MalformedError: all-reduce 'x': expected the chunk at byte 8"),
+        ([replace(first, label="")], "MalformedMessageError: an all-reduce label must have"),
+        ([replace(first, size=0)], "MalformedMessageError: all-reduce 'x': expected float32 or float64 values, got 0"),
+        ([replace(first, dtype="int8")], "MalformedMessageError: all-reduce 'x': expected float32 or float64 values"),
+        ([replace(first, timeout_s=float("nan"))], "MalformedMessageError: timeout_s of nan s"),
+        ([replace(first, values=bytes(7))], "MalformedMessageError: all-reduce 'x': 7 bytes at offset 0 do not fit"),
+        ([replace(first, values=bytes(20))], "MalformedMessageError: all-reduce 'x': 20 bytes at offset 0 do not fit"),
+        ([first, replace(first, offset=4)], "MalformedMessageError: all-reduce 'x': expected the chunk at byte 8"),
+        (
+            [first, replace(first, offset=8, size=9)],
+            "MalformedMessageError: all-reduce 'x': expected the chunk at byte 8",
+        ),
         ([replace(first, values=np.float32("nan").tobytes())], "NonFiniteError: all-reduce 'x': the tensor contains"),
     )
     with grpc.insecure_channel(server.address) as channel:
@@ -320,10 +325,10 @@ def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, 
             stream.send(first)
             assert "must be a hello" in stream.status()[1]
         for number, (chunks, reason) in enumerate(cases):
-            vectors = engine.anchor.vector, engine.anchor.statistics
+            vectors = engine.anchor.vector, engine.anchor.buffers
             other = WorkerEngine(f"bad{number}", bytes([number + 1]) * 16, engine.layout, *vectors)
             with RawStream(channel) as stream:
-                for message in (other.hello(), *chunks):
+                for message in (other.make_hello(), *chunks):
                     stream.send(message)
                 assert stream.status()[1].startswith(reason)
     wait_until(lambda: not status_of(server.address).averages, "the calls are dropped")

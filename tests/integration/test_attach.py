@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar._attach import startup
-from loscar._attach.loaders import SharedLoaders
+from loscar._attach.loaders import DataLoaderSplitter
 from loscar_core.errors import ConfigError
 
 pytestmark = pytest.mark.timeout(150)
@@ -108,15 +108,15 @@ def test_forked_processes_leave_the_model_alone(processes: Processes, script: Pa
     """At their end each would make a copy of it."""
     forking = """
 import multiprocessing
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 
-release = ModelView.release
+release = FlatModel.release
 
 def told(view):
     print("released", flush=True)
     release(view)
 
-ModelView.release = told
+FlatModel.release = told
 child = multiprocessing.get_context("fork").Process(target=int)
 child.start()
 child.join()
@@ -416,10 +416,10 @@ def test_a_shared_loader_outlives_its_run() -> None:
     """Without a session it reads all data once, as before. The next run shares them again, as in a notebook."""
     loader = DataLoader(TensorDataset(torch.arange(10)), batch_size=4, shuffle=True)
     for _ in range(2):
-        shared = SharedLoaders(lambda: None)
-        with shared.watched():
+        shared = DataLoaderSplitter(lambda: None)
+        with shared.patch_data_loaders():
             assert sorted(torch.cat([numbers for (numbers,) in loader]).tolist()) == list(range(10))
-        shared.require()
+        shared.require_shuffled_loader()
 
 
 def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:

@@ -50,7 +50,7 @@ def one_pass(session: loscar.Session, loader: Any, most: int | None = None) -> l
 
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_loop_over_the_loader_is_an_epoch(session: loscar.Session, workers: int) -> None:
-    batches = session.batches(50, batch_size=8, seed=3)
+    batches = session.batch_sampler(50, batch_size=8, seed=3)
     loader = loader_of(50, batches, workers, persistent_workers=workers > 0)
     assert len(loader) == 7
     first, second = one_pass(session, loader), one_pass(session, loader)
@@ -61,7 +61,7 @@ def test_a_loop_over_the_loader_is_an_epoch(session: loscar.Session, workers: in
 
 @pytest.mark.slow
 def test_what_was_read_ahead_and_not_trained_comes_again(session: loscar.Session) -> None:
-    loader = loader_of(50, session.batches(50, 4), 1)
+    loader = loader_of(50, session.batch_sampler(50, 4), 1)
     trained = one_pass(session, loader, most=5)
     assert len(trained) == 20
     trained += one_pass(session, loader)
@@ -69,16 +69,16 @@ def test_what_was_read_ahead_and_not_trained_comes_again(session: loscar.Session
 
 
 def test_units_are_trained_once_the_next_one_is_asked_for(session: loscar.Session) -> None:
-    for unit in session.units(5):
+    for unit in session.assigned_items(5):
         left = unit
         break
-    units = [*session.units(5)]
+    units = [*session.assigned_items(5)]
     assert sorted(units) == list(range(5))
     assert units[0] == left
 
 
 def test_several_data_sets_by_name(session: loscar.Session) -> None:
-    one, other = session.batches(40, 4), session.batches(30, 3, name="other")
+    one, other = session.batch_sampler(40, 4), session.batch_sampler(30, 3, name="other")
     trained: Counter[str] = Counter()
     for a, b in zip(one, other, strict=True):
         trained.update(f"one {i}" for i in a)
@@ -86,8 +86,8 @@ def test_several_data_sets_by_name(session: loscar.Session) -> None:
         session.step()
     assert len(trained) == trained.total() == 70
     with pytest.raises(ConfigError, match="another data set by the name 'data'"):
-        session.batches(30, 4)
-    first, second = iter(one), iter(session.batches(40, 4))
+        session.batch_sampler(30, 4)
+    first, second = iter(one), iter(session.batch_sampler(40, 4))
     next(first)
     next(second)
     with pytest.raises(ConfigError, match="two loaders read the data set 'data' at a time"):
@@ -106,19 +106,19 @@ def test_several_data_sets_by_name(session: loscar.Session) -> None:
 )
 def test_numbers_that_make_no_sense(session: loscar.Session, wrong: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
-        session.batches(**{"length": 9, "batch_size": 2} | wrong)
+        session.batch_sampler(**{"length": 9, "batch_size": 2} | wrong)
 
 
 def test_another_workers_data_set_is_another_one(server: Server, session: loscar.Session) -> None:
-    next(iter(session.batches(40, 4)))
+    next(iter(session.batch_sampler(40, 4)))
     with loscar.join(server.address, nn.Linear(2, 1), name="two") as two:
         with pytest.raises(ConfigError, match="'data' has the length 41 at this worker, and 40 in the run"):
-            one_pass(two, loader_of(41, two.batches(41, 4)))
+            one_pass(two, loader_of(41, two.batch_sampler(41, 4)))
         two.close()
 
 
 def test_the_runs_end_ends_the_loop(session: loscar.Session) -> None:
-    batches = session.batches(10**12, 4)
+    batches = session.batch_sampler(10**12, 4)
     for _ in batches:
         session.step()
         if session.steps == 20:
@@ -126,4 +126,4 @@ def test_the_runs_end_ends_the_loop(session: loscar.Session) -> None:
     assert session.finished
     session.close()
     with pytest.raises(SessionFailedError):
-        session.batches(9, 2)
+        session.batch_sampler(9, 2)

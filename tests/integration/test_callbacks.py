@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar.session import Session
 from loscar_core.errors import ConfigError
-from loscar_proto.formats.checkpoint import decode_worker
+from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.formats.model_file import save_model
 
 pytestmark = [
@@ -111,7 +111,9 @@ def departures(server: Server, name: str, times: int = 1) -> list[tuple[str, str
 
 def included_in(state: dict[str, Any]) -> int:
     """How many contributions a saved session had in the consensus; it has handed over more before it left."""
-    return decode_worker({name: tensor.numpy() for name, tensor in state["shards"][0].items()}).ledger.included
+    return decode_worker_state(
+        {name: tensor.numpy() for name, tensor in state["shards"][0].items()}
+    ).contribution_log.included
 
 
 RUN = ["--density", "0.5", "--local-steps", "2"]
@@ -206,7 +208,9 @@ def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, light
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_local_model=True, every_n_epochs=1000)
     callback = LoscarCallback(server.address, name="lightning", split_data=True)
-    scheduler = loscar.schedule(module.configure_optimizers(), callback, shape="linear", warm_up=0, lowest=0)
+    scheduler = loscar.lr_scheduler(
+        module.configure_optimizers(), callback, shape="linear", warmup_ratio=0, min_lr_ratio=0
+    )
     schedule = {"scheduler": scheduler, "interval": "step"}
     module.configure_optimizers = lambda: {"optimizer": scheduler.optimizer, "lr_scheduler": schedule}
     trainer = lightning_trainer(lightning, tmp_path, callback, saver, max_steps=40, enable_checkpointing=True)
@@ -294,8 +298,8 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
     class Watch(lightning.Callback):  # type: ignore[name-defined, misc]
         def on_train_start(self, *_: object) -> None:
             assert callback.session is not None
-            note = callback.session.note_loss
-            callback.session.note_loss = lambda loss: (noted.append(float(loss)), note(loss))  # type: ignore
+            note = callback.session.report_loss
+            callback.session.report_loss = lambda loss: (noted.append(float(loss)), note(loss))  # type: ignore
 
         def on_before_backward(self, trainer: object, module: object, loss: Tensor) -> None:
             seen.append(loss.item() * ACCUMULATE)
@@ -398,7 +402,9 @@ def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingf
     with beside(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
         trainer = huggingface_trainer(huggingface, tmp_path, model, callback)
         trainer.optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-        trainer.lr_scheduler = loscar.schedule(trainer.optimizer, callback, shape="linear", warm_up=0, lowest=0)
+        trainer.lr_scheduler = loscar.lr_scheduler(
+            trainer.optimizer, callback, shape="linear", warmup_ratio=0, min_lr_ratio=0
+        )
         trainer.train()
         # 5 or 6 of the 6 rounds were over at the last optimizer step.
         assert trainer.lr_scheduler.get_last_lr()[0] in (0, pytest.approx(0.01 / 6))
@@ -410,7 +416,7 @@ def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingf
     assert session.contributions["included"] == 7
     assert np.array_equal(model.vector(), other.vector())
     noted = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    reported = session._training.report(session.engine).loss  # the mean of those since the last heartbeat
+    reported = session._training.make_report(session.engine).loss  # the mean of those since the last heartbeat
     assert reported is not None
     assert min(noted) - 1e-6 <= reported <= max(noted) + 1e-6
     assert departures(server, "huggingface")[0][0] == "finished"
@@ -601,12 +607,12 @@ def test_a_saved_model_is_what_from_pretrained_takes(huggingface: Any, tmp_path:
     """With tied weights, and as the same file from the server's digits and from the worker's rounded ones."""
     config = huggingface.GPT2Config(n_layer=1, n_head=2, n_embd=8, vocab_size=11, n_positions=8, dtype=dtype)
     model = huggingface.GPT2LMHeadModel(config).to(dtype)
-    view = ModelView(model)
-    consensus = np.random.default_rng(1).normal(size=view.layout.dimension).astype(np.float32)
-    view.load_vector(consensus)
+    view = FlatModel(model)
+    consensus = np.random.default_rng(1).normal(size=view.layout.num_parameters).astype(np.float32)
+    view.load_parameters(consensus)
     model.config.save_pretrained(tmp_path)
-    save_model(tmp_path / "worker", view.layout, view.vector(), view.statistics())
-    save_model(tmp_path / "model.safetensors", view.layout, consensus, view.statistics())
+    save_model(tmp_path / "worker", view.layout, view.read_parameters(), view.read_buffers())
+    save_model(tmp_path / "model.safetensors", view.layout, consensus, view.read_buffers())
     assert (tmp_path / "worker").read_bytes() == (tmp_path / "model.safetensors").read_bytes()
     loaded = huggingface.GPT2LMHeadModel.from_pretrained(tmp_path, dtype=dtype)
     for name, values in model.state_dict().items():

@@ -94,7 +94,7 @@ def test_loop_that_ends_before_the_run_gets_models_within_its_bounds(mode: str, 
             for _ in range(400):
                 fit.step()
                 session.step()
-            with session.consensus():
+            with session.global_model():
                 assert fit.variance.min() >= MINIMUM
             session.state_dict()
             fit.step()

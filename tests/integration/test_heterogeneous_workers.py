@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrizations import spectral_norm
 
 import loscar
-from loscar_core.errors import WrongModelError
+from loscar_core.errors import ModelMismatchError
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -156,14 +156,14 @@ def test_a_saved_worker_comes_back_with_what_training_changed(processes: Process
         session.close()
     again = Worker(1)
     again.model.load_state_dict(model)
-    with loscar.join(server.address, again.model, state=state) as session:
+    with loscar.join(server.address, again.model, state_dict=state) as session:
         assert session.steps == 20
         assert again.model.book.started
         again.step(session)
         session.close()
     other = Worker(2)
-    with pytest.raises(WrongModelError, match=r"frozen base float32\[16x16\] has other values"):
-        loscar.join(server.address, other.model, state=state)
+    with pytest.raises(ModelMismatchError, match=r"frozen base float32\[16x16\] has other values"):
+        loscar.join(server.address, other.model, state_dict=state)
 
 
 def test_another_base_model_is_refused_by_name(processes: Processes) -> None:
@@ -171,7 +171,9 @@ def test_another_base_model_is_refused_by_name(processes: Processes) -> None:
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(loscar.join, server.address, Unlike(0), name="first")
         wait_until(lambda: status_of(server.address).members, "the first worker is there")
-        with pytest.raises(WrongModelError, match=r"frozen base float32\[16x16\] has other values: length") as raised:
+        with pytest.raises(
+            ModelMismatchError, match=r"frozen base float32\[16x16\] has other values: length"
+        ) as raised:
             loscar.join(server.address, Unlike(1, base=2.0))
         assert "pretrained weights" in raised.value.hint
         second = loscar.join(server.address, Unlike(1), name="second")

@@ -16,9 +16,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import loscar
-from loscar._sync.model_sync import Pace, cycle_of
+from loscar._sync.model_sync import SyncOverrides, make_sync_schedule
 from loscar._torch.metadata import encode_metadata, model_metadata, tokenizer_metadata
-from loscar_core.errors import ConfigError, WrongModelError, WrongRunError
+from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 from loscar_proto.system import memory
 
 pytestmark = pytest.mark.timeout(100)
@@ -29,7 +29,7 @@ def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None
     by_name = loscar.join(server.address, nn.Linear(2, 1), name="a", run_name="first")
     by_name.close()
     loscar.join(server.address, nn.Linear(2, 1), name="b", run_name=by_name.run_id).close()
-    with pytest.raises(WrongRunError, match="holds run first"):
+    with pytest.raises(RunMismatchError, match="holds run first"):
         loscar.join(server.address, nn.Linear(2, 1), run_name="second")
 
 
@@ -54,7 +54,7 @@ def test_invalid_argument_is_named_before_connecting(wrong: dict[str, Any]) -> N
 
 
 def test_sync_interval_of_zero_overrides_the_servers() -> None:
-    assert cycle_of(Pace(sync_interval_s=0, overlap_steps=2), None, 5.0, None, 0.0).interval_s == 0
+    assert make_sync_schedule(SyncOverrides(sync_interval_s=0, overlap_steps=2), None, 5.0, None, 0.0).interval_s == 0
 
 
 def test_second_join_keeps_sessions_that_are_in_use(processes: Processes) -> None:
@@ -101,10 +101,10 @@ def test_different_setting_is_rejected_with_its_name_and_both_values(processes: 
         return loscar.join(server.address, model, name=name, metadata=metadata)
 
     sessions = [join("first", configured(4)), join("other rate", configured(4, 0.5), labels=["cat", "dog"])]
-    with pytest.raises(WrongModelError, match=r"config\.n_head is 8 in this worker, but 4 in the run") as raised:
+    with pytest.raises(ModelMismatchError, match=r"config\.n_head is 8 in this worker, but 4 in the run") as raised:
         join("other heads", configured(8))
     assert "metadata" in raised.value.hint
-    with pytest.raises(WrongModelError, match=re.escape('["dog", "cat"] in this worker, but ["cat", "dog"]')):
+    with pytest.raises(ModelMismatchError, match=re.escape('["dog", "cat"] in this worker, but ["cat", "dog"]')):
         join("other labels", configured(4), labels=("dog", "cat"))
     sessions.append(join("excluded", configured(8), **{"config.n_head": None}))
     for session in sessions:
@@ -123,7 +123,7 @@ def test_attach_compares_the_label_order_of_the_data_set(processes: Processes) -
         for _ in DataLoader(Subset(images, [0, 1])):
             torch.optim.SGD(model.parameters()).step()
 
-    rejected = pytest.raises(WrongModelError, match=r"labels\[0\] is dog in this worker, but cat")
+    rejected = pytest.raises(ModelMismatchError, match=r"labels\[0\] is dog in this worker, but cat")
     with rejected, loscar.attach(server.address):
         train()
     first.close()

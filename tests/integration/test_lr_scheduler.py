@@ -16,8 +16,8 @@ from processes import Processes
 from torch import nn
 
 import loscar
-from loscar._sync.training_stats import TrainingLog
-from loscar._torch.flat_model import ModelView
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
@@ -39,7 +39,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     spread: list[float] = []
 
     def merged(index: int, *_: object) -> None:
-        sessions = [w.session for w in simulation._workers if w.alive and w.session.begun and not w.session.finished]
+        sessions = [w.session for w in simulation._workers if w.alive and w.session.started and not w.session.finished]
         for session in sessions:
             assert session.progress is not None
             seen[session].append(session.progress)
@@ -61,8 +61,8 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
 
 def an_engine(**end: Any) -> WorkerEngine:
     """As of round 3, 30 s after the run's beginning."""
-    view = ModelView(nn.Linear(2, 2))
-    engine = WorkerEngine("w", b"0" * 16, view.layout, view.vector(), view.statistics())
+    view = FlatModel(nn.Linear(2, 2))
+    engine = WorkerEngine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
     engine.config, engine.elapsed_s = RunConfig(**end), 30.0
     engine.plan = SimpleNamespace()  # type: ignore[assignment]
     return engine
@@ -70,9 +70,9 @@ def an_engine(**end: Any) -> WorkerEngine:
 
 def test_progress_stands_still_without_a_server_and_never_goes_back() -> None:
     now, engine = 1000.0, an_engine(duration_s=100.0)
-    log = TrainingLog(lambda: now)
+    log = TrainingStats(lambda: now)
     assert log.progress == 0
-    log.begin(engine)
+    log.start_training(engine)
     assert log.progress == pytest.approx(0.3)
     now += 20
     assert log.progress == pytest.approx(0.5), "also during a long round"
@@ -83,17 +83,17 @@ def test_progress_stands_still_without_a_server_and_never_goes_back() -> None:
     assert log.progress == pytest.approx(0.5), "the new server's clock is behind"
     now += 10
     assert log.progress == pytest.approx(0.55)
-    log.end()
+    log.end_training()
     assert log.progress == 1
 
 
 def test_a_run_without_an_end_has_no_progress_and_no_schedule() -> None:
-    log = TrainingLog(lambda: 0.0)
-    log.begin(an_engine())
+    log = TrainingStats(lambda: 0.0)
+    log.start_training(an_engine())
     assert log.progress is None
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=1.0)
     with pytest.raises(ConfigError, match="no end") as caught:
-        loscar.schedule(optimizer, log)
+        loscar.lr_scheduler(optimizer, log)
     assert "--duration" in (caught.value.hint or "")
 
 
@@ -101,7 +101,7 @@ def rates(*progress: float, **options: Any) -> list[float]:
     """Learning rates at these shares of a run; the highest is 2."""
     session = SimpleNamespace(progress=0.0)
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=2.0)
-    scheduler = loscar.schedule(optimizer, session, **options)
+    scheduler = loscar.lr_scheduler(optimizer, session, **options)
     found = []
     for session.progress in progress:
         optimizer.step()
@@ -111,11 +111,11 @@ def rates(*progress: float, **options: Any) -> list[float]:
 
 
 def test_shapes() -> None:
-    assert rates(0, 0.05, 0.1, 0.55, 1, warm_up=0.1) == pytest.approx([0.2, 1.1, 2, 1.1, 0.2])
-    assert rates(0, 0.25, 1, warm_up=0, lowest=0) == pytest.approx([2, 1 + np.cos(np.pi / 4), 0])
-    assert rates(0.2, 0.4, 1, shape="linear", warm_up=0.2, lowest=0) == pytest.approx([2, 1.5, 0])
-    assert rates(0.5, 0.75, 1, shape=lambda share: 3 * share, warm_up=0.5) == pytest.approx([0, 3, 6])
-    for wrong in ({"shape": "round"}, {"warm_up": 1}, {"lowest": -1}):
+    assert rates(0, 0.05, 0.1, 0.55, 1, warmup_ratio=0.1) == pytest.approx([0.2, 1.1, 2, 1.1, 0.2])
+    assert rates(0, 0.25, 1, warmup_ratio=0, min_lr_ratio=0) == pytest.approx([2, 1 + np.cos(np.pi / 4), 0])
+    assert rates(0.2, 0.4, 1, shape="linear", warmup_ratio=0.2, min_lr_ratio=0) == pytest.approx([2, 1.5, 0])
+    assert rates(0.5, 0.75, 1, shape=lambda share: 3 * share, warmup_ratio=0.5) == pytest.approx([0, 3, 6])
+    for wrong in ({"shape": "round"}, {"warmup_ratio": 1}, {"min_lr_ratio": -1}):
         with pytest.raises(ConfigError):
             rates(0, **wrong)
 
@@ -129,7 +129,7 @@ def test_a_late_worker_begins_at_the_others_learning_rate(processes: Processes) 
         model = nn.Linear(6, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with loscar.join(server.address, model, name=name) as session:
-            scheduler = loscar.schedule(optimizer, session, lowest=0)
+            scheduler = loscar.lr_scheduler(optimizer, session, min_lr_ratio=0)
             rates[name].append(optimizer.param_groups[0]["lr"])
             while not session.finished:
                 x = torch.randn(8, 6)

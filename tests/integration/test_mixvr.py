@@ -14,16 +14,16 @@ from paths import HARNESS
 from processes import Processes, status_of, wait_until
 from torch import nn
 
-from loscar._torch.flat_model import ModelView
-from loscar.optim.mixvr import MixVrOptimizer
+from loscar._torch.flat_model import FlatModel
+from loscar.optim.mixvr import MixVR
 from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
-from loscar_core.methods import parse_method, settle
+from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.effects import Corrected, Moved
+from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
@@ -60,22 +60,22 @@ def test_bad_options_are_refused(text: str, says: str) -> None:
 
 def run_config(text: str, **values: object) -> RunConfig:
     method = parse_method(text)
-    return RunConfig(**settle(method, values | {"method": method.text()}, ()))
+    return RunConfig(**apply_method_config(method, values | {"method": method.to_spec()}, ()))
 
 
 def test_its_local_steps_are_the_budget_s() -> None:
     config = run_config("mixvr:budget=8,share=0.25")
     assert (config.local_steps, config.overlap_steps, config.selection) == (6, 0, SelectionKind.ALL)
     with pytest.raises(ConfigError, match="--local-steps 5 is not mixvr, which has 6"):
-        settle(parse_method("mixvr:budget=8,share=0.25"), {"local_steps": 5}, ["local_steps"])
+        apply_method_config(parse_method("mixvr:budget=8,share=0.25"), {"local_steps": 5}, ["local_steps"])
 
 
 def test_weights() -> None:
     theory = MixVr()
-    assert theory.weights(1) == (1.0, 2 / 3, 1.0)
-    assert theory.weights(8) == (8.0, 0.2, 0.125)
+    assert theory.step_coefficients(1) == (1.0, 2 / 3, 1.0)
+    assert theory.step_coefficients(8) == (8.0, 0.2, 0.125)
     fixed = MixVr(schedule=MixVrSchedule.FIXED, gamma=0.9, beta=0.2)
-    assert (fixed.weights(1), fixed.weights(8)) == ((1.0, 0.9, 1.0), (1.0, 0.9, 0.2))
+    assert (fixed.step_coefficients(1), fixed.step_coefficients(8)) == ((1.0, 0.9, 1.0), (1.0, 0.9, 0.2))
 
 
 def test_alone_and_without_noise_it_finds_the_minimum() -> None:
@@ -89,7 +89,7 @@ def test_alone_and_without_noise_it_finds_the_minimum() -> None:
         return 0.5 * (scales * model.weight[0] ** 2).sum()
 
     steps = 400
-    optimizer = MixVrOptimizer(model, lr=1 / (8 * steps), minibatch=lambda: loss)
+    optimizer = MixVR(model, lr=1 / (8 * steps), minibatch=lambda: loss)
     optimizer.state[model.weight]["d"].copy_(scales)  # the gradient at the start
     losses = [float(optimizer.step(loss)) for _ in range(steps)]
     assert optimizer.param_groups[0]["t"] == steps + 1
@@ -101,20 +101,20 @@ def test_alone_and_without_noise_it_finds_the_minimum() -> None:
 def half_at(round: int, text: str = "mixvr") -> Any:
     """What an optimizer sees of a session that has begun in that round."""
     joined = {"joined_at_start": round == 0, "position": Position(1, round)}
-    return SimpleNamespace(method=parse_method(text), round=0, pool=lambda _: None, **joined)
+    return SimpleNamespace(method=parse_method(text), round=0, average_over_ranks=lambda _: None, **joined)
 
 
-def optimizer_of(model: nn.Module, loss: Any) -> MixVrOptimizer:
-    return MixVrOptimizer(model, lr=0.1, minibatch=lambda: loss)
+def optimizer_of(model: nn.Module, loss: Any) -> MixVR:
+    return MixVR(model, lr=0.1, minibatch=lambda: loss)
 
 
 def test_the_run_s_options_count() -> None:
     model = nn.Linear(2, 1)
     optimizer = optimizer_of(model, lambda: (model.weight.sum() + model.bias) ** 2)
-    optimizer.offer(half_at(0, "mixvr:budget=4,share=0.5,schedule=fixed"))
+    optimizer.prepare_sync(half_at(0, "mixvr:budget=4,share=0.5,schedule=fixed"))
     assert optimizer._method == parse_method("mixvr:budget=4,share=0.5,schedule=fixed")
     with pytest.raises(ConfigError, match="the run's method is dppf, not mixvr"):
-        optimizer_of(model, lambda: model.weight.sum()).offer(half_at(0, "dppf"))
+        optimizer_of(model, lambda: model.weight.sum()).prepare_sync(half_at(0, "dppf"))
 
 
 @pytest.mark.parametrize("round_", [0, 1, 2, 40])
@@ -123,7 +123,7 @@ def test_a_newcomer_is_as_old_as_the_others(round_: int) -> None:
     at once."""
     model = nn.Linear(2, 1)
     optimizer = optimizer_of(model, lambda: model.weight.sum())
-    vector = optimizer.offer(half_at(round_, "mixvr:budget=8,share=0.25"))
+    vector = optimizer.prepare_sync(half_at(round_, "mixvr:budget=8,share=0.25"))
     assert optimizer.param_groups[0]["t"] == 1 + round_ * 7
     assert (vector is None) == (round_ > 0)
 
@@ -137,8 +137,8 @@ def test_a_synchronisation_moves_averages_and_corrects() -> None:
 
     optimizer, half = optimizer_of(model, loss), half_at(0, "mixvr:budget=4,share=0.5,schedule=fixed")
     own = optimizer.state[model.weight]
-    assert optimizer.offer(half) is not None
-    assert optimizer.offer(half) is None
+    assert optimizer.prepare_sync(half) is not None
+    assert optimizer.prepare_sync(half) is None
     for _ in range(2):
         optimizer.take_step(loss)
     assert optimizer.param_groups[0]["t"] == 4  # with the move of the synchronisation
@@ -147,10 +147,10 @@ def test_a_synchronisation_moves_averages_and_corrects() -> None:
     average = torch.tensor([[2.0, -1.0, 0.5]])
     with torch.no_grad():
         model.weight.copy_(average)
-    vector = optimizer.offer(half)
+    vector = optimizer.prepare_sync(half)
     assert vector is not None
     torch.testing.assert_close(vector, torch.cat([own["w"][0], average[0]]))
-    optimizer.take(torch.arange(6.0))
+    optimizer.load_average(torch.arange(6.0))
     assert (own["w"].tolist(), own["d"].tolist()) == ([[0, 1, 2]], [[3, 4, 5]])
 
 
@@ -162,7 +162,7 @@ def test_the_estimator_follows_a_model_that_was_moved() -> None:
         return (model.weight**4).sum()
 
     optimizer = optimizer_of(model, loss)
-    optimizer.offer(half_at(6, "mixvr:schedule=fixed"))
+    optimizer.prepare_sync(half_at(6, "mixvr:schedule=fixed"))
     for _ in range(3):
         with torch.no_grad():
             model.weight.copy_(torch.randn(1, 3))
@@ -183,33 +183,33 @@ def test_parameters_that_are_not_float32_are_refused() -> None:
 def test_what_is_given_back_does_not_move_who_stays(text: str) -> None:
     """Such a worker was never moved by the term that was given up."""
     model = nn.Linear(3, 1, bias=False)
-    view = ModelView(model)
-    engine = WorkerEngine("w", b"w" * 16, view.layout, view.vector(), view.statistics())
+    view = FlatModel(model)
+    engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     session = SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
     engine.config = RunConfig(method=text)
-    [half] = session.halves
-    before, anchor, gift = view.vector(), np.zeros(3, np.float32), np.ones(3, np.float32)
+    [half] = session.model_syncs
+    before, anchor, gift = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (
-        Corrected(None, gift),
-        Corrected(np.array([0, 2]), -gift[:2]),
-        Moved(None, anchor, gift, None, long_absence=False),
+        CorrectionUpdate(None, gift),
+        CorrectionUpdate(np.array([0, 2]), -gift[:2]),
+        CatchUpUpdate(None, anchor, gift, None, long_absence=False),
     ):
-        session.loop.deliver([update])
-        half.merge_waiting()
-        np.testing.assert_array_equal(view.vector(), before)
+        session.communicator.deliver([update])
+        half.merge_pending()
+        np.testing.assert_array_equal(view.read_parameters(), before)
 
 
 def test_its_state_survives() -> None:
     model = nn.Linear(3, 1)
     optimizer = optimizer_of(model, lambda: model.weight.sum())
-    optimizer.offer(half_at(0))
+    optimizer.prepare_sync(half_at(0))
     for _ in range(3):
         optimizer.take_step(lambda: (model.weight**2).sum())
     again = optimizer_of(model, lambda: model.weight.sum())
     again.load_state_dict(optimizer.state_dict())
     assert again.param_groups[0]["t"] == 4
     assert str(again.state_dict()) == str(optimizer.state_dict())
-    assert again.offer(half_at(5, "mixvr:budget=8,share=0.25")) is None
+    assert again.prepare_sync(half_at(5, "mixvr:budget=8,share=0.25")) is None
     assert again.param_groups[0]["t"] == 36
     torch.testing.assert_close(again.state[model.weight]["d"], optimizer.state[model.weight]["d"])
 
@@ -217,7 +217,7 @@ def test_its_state_survives() -> None:
 def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
     """The newcomers' estimators belong to the model that they were given."""
     task = load_task("digits", batch_size=16)
-    config = run_config("mixvr:budget=8,schedule=fixed", rounds=30, evaluate_every=10, seed=3)
+    config = run_config("mixvr:budget=8,schedule=fixed", rounds=30, eval_every=10, seed=3)
     found = []
     for churn in (0.0, 0.34):
         plan = SimulationPlan(

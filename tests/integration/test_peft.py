@@ -12,7 +12,7 @@ from processes import Processes, Server
 from torch import nn
 
 import loscar
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
@@ -64,14 +64,14 @@ def fetch(processes: Processes, server: Server, source: Path, out: Path) -> str:
 def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path, frozen: bool) -> None:
     import peft
 
-    from loscar.integrations.peft import freeze_a
+    from loscar.integrations.peft import freeze_lora_a
 
     server = processes.server("--min-workers", "2", "--rounds", "6", "--local-steps", "2", "--linger", "1h")
     models = [adapted(1), adapted(2)]
     before = base().state_dict()
     if frozen:
         for model in models:
-            freeze_a(model)
+            freeze_lora_a(model)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(train, [server, server], models, ["first", "second"]))
     ours, others = (peft.get_peft_model_state_dict(model) for model in models)
@@ -98,7 +98,7 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
 def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> None:
     import peft
 
-    from loscar.integrations.peft import freeze_a
+    from loscar.integrations.peft import freeze_lora_a
     from loscar_cli.export.huggingface import save_pretrained
 
     adapter: Any
@@ -113,13 +113,13 @@ def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> N
         adapter = peft.LoraConfig(task_type="SEQ_CLS", r=2, target_modules=["c_attn"], fan_in_fan_out=True, **more)
     model = peft.get_peft_model(base(), adapter)
     if "frozen" in kind:
-        freeze_a(model)
+        freeze_lora_a(model)
     model.save_pretrained(tmp_path / "worker")
     with torch.no_grad():
         for parameter in model.parameters():
             parameter += parameter.requires_grad
-    view = ModelView(model)
-    save_pretrained(tmp_path / "worker", tmp_path / "fetched", view.layout, view.vector(), view.statistics())
+    view = FlatModel(model)
+    save_pretrained(tmp_path / "worker", tmp_path / "fetched", view.layout, view.read_parameters(), view.read_buffers())
     loaded = peft.PeftModel.from_pretrained(base(), tmp_path / "fetched")
     ours, others = map(peft.get_peft_model_state_dict, (model, loaded))
     assert ours.keys() == others.keys()
@@ -147,7 +147,7 @@ def test_a_partly_frozen_model_is_fetched_whole(processes: Processes, tmp_path: 
 
 
 def test_new_adapters_get_the_same_a_and_trained_ones_keep_theirs() -> None:
-    from loscar.integrations.peft import freeze_a
+    from loscar.integrations.peft import freeze_lora_a
 
     one, two, trained = adapted(1), adapted(2), adapted(3)
     own = {name: value.clone() for name, value in trained.state_dict().items()}
@@ -155,15 +155,15 @@ def test_new_adapters_get_the_same_a_and_trained_ones_keep_theirs() -> None:
         if "lora_B" in name:
             nn.init.ones_(parameter)
     for model in (one, two, trained):
-        freeze_a(model)
-        assert not any("lora_A" in segment.name for segment in ModelView(model).layout.parameters)
+        freeze_lora_a(model)
+        assert not any("lora_A" in segment.name for segment in FlatModel(model).layout.parameters)
     for name, value in one.state_dict().items():
         if "lora_A" in name:
             assert torch.equal(value, two.state_dict()[name])
             assert 0.5 < value.std() * 3**0.5 * 8**0.5 < 1.5, "uniform within 1/√8"
             assert torch.equal(trained.state_dict()[name], own[name])
     with pytest.raises(ConfigError, match="no LoRA adapter"):
-        freeze_a(base())
+        freeze_lora_a(base())
 
 
 def test_adapters_within_a_sentence_transformer(tmp_path: Path) -> None:
@@ -183,8 +183,8 @@ def test_adapters_within_a_sentence_transformer(tmp_path: Path) -> None:
     source.mkdir()
     (source / "modules.json").write_text('[{"name": "0", "path": ""}]')
     save_file({name: torch.zeros_like(value) for name, value in ours.items()}, source / "adapter_model.safetensors")
-    view = ModelView(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
-    save_pretrained(source, out, view.layout, view.vector(), view.statistics())
+    view = FlatModel(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
+    save_pretrained(source, out, view.layout, view.read_parameters(), view.read_buffers())
     written = load_file(out / "adapter_model.safetensors")
     assert all(torch.equal(written[name], value) for name, value in ours.items())
 
@@ -196,7 +196,7 @@ def test_a_sentence_transformer_of_another_size_is_refused(tmp_path: Path) -> No
     from loscar_cli.export.huggingface import save_pretrained
 
     body = base()
-    view = ModelView(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
+    view = FlatModel(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
     ours = {name: value.detach().clone() for name, value in body.named_parameters()}
     source = tmp_path / "source"
     source.mkdir()
@@ -204,7 +204,7 @@ def test_a_sentence_transformer_of_another_size_is_refused(tmp_path: Path) -> No
     more = {name.replace("h.0", "h.1"): torch.zeros_like(value) for name, value in ours.items()}
     assert more.keys() != ours.keys()
     save_file(ours | more, source / "model.safetensors")
-    fetched = view.layout, view.vector(), view.statistics()
+    fetched = view.layout, view.read_parameters(), view.read_buffers()
     with pytest.raises(ConfigError, match=r"the run's model has no 0\..*h\.1"):
         save_pretrained(source, tmp_path / "out", *fetched)
     save_file({name: torch.zeros_like(value) for name, value in ours.items()}, source / "model.safetensors")
@@ -229,7 +229,7 @@ def test_settings_that_change_the_meaning_of_adapters_are_compared(processes: Pr
         (model(labels="acb"), r"config.id2label\[1\] is c in this worker, but b in the run"),
         (model(activation_function="relu"), "config.activation_function is relu in this worker, but gelu_new"),
     ):
-        with pytest.raises(loscar.WrongModelError, match=message):
+        with pytest.raises(loscar.ModelMismatchError, match=message):
             loscar.join(server.address, other, name="other")
     harmless = model(dropout=0.1, use_cache=False, resid_pdrop=0.3, _name_or_path="/another/disk")
     loscar.join(server.address, harmless, name="harmless").close()

@@ -14,7 +14,7 @@ from processes import Process, Processes, descendants, status_of, wait_until
 from rank_script import model_of
 
 import loscar
-from loscar._group_session import GroupSession
+from loscar._group_session import MultiRankSession
 from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(200)
@@ -39,7 +39,7 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
             session.step()
     for process in started:
         assert process.wait(WAIT_S) == 0, process.err
-        assert int(process.out) == zlib.crc32(session.live_values().tobytes())
+        assert int(process.out) == zlib.crc32(session.copy_local_values().tobytes())
 
 
 @pytest.mark.slow
@@ -59,15 +59,23 @@ def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes
 
 def test_all_ranks_know_every_figure_of_a_session() -> None:
     figures = {name for kind in Session.__mro__ for name, value in vars(kind).items() if isinstance(value, property)}
-    own = {name for name, value in vars(GroupSession).items() if isinstance(value, property)}
+    own = {name for name, value in vars(MultiRankSession).items() if isinstance(value, property)}
     assert figures - own == {"engine", "layout", "should_stop"} | {name for name in figures if name.startswith("_")}
 
 
 def test_a_group_has_every_method_of_a_session() -> None:
     methods = {name for kind in Session.__mro__ for name, value in vars(kind).items() if callable(value)}
-    inherited = {name for name in methods - vars(GroupSession).keys() if not name.startswith("_")}
-    need_no_session = {"step", "count_steps_of", "batches", "units", "live_values"}
-    of_the_first_rank = {"begin", "advance", "note_step", "note_wait", "resume", "keep_last", "last_values"}
+    inherited = {name for name in methods - vars(MultiRankSession).keys() if not name.startswith("_")}
+    need_no_session = {"step", "register_optimizer", "batch_sampler", "assigned_items", "copy_local_values"}
+    of_the_first_rank = {
+        "start_training",
+        "advance",
+        "record_step",
+        "record_wait",
+        "resume",
+        "keep_last_local_values",
+        "last_local_values",
+    }
     assert inherited == need_no_session | of_the_first_rank
 
 

@@ -17,7 +17,7 @@ from safetensors.torch import load_file, load_model, save_model
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ModelChangedError
 from loscar_core.protocol.layout import Shard
 
@@ -52,22 +52,22 @@ def alone(tmp_path: Path) -> Iterator[None]:
 
 
 def join_wrapped(model: nn.Module) -> nn.Module:
-    ModelView(DistributedDataParallel(model))
+    FlatModel(DistributedDataParallel(model))
     return model
 
 
 def join_compiled(model: nn.Module) -> nn.Module:
-    ModelView(torch.compile(model, backend="eager"))
+    FlatModel(torch.compile(model, backend="eager"))
     return model
 
 
 def join(model: nn.Module) -> nn.Module:
-    ModelView(model)
+    FlatModel(model)
     return model
 
 
 def join_and_copy(model: nn.Module) -> nn.Module:
-    ModelView(model)
+    FlatModel(model)
     return copy.deepcopy(model)
 
 
@@ -122,7 +122,7 @@ def test_every_library_saves_the_whole_model(
 
 def test_one_weight_takes_only_its_own_bytes(net: Net) -> None:
     net.wide = nn.Linear(1000, 1000)
-    ModelView(net)
+    FlatModel(net)
     file = io.BytesIO()
     torch.save(net.head.bias, file)
     assert file.tell() < 10_000
@@ -140,24 +140,24 @@ def test_tied_weights_stay_tied(net: Net) -> None:
 @pytest.mark.parametrize("shards", [1, 3])
 def test_after_the_run_each_weight_can_be_freed_by_itself(net: Net, shards: int) -> None:
     """Otherwise a model that is quantised afterwards would keep its old weights in memory."""
-    view = ModelView(net)
-    parts = [view.part(Shard(index, shards)) for index in range(shards)]
-    values = view.vector()
+    view = FlatModel(net)
+    parts = [view.shard_view(Shard(index, shards)) for index in range(shards)]
+    values = view.read_parameters()
     addresses = {parameter.data_ptr() for parameter in net.parameters()}
     common = [weakref.ref(storage) for storage in view.storages]
-    view.release()
+    view.unflatten()
     assert addresses.isdisjoint(parameter.data_ptr() for parameter in net.parameters())
     assert not any(storage() is not None for storage in common)
-    assert np.array_equal(np.concatenate([part.vector() for part in parts]), values)
+    assert np.array_equal(np.concatenate([part.read_parameters() for part in parts]), values)
     assert net.head.weight is net.body.weight
     sizes = [parameter.untyped_storage().nbytes() for parameter in net.parameters()]
     assert sizes == [parameter.nbytes for parameter in net.parameters()]
 
 
 def test_a_model_that_was_moved_stays_where_it_is(net: Net) -> None:
-    view = ModelView(net)
+    view = FlatModel(net)
     net.double()
-    view.release()
+    view.unflatten()
     assert net.scale.dtype is torch.float64
     with pytest.raises(ModelChangedError):
-        view.reclaim()
+        view.reattach_parameters()

@@ -27,11 +27,11 @@ from torch import Tensor, nn
 
 import loscar
 from loscar._sync import background
-from loscar._sync.communicator import LoopHalf
+from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
-from loscar._sync.event_loop import shared_loop
-from loscar._sync.model_sync import Pace
-from loscar._torch.flat_model import ModelView
+from loscar._sync.event_loop import get_shared_loop
+from loscar._sync.model_sync import SyncOverrides
+from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import (
@@ -39,11 +39,11 @@ from loscar_core.errors import (
     ConnectError,
     ModelChangedError,
     NonFiniteError,
-    RefusedError,
+    RejectedError,
+    RunMismatchError,
     SessionFailedError,
-    WrongRunError,
 )
-from loscar_core.worker.effects import RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
 
 pytestmark = pytest.mark.timeout(100)
@@ -89,8 +89,8 @@ def test_a_busy_loop_does_not_end_a_training_that_saves_its_state(
     """With a large model on a slow machine it may be busy for long."""
     server, trainer = processes.server(*QUICK), Trainer()
     with join(server, trainer) as session:
-        monkeypatch.setattr(background, "CLOSE_S", 0.05)
-        for ask in (session.state_dict, lambda: session.consensus().__enter__()):
+        monkeypatch.setattr(background, "CLOSE_TIMEOUT_S", 0.05)
+        for ask in (session.state_dict, lambda: session.global_model().__enter__()):
             session._backgrounds[0]._loop.call_soon_threadsafe(time.sleep, 0.3)
             ask()
         monkeypatch.undo()
@@ -123,16 +123,16 @@ def test_what_holds_a_session_can_be_saved_and_copied(processes: Processes, copi
 
 def test_a_worker_that_is_told_of_further_addresses_says_so() -> None:
     """Otherwise a server that lost its state would go on with a few workers, while the others train elsewhere (R9)."""
-    view, (first, second) = ModelView(nn.Linear(2, 2)), (free_address(), free_address())
-    engine = WorkerEngine("w", bytes(16), view.layout, view.vector(), view.statistics())
-    session = Session(view, [(engine, ConnectionOptions((first,), connect_timeout_s=0.2))], Pace())
+    view, (first, second) = FlatModel(nn.Linear(2, 2)), (free_address(), free_address())
+    engine = WorkerEngine("w", bytes(16), view.layout, view.read_parameters(), view.read_buffers())
+    session = Session(view, [(engine, ConnectionOptions((first,), connect_timeout_s=0.2))], SyncOverrides())
     for servers, several in ((f"{first},{second}", True), (second, False)):
-        session.moved_to(servers)
+        session.set_address(servers)
         with pytest.raises(ConnectError):
             asyncio.run_coroutine_threadsafe(
-                session._backgrounds[0].connection.run(lambda _: None), shared_loop()
+                session._backgrounds[0].connection.run(lambda _: None), get_shared_loop()
             ).result(DEADLINE_S)
-        assert engine.hello().other_servers is several
+        assert engine.make_hello().other_servers is several
 
 
 def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> Session:
@@ -195,7 +195,7 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
             trainer.step(session)
             assert is_final()
         trainer.train()
-        with session.consensus():
+        with session.global_model():
             assert is_final()
         trainer.train()
         assert not is_final()
@@ -308,9 +308,9 @@ def test_the_runs_model_for_a_while(processes: Processes) -> None:
         merged, steps = state(), session.steps
         trainer.step(session)
         own = state()
-        with session.consensus():
+        with session.global_model():
             learned = state()
-            for call in (session.step, session.state_dict, session.finish, session.consensus().__enter__):
+            for call in (session.step, session.state_dict, session.finish, session.global_model().__enter__):
                 with pytest.raises(SessionFailedError, match="not within consensus"):
                     call()
         counted = "norm.num_batches_tracked"  # which is not averaged
@@ -390,7 +390,7 @@ def test_a_step_after_the_end_of_the_session(processes: Processes) -> None:
 def test_a_taken_slot_and_a_full_server_are_said_as_they_are(processes: Processes) -> None:
     server = processes.server(*QUICK)
     trainer = Trainer()
-    with join(server, trainer, "first", slot=0), pytest.raises(RefusedError, match="slot 0 belongs to 'first'"):
+    with join(server, trainer, "first", slot=0), pytest.raises(RejectedError, match="slot 0 belongs to 'first'"):
         join(server, Trainer(), "second", slot=0, connect_timeout_s=0.6)
 
 
@@ -401,9 +401,9 @@ def test_a_run_that_is_over_is_not_joined(processes: Processes) -> None:
     with join(server, trainer) as session:
         state = session.state_dict()
         trainer.run(session)
-    with pytest.raises(WrongRunError, match=f"run {server.run_id} is over, after 4 rounds"):
+    with pytest.raises(RunMismatchError, match=f"run {server.run_id} is over, after 4 rounds"):
         join(server, late, "late")
-    with join(server, late, state=state) as session:
+    with join(server, late, state_dict=state) as session:
         assert session.finished
     assert np.array_equal(late.vector(), trainer.vector())
 
@@ -537,7 +537,7 @@ def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkey
     def broken(_: object) -> None:
         raise ZeroDivisionError("the cause")
 
-    monkeypatch.setattr(session.engine, "received", broken)
+    monkeypatch.setattr(session.engine, "on_message", broken)
     with pytest.raises(SessionFailedError, match="ZeroDivisionError") as caught:
         trainer.run(session)
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
@@ -552,14 +552,14 @@ def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkey
 
 def test_the_end_comes_with_the_last_update(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever the scheduling of the threads, nobody trains on after the last round, or for ever."""
-    deliver = LoopHalf.deliver
+    deliver = Communicator.deliver
 
-    def slow(self: LoopHalf, effects: Sequence[WorkerEffect]) -> None:
+    def slow(self: Communicator, effects: Sequence[WorkerEffect]) -> None:
         if any(isinstance(effect, RunEnded) for effect in effects):
             time.sleep(0.1)
         deliver(self, effects)
 
-    monkeypatch.setattr(LoopHalf, "deliver", slow)
+    monkeypatch.setattr(Communicator, "deliver", slow)
     pace = ["--local-steps", "2", "--overlap-steps", "1"]
     server = processes.server("--density", "0.5", *pace, "--min-workers", "1", "--rounds", "4", "--final-round", "none")
     trainer = Trainer()
@@ -570,24 +570,24 @@ def test_the_end_comes_with_the_last_update(processes: Processes, monkeypatch: p
 
 def test_a_newcomer_starts_at_its_anchor(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds that are closed while a newcomer still loads its first model count once, not twice."""
-    load = ModelView.load_vector
+    load = FlatModel.load_parameters
 
-    def slow(self: ModelView, values: np.ndarray) -> None:
+    def slow(self: FlatModel, values: np.ndarray) -> None:
         if self.layout.parameters[0].name == "0.weight" and threading.current_thread().name == "late":
             time.sleep(0.4)
         load(self, values)
 
     sent: list[float] = []
-    snapshot = WorkerEngine.snapshot
+    snapshot = WorkerEngine.make_contribution
 
-    def weighed(self: WorkerEngine, opened: RoundOpen, *args: Any) -> Any:
+    def weighed(self: WorkerEngine, opened: RoundOpened, *args: Any) -> Any:
         effects = snapshot(self, opened, *args)
         if self.name == "late" and effects:
-            sent.append(float(np.abs(self.ledger.records[opened.plan.round].sent).max()))
+            sent.append(float(np.abs(self.contribution_log.records[opened.plan.round].sent).max()))
         return effects
 
-    monkeypatch.setattr(ModelView, "load_vector", slow)
-    monkeypatch.setattr(WorkerEngine, "snapshot", weighed)
+    monkeypatch.setattr(FlatModel, "load_parameters", slow)
+    monkeypatch.setattr(WorkerEngine, "make_contribution", weighed)
     server = processes.server("--density", "1", "--local-steps", "2", "--min-workers", "1", "--final-round", "none")
     first, late = Trainer(0), Trainer(1)
     done = threading.Event()

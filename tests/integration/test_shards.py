@@ -19,8 +19,8 @@ from torch import nn
 import loscar
 from loscar.round_record import RoundRecord
 from loscar.session import Session
-from loscar_core.errors import ConfigError, ConnectError, WrongRunError
-from loscar_core.protocol.layout import joined
+from loscar_core.errors import ConfigError, ConnectError, RunMismatchError
+from loscar_core.protocol.layout import concat_shard_layouts
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -139,10 +139,10 @@ def test_a_spread_run_is_the_same_run(processes: Processes) -> None:
     assert np.array_equal(whole, spread)
     assert [session.slot for session in sessions] == [0, 1]
     for session in sessions:
-        assert len(session.halves) == 3
+        assert len(session.model_syncs) == 3
         counts = session.contributions
         assert counts["sent"] == counts["included"] >= 3 * 6
-        values = session.layout.dimension + session.layout.statistics_size
+        values = session.layout.num_parameters + session.layout.buffer_size
         assert session.bytes_up >= 5 * 4 * values  # nobody has progress for the final round
 
 
@@ -171,7 +171,7 @@ def test_overlapped_workers_end_with_the_consensus_of_all_shards(processes: Proc
     status = [status_of(server.address) for server in servers]
     assert status[0].stop_reason == "w0 has taken 400 steps"
     assert status[1].stop_reason == "the run is over at shard 0"
-    assert sum(s.dimension for s in status) == sessions["w0"].layout.dimension
+    assert sum(s.num_parameters for s in status) == sessions["w0"].layout.num_parameters
 
 
 @pytest.mark.slow
@@ -220,7 +220,7 @@ def test_a_newcomer_gets_every_shards_state(processes: Processes) -> None:
         train(sessions, trainers, coming.done, "the newcomer is there")
         sessions["w1"] = coming.result()
     assert sessions["w1"].slot == 1
-    assert [half.engine.slot for half in sessions["w1"].halves] == [1, 1]
+    assert [half.engine.slot for half in sessions["w1"].model_syncs] == [1, 1]
     merged = {name: session.contributions["included"] for name, session in sessions.items()}
     train(
         sessions,
@@ -241,9 +241,9 @@ def test_a_worker_that_is_started_again_goes_on_with_all_shards(processes: Proce
     sent, steps = sessions["w0"].contributions["sent"], sessions["w0"].steps
     sessions["w0"].close()
     with pytest.raises(ConfigError, match="the state is of a run over 2 shards, not 1"):
-        loscar.join(servers[0].address, Trainer(0).model, state=state)
+        loscar.join(servers[0].address, Trainer(0).model, state_dict=state)
     trainers["w0"] = Trainer(5)
-    with loscar.join(addresses(servers), trainers["w0"].model, state=state) as session:
+    with loscar.join(addresses(servers), trainers["w0"].model, state_dict=state) as session:
         assert (session.name, session.steps, session.slot) == ("w0", steps, 0)
         assert session.contributions["sent"] == sent
         sessions["w0"] = session
@@ -262,10 +262,10 @@ def test_servers_in_the_wrong_order_or_number(processes: Processes) -> None:
         ([servers[0]], "this server is shard 0/2 of the run; the worker takes it for shard 0/1"),
         ([*servers, servers[0]], "this server is shard 0/2 of the run; the worker takes it for shard 0/3"),
     ):
-        with pytest.raises(WrongRunError, match=what):
+        with pytest.raises(RunMismatchError, match=what):
             loscar.join(addresses(wrong), model, name="w")
     stranger = processes.server("--run-name", "another", "--shard", "1/2", "--min-workers", "1")
-    with pytest.raises(WrongRunError, match="this server holds run"):
+    with pytest.raises(RunMismatchError, match="this server holds run"):
         loscar.join(addresses([servers[0], stranger]), model, name="w")
 
 
@@ -311,7 +311,7 @@ def test_a_checkpoint_of_another_shard_is_not_resumed_from(processes: Processes,
     sessions["w0"].close()
     assert first.wait() == 0
     wrong = processes.server(*shard_flags(1, 2, *kept, "--resume", workers=1), wait=False)
-    assert wrong.wait() == WrongRunError.exit_code
+    assert wrong.wait() == RunMismatchError.exit_code
     assert "the checkpoint is of shard 0/2, not 1/2" in wrong.err
 
 
@@ -342,7 +342,7 @@ def test_parts_of_the_layout_make_the_whole(processes: Processes) -> None:
     trainers = {"w0": Trainer(0)}
     sessions = join_all(servers, trainers)
     session = sessions["w0"]
-    assert joined([half.engine.layout for half in session.halves]) == session.layout
+    assert concat_shard_layouts([half.engine.layout for half in session.model_syncs]) == session.layout
     session.close()
 
 
@@ -403,10 +403,10 @@ def test_a_worker_of_several_shards_hands_over_what_it_has(processes: Processes)
     train(sessions, trainers, lambda: all(round_of(s) >= 3 for s in servers), "rounds go on")
     sessions["w1"].interrupt()
     with ThreadPoolExecutor(1) as pool:
-        parting = pool.submit(sessions["w1"].part, DEADLINE_S)
+        parting = pool.submit(sessions["w1"].drain, DEADLINE_S)
         train({"w0": sessions["w0"]}, trainers, parting.done, "it has handed over what it has")
         assert parting.result()
-    for half in sessions["w1"].halves:
-        assert half.parted
+    for half in sessions["w1"].model_syncs:
+        assert half.drained
     for session in sessions.values():
         session.close()

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import SGD
 
 import loscar
-from loscar_core.errors import WrongModelError
+from loscar_core.errors import ModelMismatchError
 
 
 class Adapted(nn.Module):
@@ -60,7 +60,7 @@ def test_bases_of_other_types_train_one_adapter(processes: Processes) -> None:
 @pytest.mark.parametrize("late", [True, False], ids=["only the later one", "only the first one"])
 def test_all_have_to_say_so(processes: Processes, late: bool) -> None:
     server = processes.server("--min-workers", "1")
-    refused = pytest.raises(WrongModelError, match="base float16")
+    refused = pytest.raises(ModelMismatchError, match="base float16")
     with loscar.join(server.address, Adapted(torch.float16), own_base=not late), refused as raised:
         loscar.join(server.address, Adapted(torch.float16), own_base=late)
     assert "own_base" in raised.value.hint

@@ -6,20 +6,20 @@ import numpy as np
 import pytest
 from cluster import Cluster, cluster_of
 
-from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.selection.selectors import SelectionKind, select
-from loscar_core.worker.effects import Averaged
+from loscar_core.worker.effects import AggregateUpdate
 
-NARROW = [kind for kind in ValueType if kind is not ValueType.FLOAT32]
+NARROW = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 
 
-@pytest.mark.parametrize("value_type", list(ValueType))
-def test_the_consensus_does_not_depend_on_the_order_of_arrival(value_type: ValueType) -> None:
+@pytest.mark.parametrize("wire_dtype", list(WireDtype))
+def test_the_consensus_does_not_depend_on_the_order_of_arrival(wire_dtype: WireDtype) -> None:
     ends = set()
     for schedule in range(6):
-        run = cluster_of(4, schedule=schedule, local_steps=2, overlap_steps=3, density=0.3, value_type=value_type)
+        run = cluster_of(4, schedule=schedule, local_steps=2, overlap_steps=3, density=0.3, wire_dtype=wire_dtype)
         run.run()
         run.check_end()
         state = run.machine.replica
@@ -54,8 +54,8 @@ def round_of(run: Cluster, *, in_flight: int) -> list[tuple[np.ndarray, np.ndarr
 def last_of(run: Cluster) -> np.ndarray:
     """The last round's coordinates."""
     update = run.workers[0].history[-1]
-    assert isinstance(update, Averaged)
-    return update.plan.indices(run.config.seed, run.layout.dimension)
+    assert isinstance(update, AggregateUpdate)
+    return update.plan.indices(run.config.seed, run.layout.num_parameters)
 
 
 @pytest.mark.parametrize("density", [0.1, 0.4, 1.0])
@@ -124,16 +124,16 @@ def test_the_steady_disagreement_is_the_theory_s(kind: MergeKind, in_flight: int
     assert np.mean(seen) == pytest.approx(theory, rel=0.03)
 
 
-@pytest.mark.parametrize("value_type", NARROW)
-def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(value_type: ValueType) -> None:
+@pytest.mark.parametrize("wire_dtype", NARROW)
+def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(wire_dtype: WireDtype) -> None:
     run = cluster_of(
-        3, aggregation=Aggregation.MEAN, density=0.5, selection=SelectionKind.RANDOM, value_type=value_type
+        3, aggregation=Aggregation.MEAN, density=0.5, selection=SelectionKind.RANDOM, wire_dtype=wire_dtype
     )
     start = run.workers[0].engine.anchor.vector.astype(np.float64)
     total = np.zeros(start.size)
     for _ in range(6):
         rounds = round_of(run, in_flight=0)
-        state, remainder = run.machine.replica, run.machine.remainder
+        state, remainder = run.machine.replica, run.machine.residual
         assert state is not None
         assert remainder is not None
         node = run.check_server(run.machine)
@@ -145,7 +145,7 @@ def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(value_type: Va
             meant = y[s] - node.parent.content.vector[s]
             # Without steps in flight the whole of x − a is what encoding left out.
             np.testing.assert_allclose(x[s], state.vector[s] + (meant - taken.sent), atol=1e-6)
-            assert taken.sent.tobytes() == decode(encode(meant, value_type), value_type, s.size).tobytes()
+            assert taken.sent.tobytes() == decode(encode(meant, wire_dtype), wire_dtype, s.size).tobytes()
             assert np.abs(meant - taken.sent).max() > 0
             total[s] += taken.sent / 3
         np.testing.assert_allclose(state.vector + remainder, start + total, atol=2e-5)
@@ -153,7 +153,7 @@ def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(value_type: Va
 
 
 def test_statistics_are_averaged_as_they_are_and_assigned() -> None:
-    run = Cluster(3, RunConfig(density=0.2, local_steps=1, value_type=ValueType.INT8), statistics=4, seed=2)
+    run = Cluster(3, RunConfig(density=0.2, local_steps=1, wire_dtype=WireDtype.INT8), statistics=4, seed=2)
     run.connect_all()
     run.drain()
     for _ in range(3):
@@ -175,7 +175,7 @@ def test_statistics_are_averaged_as_they_are_and_assigned() -> None:
 
 @pytest.mark.parametrize("selection", list(SelectionKind))
 def test_an_odd_number_of_half_bytes_arrives_whole(selection: SelectionKind) -> None:
-    settings = {"rounds": 4, "local_steps": 2, "coordinates": 513, "value_type": ValueType.INT4}
+    settings = {"rounds": 4, "local_steps": 2, "coordinates": 513, "wire_dtype": WireDtype.INT4}
     run = Cluster(3, RunConfig(selection=selection, **settings), dimension=2001, statistics=3)
     run.connect_all()
     run.run()

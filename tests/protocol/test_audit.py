@@ -20,11 +20,11 @@ from unstable_links import CHANGES, DEATHS, Links, Weather
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
-from loscar_core.server.rounds.sync_aggregator import Rounds
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile
 from loscar_core.worker.round import WorkerRound
 
-CARRYING = [fx.TakenIn, fx.RoundCommitted]
+CARRYING = [fx.AsyncUpdateApplied, fx.RoundCommitted]
 MINORITIES = Chaos(cut=0.004, kill=0.01, kills=6, barely=True, statistics=(0,), final=FinalRound.NONE)
 
 
@@ -53,7 +53,7 @@ def remainder_lost(seed: int) -> Cluster:
     run = Weather(seed)
     run.change("a thin link")
     run.until_aside()
-    while [type(e) for e in run.events if isinstance(e, fx.TakenIn | fx.RoundCommitted)][-2:] != CARRYING:
+    while [type(e) for e in run.events if isinstance(e, fx.AsyncUpdateApplied | fx.RoundCommitted)][-2:] != CARRYING:
         run.go(QUICK_S)
     run.change("the server dies")
     run.go(25)
@@ -97,32 +97,34 @@ def test_more_schedules_pass(seed: int, sizes: Sizes) -> None:
 
 def aside_twice(patch: pytest.MonkeyPatch) -> None:
     """What was made aside is taken in twice."""
-    take_in = Rounds.take_in
+    take_in = SyncAggregator.apply_async_update
 
-    def twice(self: Rounds, *args: Any) -> None:
+    def twice(self: SyncAggregator, *args: Any) -> None:
         take_in(self, *args)
         take_in(self, *args)
 
-    patch.setattr(Rounds, "take_in", twice)
+    patch.setattr(SyncAggregator, "apply_async_update", twice)
 
 
 def remainder_dropped(patch: pytest.MonkeyPatch) -> None:
     """The next rounds do not carry what answers have rounded off, nor what was made aside."""
-    commit = Rounds.commit
+    commit = SyncAggregator.commit
 
-    def forget(self: Rounds, *args: Any) -> Any:
+    def forget(self: SyncAggregator, *args: Any) -> Any:
         found = commit(self, *args)
-        if self.remainder is not None:
-            self.remainder[:] = 0
+        if self.residual is not None:
+            self.residual[:] = 0
         return found
 
-    patch.setattr(Rounds, "commit", forget)
+    patch.setattr(SyncAggregator, "commit", forget)
 
 
 def sent_again(patch: pytest.MonkeyPatch) -> None:
     """Workers keep progress that is in an average, and send it again."""
-    sent_of = WorkerRound.sent_of
-    patch.setattr(WorkerRound, "sent_of", lambda self, *of: None if self.plan.round == 7 else sent_of(self, *of))
+    sent_of = WorkerRound.included_values
+    patch.setattr(
+        WorkerRound, "included_values", lambda self, *of: None if self.plan.round == 7 else sent_of(self, *of)
+    )
 
 
 def not_added_back(patch: pytest.MonkeyPatch) -> None:

@@ -15,34 +15,34 @@ from loscar_core.errors import (
     ConfigError,
     DivergedError,
     LoscarError,
-    MalformedError,
+    MalformedMessageError,
+    ModelMismatchError,
     NonFiniteError,
     ProtocolError,
-    RefusedError,
+    RejectedError,
+    RoundMismatchError,
+    RunMismatchError,
+    SelectionMismatchError,
     VersionMismatchError,
-    WrongModelError,
-    WrongRoundError,
-    WrongRunError,
-    WrongSelectionError,
 )
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.messages import Commit, Purpose, Ready, Reason, VectorChunk
+from loscar_core.protocol.messages import Commit, Ready, Reason, SnapshotChunk, SnapshotKind
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.phases.handler import Phase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),
-    "run": ({"run_id": b"x" * 16}, WrongRunError, RUN.hex()),
-    "model": ({"layout": layout(9)}, WrongModelError, "w float32[8]"),
-    "statistics": ({"layout": layout(8, 1)}, WrongModelError, "mean"),
-    "frozen": ({"layout": Layout(layout(8).parameters, (), layout(9).parameters)}, WrongModelError, "frozen"),
-    "incarnation": ({"incarnation": b"short"}, MalformedError, "5 bytes"),
-    "position": ({"position": Position(0, 1)}, MalformedError, "without a term"),
+    "run": ({"run_id": b"x" * 16}, RunMismatchError, RUN.hex()),
+    "model": ({"layout": layout(9)}, ModelMismatchError, "w float32[8]"),
+    "statistics": ({"layout": layout(8, 1)}, ModelMismatchError, "mean"),
+    "frozen": ({"layout": Layout(layout(8).parameters, (), layout(9).parameters)}, ModelMismatchError, "frozen"),
+    "incarnation": ({"incarnation": b"short"}, MalformedMessageError, "5 bytes"),
+    "position": ({"position": Position(0, 1)}, MalformedMessageError, "without a term"),
     "no name": ({"name": ""}, ConfigError, "name"),
     "odd name": ({"name": "a\nb"}, ConfigError, "name"),
     "long name": ({"name": "a" * 201}, ConfigError, "name"),
-    "term": ({"term": 2, "position": Position(2, 1)}, WrongRoundError, "this server is in term 1"),
+    "term": ({"term": 2, "position": Position(2, 1)}, RoundMismatchError, "this server is in term 1"),
 }
 
 
@@ -57,18 +57,18 @@ def test_a_hello_that_is_refused_changes_nothing(what: str) -> None:
     desk.hello(3, **changes)
     assert type(desk.error(3)) is error
     assert text in str(desk.error(3))
-    assert desk.machine.refused == {error.__name__: 1}
+    assert desk.machine.rejection_counts == {error.__name__: 1}
     desk.contribute(2)
     assert desk.round == 2
     assert list(desk.machine.members.by_peer) == [1, 2]
 
 
 def test_models_that_are_too_large_are_refused() -> None:
-    desk = Desk(limits={"max_dimension": 100}, config={"selection": SelectionKind.SWEEP, "coordinates": 10})
+    desk = Desk(limits={"max_parameters": 100}, config={"selection": SelectionKind.SWEEP, "coordinates": 10})
     desk.hello(1, layout=layout(101))
-    assert isinstance(desk.error(1), RefusedError)
+    assert isinstance(desk.error(1), RejectedError)
     desk.hello(2, layout=layout(90, 11))
-    assert isinstance(desk.error(2), RefusedError)
+    assert isinstance(desk.error(2), RejectedError)
     desk.hello(3, layout=layout(9))
     assert isinstance(desk.error(3), ConfigError)
     desk.hello(4, layout=layout(90, 10))
@@ -82,16 +82,16 @@ def bad_values(value: float) -> bytes:
 
 
 CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
-    "no term": ({"term": 0}, MalformedError),
-    "later term": ({"term": 2}, WrongRoundError),
-    "later round": ({"round": 2}, WrongRoundError),
-    "selection": ({"checksum": 1}, WrongSelectionError),
-    "coordinates": ({"indices": b"\0\xff"}, WrongSelectionError),
-    "part": ({"part": 1}, MalformedError),
-    "offset": ({"offset": 1}, MalformedError),
-    "far offset": ({"offset": 1 << 40}, MalformedError),
-    "too many": ({"values": bytes(36)}, MalformedError),
-    "half a value": ({"values": bytes(30)}, MalformedError),
+    "no term": ({"term": 0}, MalformedMessageError),
+    "later term": ({"term": 2}, RoundMismatchError),
+    "later round": ({"round": 2}, RoundMismatchError),
+    "selection": ({"checksum": 1}, SelectionMismatchError),
+    "coordinates": ({"indices": b"\0\xff"}, SelectionMismatchError),
+    "bucket": ({"bucket": 1}, MalformedMessageError),
+    "offset": ({"offset": 1}, MalformedMessageError),
+    "far offset": ({"offset": 1 << 40}, MalformedMessageError),
+    "too many": ({"values": bytes(36)}, MalformedMessageError),
+    "half a value": ({"values": bytes(30)}, MalformedMessageError),
     "NaN": ({"values": bad_values(np.nan)}, NonFiniteError),
     "infinity": ({"values": bad_values(-np.inf)}, NonFiniteError),
     "huge": ({"values": bad_values(-1e31)}, DivergedError),
@@ -106,9 +106,9 @@ def test_a_contribution_that_is_refused_changes_nothing_but_its_stream(what: str
     desk.send(3, replace(desk.contribution(5.0), **changes))
     assert type(desk.error(3)) is error
     assert str(desk.error(3))
-    assert desk.machine.refused == {error.__name__: 1}
+    assert desk.machine.rejection_counts == {error.__name__: 1}
     assert set(desk.closed) == {3}
-    assert desk.machine.members.departures[-1].reason is Reason.REFUSED
+    assert desk.machine.members.departures[-1].reason is Reason.REJECTED
     desk.contribute(2, 6.0)
     assert desk.machine.replica is not None
     assert desk.round == 1
@@ -116,9 +116,9 @@ def test_a_contribution_that_is_refused_changes_nothing_but_its_stream(what: str
 
 
 MESSAGES = {
-    "a second hello": (lambda d: d.hello(1), MalformedError),
-    "no hello": (lambda d: d.send(9, Ready(Position())), MalformedError),
-    "an unknown message": (lambda d: d.send(1, Commit(1, 1, 1, None, 0)), MalformedError),  # type: ignore[arg-type]
+    "a second hello": (lambda d: d.hello(1), MalformedMessageError),
+    "no hello": (lambda d: d.send(9, Ready(Position())), MalformedMessageError),
+    "an unknown message": (lambda d: d.send(1, Commit(1, 1, 1, None, 0)), MalformedMessageError),  # type: ignore[arg-type]
 }
 
 
@@ -127,7 +127,7 @@ def test_messages_out_of_place(what: str) -> None:
     act, error = MESSAGES[what]
     desk = Desk().start(1, 2)
     act(desk)
-    assert desk.machine.refused == {error.__name__: 1}
+    assert desk.machine.rejection_counts == {error.__name__: 1}
     assert len(desk.closed) == 1
 
 
@@ -135,7 +135,7 @@ def test_a_position_without_a_term_does_not_take_back_a_run_that_has_just_begun(
     """The run would be given up, to look for a state that no worker holds."""
     desk = Desk().start(1, 2)
     desk.hello(3, position=Position(0, 1))
-    assert isinstance(desk.error(3), MalformedError)
+    assert isinstance(desk.error(3), MalformedMessageError)
     assert desk.machine.phase is Phase.RUNNING
 
 
@@ -145,7 +145,7 @@ def test_ready_without_a_position_is_refused_before_the_first_round() -> None:
     desk.hello(1)
     desk.give_model(1)
     desk.send(1, Ready(Position()))
-    assert isinstance(desk.error(1), MalformedError)
+    assert isinstance(desk.error(1), MalformedMessageError)
 
 
 @pytest.mark.parametrize("bad", ["purpose", "total", "offset", "odd", "empty", "long", "nan"])
@@ -153,10 +153,10 @@ def test_an_initial_model_that_makes_no_sense(bad: str) -> None:
     desk = Desk(limits={"min_workers": 2})
     desk.hello(1)
     desk.hello(2)
-    good = VectorChunk(Purpose.INITIAL_MODEL, 0, 8, desk.vector.tobytes())
+    good = SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, desk.vector.tobytes())
     nan = np.full(8, np.nan, np.float32).tobytes()
     changes: dict[str, dict[str, Any]] = {
-        "purpose": {"purpose": Purpose.ANCHOR},
+        "kind": {"kind": SnapshotKind.ANCHOR},
         "total": {"total": 9},
         "offset": {"offset": 2},
         "odd": {"values": bytes(31)},
@@ -195,7 +195,7 @@ def test_a_replay_with_other_bytes_is_refused() -> None:
     desk = Desk(dimension=6, sizes=SMALL).start(1, 2)
     desk.send(1, desk.contribution(1.0))
     desk.send(1, desk.contribution(2.0))
-    assert isinstance(desk.error(1), MalformedError)
+    assert isinstance(desk.error(1), MalformedMessageError)
     assert "other bytes" in str(desk.error(1))
     desk.contribute(2)
     assert desk.machine.replica is not None
@@ -232,7 +232,7 @@ def test_no_other_message_goes_with_one_without_values(before: bytes | None, wro
     if before is not None:
         desk.send(1, replace(whole, values=before))
     desk.send(1, replace(whole, **wrong))
-    assert isinstance(desk.error(1), MalformedError)
+    assert isinstance(desk.error(1), MalformedMessageError)
 
 
 @pytest.mark.parametrize("value", [np.inf, -1e31])
@@ -263,4 +263,4 @@ def test_a_worker_raises_on_its_own_nonsense_before_sending() -> None:
     worker.gather()
     with pytest.raises(NonFiniteError, match="nothing was sent"):
         run.hand_over(worker)
-    assert worker.engine.ledger.sent == 0
+    assert worker.engine.contribution_log.sent == 0

@@ -11,23 +11,23 @@ from cluster import Cluster, cluster_of
 from random_schedules import Chaos
 from scripted_server import Desk, incarnation
 
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import MalformedError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Answer, CatchUp, Commit, Contribution, VectorChunk
+from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, Contribution, SnapshotChunk
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Notice
 from loscar_core.server.membership.members import MemberState
 from loscar_core.server.replication import catch_up as server_feeds
-from loscar_core.worker.effects import Emit, Moved, RoundOpen
+from loscar_core.worker.effects import CatchUpUpdate, RoundOpened, SendMessage
 from loscar_core.worker.machine import WorkerEngine
 
 
 @pytest.mark.parametrize("full", [False, True])
 def test_a_joiner_is_caught_up_while_rounds_go_on(full: bool) -> None:
-    sizes = Sizes(partial_catch_up=0, stream=6) if full else Sizes()
+    sizes = Sizes(max_partial_catch_up=0, snapshot_chunk_size=6) if full else Sizes()
     run = cluster_of(2, sizes=sizes, density=0.1, selection=SelectionKind.RANDOM, local_steps=1, rounds=30, seed=3)
     regular, sleeper = run.workers
     run.run(until=lambda: regular.merged_round >= 3)
@@ -46,11 +46,11 @@ def test_a_joiner_is_caught_up_while_rounds_go_on(full: bool) -> None:
     run.run(until=lambda: (run.deliver_down(regular), regular.merged_round > before + 3)[1] or not stream.down)
     run.run()
     run.check_end()
-    assert sleeper.engine.ledger.included > 3
+    assert sleeper.engine.contribution_log.included > 3
 
 
 def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
-    config, sizes = RunConfig(density=0.4, local_steps=1), Sizes(stream=5)
+    config, sizes = RunConfig(density=0.4, local_steps=1), Sizes(snapshot_chunk_size=5)
     for commits in range(1, 9):
         run = Cluster(1, config, statistics=7, seed=commits, sizes=sizes)
         run.connect_all()
@@ -78,24 +78,28 @@ def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
 def test_a_newcomer_is_not_sent_answers_for_coordinates_that_are_still_to_come() -> None:
     """These answers would take bandwidth from the snapshot transfer."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 8}
-    desk = Desk(dimension=1 << 12, config=config, sizes=Sizes(stream=1 << 6, stream_growth=1)).start(1)
+    desk = Desk(dimension=1 << 12, config=config, sizes=Sizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)).start(
+        1
+    )
     desk.contribute(1)
     desk.hello(2)
     desk.hello(3)
-    while desk.member(2).stream is not None:
+    while desk.member(2).snapshot_transfer is not None:
         desk.contribute(1)
         for peer in (1, 2, 3):
             desk.drained(peer)
-    received = sum(len(answer.values) for answer in desk.got(2, Answer))
+    received = sum(len(answer.values) for answer in desk.got(2, AggregateChunk))
     all_answers = 4 * 512 * len(desk.got(2, Commit))
     assert received / all_answers == pytest.approx(0.5, abs=0.1)
-    assert all(a is b for a, b in zip(desk.got(2, Answer), desk.got(3, Answer), strict=True))  # encoded once
+    assert all(
+        a is b for a, b in zip(desk.got(2, AggregateChunk), desk.got(3, AggregateChunk), strict=True)
+    )  # encoded once
 
 
 @pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP, SelectionKind.TOPK])
 @pytest.mark.parametrize("pace", [1, 3, 7])
 def test_a_state_may_pass_the_parts_of_a_round_that_is_half_answered(selection: SelectionKind, pace: int) -> None:
-    sizes = Sizes(part=16, least_part=16, unit=16, stream=8, stream_growth=1)
+    sizes = Sizes(max_bucket_size=16, min_bucket_size=16, alignment=16, snapshot_chunk_size=8, max_snapshot_growth=1)
     config = {"selection": selection, "density": 1 / 4}
     desk = Desk(dimension=256, statistics=3, config=config, sizes=sizes)
     regular, joiner = (
@@ -106,14 +110,16 @@ def test_a_state_may_pass_the_parts_of_a_round_that_is_half_answered(selection: 
 
     def read(peer: int, engine: WorkerEngine) -> None:
         for message in desk.sent.pop(peer, []):
-            for effect in engine.received(message):
-                if isinstance(effect, Emit):
+            for effect in engine.on_message(message):
+                if isinstance(effect, SendMessage):
                     desk.send(peer, effect.message)
-                elif isinstance(effect, RoundOpen) and engine is regular:
+                elif isinstance(effect, RoundOpened) and engine is regular:
                     values = np.sin(effect.indices + desk.round, dtype=np.float32)
-                    waiting.extend(engine.snapshot(effect, values, np.full(3, desk.round, np.float32), 1, 0) or ())
+                    waiting.extend(
+                        engine.make_contribution(effect, values, np.full(3, desk.round, np.float32), 1, 0) or ()
+                    )
 
-    desk.send(1, regular.hello())
+    desk.send(1, regular.make_hello())
     for turn in range(120):
         desk.tick(desk.now + 1)
         read(1, regular)
@@ -122,34 +128,34 @@ def test_a_state_may_pass_the_parts_of_a_round_that_is_half_answered(selection: 
             desk.send(1, waiting.pop(0))
         if turn == 20:
             assert desk.round > 0
-            desk.send(2, joiner.hello())
+            desk.send(2, joiner.make_hello())
         for _ in range(pace):
             read(2, joiner)
             desk.drained(2)
-        if joiner.initialised and not waiting:
+        if joiner.initialized and not waiting:
             break
     read(2, joiner)
-    assert joiner.initialised
+    assert joiner.initialized
     assert not [notice for notice in desk.logged(Notice) if "diverged" in notice.text]
     assert desk.machine.replica is not None
     np.testing.assert_array_equal(joiner.anchor.vector, desk.machine.replica.vector)
-    np.testing.assert_array_equal(joiner.anchor.statistics, desk.machine.replica.statistics)
+    np.testing.assert_array_equal(joiner.anchor.buffers, desk.machine.replica.buffers)
 
 
 def test_an_answer_for_coordinates_that_have_arrived_needs_its_values() -> None:
-    config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, Sizes(stream=5)
+    config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, Sizes(snapshot_chunk_size=5)
     desk = Desk(config=config, sizes=sizes).start(1)
     desk.contribute(1)
     engine = WorkerEngine("b", incarnation("b"), desk.layout, desk.vector.copy(), desk.statistics, sizes=sizes)
-    desk.send(2, engine.hello())
+    desk.send(2, engine.make_hello())
     desk.contribute(1)
     *before, answer, commit, _ = desk.sent[2]  # in the end, who has which slot
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, AggregateChunk)
     assert answer.values  # the first of its coordinates has come
     for message in (*before, replace(answer, values=b"")):
-        engine.received(message)
-    with pytest.raises(MalformedError, match="without the values"):
-        engine.received(commit)
+        engine.on_message(message)
+    with pytest.raises(MalformedMessageError, match="without the values"):
+        engine.on_message(commit)
 
 
 def test_an_update_that_waits_is_not_changed_by_later_rounds() -> None:
@@ -161,7 +167,7 @@ def test_an_update_that_waits_is_not_changed_by_later_rounds() -> None:
     run.connect(sleeper)
     run.drain()
     waiting = sleeper.session.mailbox.updates[0]
-    assert isinstance(waiting.update, Moved)
+    assert isinstance(waiting.update, CatchUpUpdate)
     kept = waiting.values[0].clone()
     for _ in range(3):
         if regular.open is not None:
@@ -187,7 +193,9 @@ def test_an_absence_longer_than_the_history_is_caught_up_in_full(monkeypatch: py
 
 
 def test_an_interrupted_catch_up_is_begun_again() -> None:
-    run = cluster_of(2, sizes=Sizes(stream=5, partial_catch_up=0), density=0.3, local_steps=1, rounds=20)
+    run = cluster_of(
+        2, sizes=Sizes(snapshot_chunk_size=5, max_partial_catch_up=0), density=0.3, local_steps=1, rounds=20
+    )
     sleeper, regular = run.workers
     run.run(until=lambda: sleeper.merged_round >= 2)
     for _ in range(6):
@@ -222,7 +230,7 @@ def test_who_cannot_keep_up_gets_values_instead_of_answers() -> None:
         run.tick(0.1)
     member = next(m for m in run.machine.members.by_peer.values() if m.name == "w1")
     assert member.state is MemberState.SUSPENDED
-    assert not member.following
+    assert not member.is_streaming
     assert slow.stream is not None
     rounds = [m.round for m in slow.stream.down if isinstance(m, Commit)]
     assert len(rounds) == 3  # and then no more
@@ -234,7 +242,7 @@ def test_who_cannot_keep_up_gets_values_instead_of_answers() -> None:
             act(regular)
         run.tick(0.1)
     run.drain(slow)
-    assert member.following
+    assert member.is_streaming
     assert slow.engine.anchor.position.round >= 10
     run.check()
     slow.speed = slow.link = 1.0
@@ -248,7 +256,7 @@ def test_a_stream_that_is_given_up_is_begun_again_from_the_start() -> None:
         1,
         RunConfig(density=0.1, local_steps=0, overlap_steps=1, rounds=40, selection=SelectionKind.SWEEP),
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, max_backlog_rounds=2),
-        sizes=Sizes(stream=5),
+        sizes=Sizes(snapshot_chunk_size=5),
     )
     run.connect_all()
     regular = run.workers[0]
@@ -261,7 +269,7 @@ def test_a_stream_that_is_given_up_is_begun_again_from_the_start() -> None:
         for act in run.deliver_up, run.deliver_down, run.train, run.hand_over:
             act(regular)
     member = next(m for m in run.machine.members.by_peer.values() if m.name == "joiner")
-    assert not member.following
+    assert not member.is_streaming
     run.drain(joiner)
     assert joiner.engine.anchor.position.round == 8
     run.check()
@@ -277,7 +285,7 @@ def test_a_newcomer_on_a_slow_link_gets_in(bytes_a_round: int) -> None:
         desk.contribute(peer)
     desk.hello(3, "late")
     read, budget = 0, 0
-    while not desk.member(3).following or desk.member(3).stream is not None or read < len(desk.sent[3]):
+    while not desk.member(3).is_streaming or desk.member(3).snapshot_transfer is not None or read < len(desk.sent[3]):
         for peer in (1, 2):
             desk.contribute(peer)
         for peer in (1, 2):
@@ -298,12 +306,12 @@ def test_a_newcomer_on_a_slow_link_gets_in(bytes_a_round: int) -> None:
     assert desk.member(3).state is MemberState.ACTIVE
 
 
-def streamed(run: Cluster, name: str) -> list[VectorChunk | CatchUp]:
+def streamed(run: Cluster, name: str) -> list[SnapshotChunk | CatchUp]:
     """Everything of catch-ups that a worker was sent on its present stream and has not read."""
     worker = next(w for w in run.workers if w.name == name)
     assert worker.stream is not None
     queued = [*worker.stream.wire, *worker.stream.outbox]
-    return [m for m in queued if isinstance(m, (CatchUp, VectorChunk))]
+    return [m for m in queued if isinstance(m, (CatchUp, SnapshotChunk))]
 
 
 @pytest.mark.parametrize("statistics", [0, 3])
@@ -316,7 +324,7 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
         dimension=40,
         statistics=statistics,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
-        sizes=Sizes(stream=5, stream_growth=1),
+        sizes=Sizes(snapshot_chunk_size=5, max_snapshot_growth=1),
     )
     regular, joiner = run.workers
     run.connect(regular)
@@ -333,7 +341,7 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
         while count:
             run.transmit(joiner)
             assert joiner.stream is not None
-            count -= isinstance(joiner.stream.wire[0], VectorChunk)
+            count -= isinstance(joiner.stream.wire[0], SnapshotChunk)
             run.deliver_down(joiner)
 
     run.connect(joiner)
@@ -347,10 +355,10 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
     announced, *values = streamed(run, "w1")
     assert isinstance(announced, CatchUp)
     assert announced.full
-    assert announced.resume >= 5 * chunks
+    assert announced.resume_offset >= 5 * chunks
     assert len(announced.plans) in (2, 3, 4)
-    offsets = [v.offset for v in values if isinstance(v, VectorChunk) and v.total == 40 + statistics]
-    assert offsets[0] == announced.resume
+    offsets = [v.offset for v in values if isinstance(v, SnapshotChunk) and v.total == 40 + statistics]
+    assert offsets[0] == announced.resume_offset
     run.drain(joiner)
     assert joiner.engine.anchor.position == run.machine.replica.position  # type: ignore[union-attr]
     np.testing.assert_array_equal(joiner.engine.anchor.vector, run.machine.replica.vector)  # type: ignore[union-attr]
@@ -363,18 +371,18 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
 @pytest.mark.parametrize("kill", [0.0, 0.001])
 def test_interrupted_catch_ups_in_random_schedules(kill: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Streams of many small messages, that break or fall behind at any of them, while rounds go on and servers die."""
-    sizes = Sizes(stream=4, least_stream=2)
+    sizes = Sizes(snapshot_chunk_size=4, min_snapshot_chunk_size=2)
     chaos = Chaos(cut=0.01, cuts=30, kill=kill, joiners=3, backlog=3, density=(0.05, 0.1), rounds=20, sizes=sizes)
     resumed = 0
-    plain = server_feeds.resume
+    plain = server_feeds.resume_transfer
 
     def counted(*args: Any) -> Any:
         nonlocal resumed
         found = plain(*args)
-        resumed += found[0].resume > 0
+        resumed += found[0].resume_offset > 0
         return found
 
-    monkeypatch.setattr(server_feeds, "resume", counted)
+    monkeypatch.setattr(server_feeds, "resume_transfer", counted)
     for seed in range(12):
         chaos.run(seed)
     assert resumed >= 5
@@ -385,22 +393,24 @@ def test_interrupted_catch_ups_in_random_schedules(kill: float, monkeypatch: pyt
 
 def loading() -> Desk:
     """Peer 2 was just sent a very large model, and says and reads nothing while it loads that."""
-    config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "value_type": ValueType.INT8}
-    desk = Desk(dimension=1 << 14, config=config, limits={"worker_timeout_s": 15.0}, sizes=Sizes(rounded=1)).start(1)
+    config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "wire_dtype": WireDtype.INT8}
+    desk = Desk(
+        dimension=1 << 14, config=config, limits={"worker_timeout_s": 15.0}, sizes=Sizes(very_large_model_size=1)
+    ).start(1)
     desk.contribute(1)
     desk.hello(2)
-    assert desk.member(2).stream is None
+    assert desk.member(2).snapshot_transfer is None
     return desk
 
 
 def test_who_loads_a_very_large_model_is_not_sent_it_again() -> None:
     """It would never get in. But the answers that wait for it are limited."""
     desk = loading()
-    while desk.member(2).following:
+    while desk.member(2).is_streaming:
         desk.contribute(1)
         desk.drained(1)
         assert desk.round < 100
-    queued = sum(len(answer.values) for answer in desk.got(2, Answer))
+    queued = sum(len(answer.values) for answer in desk.got(2, AggregateChunk))
     assert queued == pytest.approx(desk.vector.nbytes / 8, rel=0.1)
 
 

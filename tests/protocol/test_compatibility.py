@@ -14,7 +14,7 @@ from cluster import Cluster, SimWorker
 from doc_pages import ROOT
 
 from loscar_core import PROTOCOL_VERSION
-from loscar_core.compression.dtypes import ValueType, decode, encode
+from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
@@ -24,11 +24,11 @@ from loscar_core.selection.topk import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "9e26ea8f",
+    "messages": "f92cbaf6",
     "values": "3fa97871",
     "indices": "fb9d4a83",
     "selections": "734574ae",
-    "conversation": "4d84a4b4",
+    "conversation": "fa312652",
 }
 
 CHANGED = """what workers and servers must agree on has changed: {}
@@ -62,14 +62,14 @@ class Overheard(Cluster):
             seed=5,
             coordinates=10,
             selection=selection,
-            value_type=ValueType.INT8,
+            wire_dtype=WireDtype.INT8,
             aggregation=Aggregation.MEAN,  # processors differ in the last bit of a length
             local_steps=2,
         )
         super().__init__(2, config, statistics=3)
         self.said: list[str] = []
         for i, worker in enumerate(self.workers):
-            worker.live = worker.engine.anchor.vector[:] = np.arange(self.layout.dimension, dtype=np.float32)
+            worker.live = worker.engine.anchor.vector[:] = np.arange(self.layout.num_parameters, dtype=np.float32)
             worker.rng = EvenSteps(10 * i)  # type: ignore[assignment]
 
     def hear(self, sender: str, messages: deque[Any]) -> None:
@@ -117,16 +117,16 @@ def selections() -> list[int]:
     found = []
     for kind in SelectionKind:
         for round_, dimension, count in ((1, 20, 6), (7, 4813, 2407), (9, 300_010, 100_000)):
-            plan = RoundPlan(round_, RoundKind.TRAIN, kind, count, ValueType.INT8)
-            found += [plan.checksum(42, dimension), *(part.stop for part in plan.parts(42, dimension))]
-            if not plan.explicit:
+            plan = RoundPlan(round_, RoundKind.TRAIN, kind, count, WireDtype.INT8)
+            found += [plan.checksum(42, dimension), *(part.stop for part in plan.buckets(42, dimension))]
+            if not plan.is_top_k:
                 found.append(zlib.crc32(plan.indices(42, dimension).astype("<i8")))
     return [*found, *top_k(np.array([1, -3, 2, 3, 0], np.float32), 2).tolist()]
 
 
 def present() -> dict[str, str]:
     whole = (np.arange(1300) * 37 % 255 - 127).astype(np.float32)
-    values = [(coded := encode(whole, kind)) + decode(coded, kind, whole.size).tobytes() for kind in ValueType]
+    values = [(coded := encode(whole, kind)) + decode(coded, kind, whole.size).tobytes() for kind in WireDtype]
     apart = np.cumsum(np.arange(900) % 40 + 1)
     agreed = {
         "messages": pb.DESCRIPTOR.serialized_pb,

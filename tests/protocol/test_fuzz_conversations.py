@@ -22,15 +22,15 @@ def test_honest_conversations_get_far_and_nobody_is_refused() -> None:
         target = drive(data)
         if isinstance(target, WorkerTarget):
             assert target.engine.anchor.position.round >= 5
-            assert target.engine.ledger.included >= 4
+            assert target.engine.contribution_log.included >= 4
             assert not target.ended
         else:
             assert target.machine.replica is not None
             assert target.machine.replica.position.round >= 3
-            assert not target.machine.refused
+            assert not target.machine.rejection_counts
     slow = drive(runs[-1])
     assert isinstance(slow, WorkerTarget)
-    assert slow.engine.anchor.history.last(1)[-1].plan.kind.aside
+    assert slow.engine.anchor.history.last(1)[-1].plan.kind.is_async
 
 
 @pytest.mark.slow
@@ -46,12 +46,12 @@ def test_mutated_conversations_break_nothing() -> None:
             continue
         machine = target.machine
         rounds += machine.replica is not None and machine.replica.position.round > 1
-        for kind, count in machine.refused.items():
+        for kind, count in machine.rejection_counts.items():
             refused[kind] = refused.get(kind, 0) + count
     # They are neither harmless nor all of them refused at once.
     assert rounds > 100
     assert merged > 30
-    assert refused["MalformedError"] > 30
+    assert refused["MalformedMessageError"] > 30
     assert len(refused) > 4
 
 

@@ -25,25 +25,25 @@ from raw_client import HandWorker, Outcome, RawStream, engine_of
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Lineage, bitmap
+from loscar_core.protocol.history import TermHistory, encode_bitmap
 from loscar_core.protocol.messages import (
     Contribution,
     Heartbeat,
     Leave,
-    Purpose,
     Ready,
     Reason,
-    Refresh,
-    StateOffer,
+    ResyncRequest,
+    SnapshotChunk,
+    SnapshotHeader,
+    SnapshotKind,
     StopRun,
-    VectorChunk,
     WorkerMessage,
 )
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
 from loscar_proto.convert.status_json import from_json
-from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, TRAIN
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
 from loscar_proto.rpc.errors import from_status
 
 pytestmark = pytest.mark.timeout(200)
@@ -82,7 +82,7 @@ class Town:
     memory: list[int] = field(default_factory=list)
 
     def status(self) -> RunStatus:
-        call = self.channel.unary_unary(STATUS, None, pb.StatusReply.FromString)
+        call = self.channel.unary_unary(STATUS_METHOD, None, pb.StatusReply.FromString)
         return from_json(call(b"", timeout=DEADLINE_S, metadata=TOKEN).json)
 
     def resident_bytes(self) -> int:
@@ -92,7 +92,7 @@ class Town:
         """The honest worker's next round commits what it has contributed, exactly."""
         outcome: Outcome = self.honest.round(1.0)
         assert outcome.members <= 2
-        own = bitmap([self.honest.engine.slot], self.honest.engine.slot + 1)
+        own = encode_bitmap([self.honest.engine.slot], self.honest.engine.slot + 1)
         if outcome.included == [own] or outcome.included == [own.ljust(len(outcome.included[0]), b"\0")]:
             np.testing.assert_array_equal(outcome.change, np.float32(1.0) / outcome.members)
             self.undisturbed += 1
@@ -141,21 +141,21 @@ def vocabulary(town: Town) -> dict[str, WorkerMessage]:
     zeros = bytes(4 * opened.indices.size)
     term = town.honest.engine.term
     return {
-        "hello": engine.hello(),
+        "hello": engine.make_hello(),
         "contribution": Contribution(term, opened.plan.round, 0, 0, zeros, checksum),
         "half a contribution": Contribution(term, opened.plan.round, 0, 0, zeros[:16], checksum),
         "late contribution": Contribution(term, opened.plan.round - 1, 0, 0, zeros, checksum),
         "heartbeat": Heartbeat(1, position.round),
         "ready": Ready(position),
-        "refresh": Refresh(position.round),
-        "model": VectorChunk(Purpose.INITIAL_MODEL, 0, DIMENSION, bytes(4 * DIMENSION)),
-        "anchor": VectorChunk(Purpose.ANCHOR, 0, DIMENSION, bytes(4 * DIMENSION)),
-        "state": StateOffer(position, 0, Lineage(((1, 1),)), {}, (), 1, RunConfig(), 1.0),
+        "resync_request": ResyncRequest(position.round),
+        "model": SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, DIMENSION, bytes(4 * DIMENSION)),
+        "anchor": SnapshotChunk(SnapshotKind.ANCHOR, 0, DIMENSION, bytes(4 * DIMENSION)),
+        "state": SnapshotHeader(position, 0, TermHistory(((1, 1),)), {}, (), 1, RunConfig(), 1.0),
         "leave": Leave(Reason.LEFT),
     }
 
 
-WORDS = ["hello", "contribution", "half a contribution", "late contribution", "heartbeat", "ready", "refresh"]
+WORDS = ["hello", "contribution", "half a contribution", "late contribution", "heartbeat", "ready", "resync_request"]
 WORDS += ["model", "anchor", "state", "leave"]
 SEEDS = st.integers(0, 1 << 32)
 WORD = st.tuples(st.sampled_from(WORDS), st.sampled_from(["as it is", "as it is", "a field", "bytes"]), SEEDS)
@@ -234,7 +234,7 @@ def test_strangers_on_streams_are_refused_and_the_run_goes_on(town: Town) -> Non
     assert after.phase == "running"
     assert after.round == town.honest.engine.anchor.position.round
     assert after.round - rounds >= STRANGERS
-    assert town.honest.engine.ledger.included == after.round
+    assert town.honest.engine.contribution_log.included == after.round
     # The test must not pass by doing nothing.
     assert town.refused - refused >= STRANGERS // 2
     assert town.undisturbed >= STRANGERS
@@ -261,22 +261,26 @@ def call(town: Town, method: str, data: bytes, metadata: list[tuple[str, str]]) 
 
 @settings(max_examples=60, derandomize=True, database=None, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
-    method=st.sampled_from([STATUS, STOP, FETCH_MODEL, TRAIN]),
+    method=st.sampled_from([STATUS_METHOD, STOP_METHOD, FETCH_MODEL_METHOD, TRAIN_METHOD]),
     data=st.one_of(st.binary(max_size=100), st.binary(max_size=20).map(lambda b: b + b"\xff"), st.just(b"")),
     token=st.sampled_from(["secret", "secret", "Secret", "", None]),
 )
 def ask(town: Town, method: str, data: bytes, token: str | None) -> None:
-    request = {STATUS: pb.StatusRequest, STOP: pb.StopRequest, FETCH_MODEL: pb.FetchModelRequest}.get(method)
+    request = {
+        STATUS_METHOD: pb.StatusRequest,
+        STOP_METHOD: pb.StopRequest,
+        FETCH_MODEL_METHOD: pb.FetchModelRequest,
+    }.get(method)
     try:
         sound = request is not None and request.FromString(data) is not None
     except DecodeError:
         sound = False
-    if method == STOP and sound and token == "secret":
+    if method == STOP_METHOD and sound and token == "secret":
         return  # the run would end, as asked
     metadata = [] if token is None else [("authorization", f"Bearer {token}")]
     code, details = call(town, method, data, metadata)
     town.ended(code, details)
-    expected = "" if sound else "MalformedError"
+    expected = "" if sound else "MalformedMessageError"
     assert details.partition(":")[0] == (expected if token == "secret" else "AuthenticationError")
 
 
@@ -293,7 +297,7 @@ def test_garbage_in_other_calls_is_refused_like_that_on_a_stream(town: Town) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", [TRAIN, STATUS, STOP, FETCH_MODEL])
+@pytest.mark.parametrize("method", [TRAIN_METHOD, STATUS_METHOD, STOP_METHOD, FETCH_MODEL_METHOD])
 def test_a_message_beyond_the_limit_is_refused_and_not_kept(town: Town, method: str) -> None:
     before = town.resident_bytes()
     for _ in range(20):
@@ -308,7 +312,7 @@ def test_a_message_beyond_the_limit_is_refused_and_not_kept(town: Town, method: 
 def test_methods_that_do_not_exist_or_are_called_in_another_way_harm_nobody(town: Town) -> None:
     code, _ = call(town, "/loscar.v1.ParameterServer/Nothing", b"", TOKEN)
     assert code is grpc.StatusCode.UNIMPLEMENTED
-    for method in (STATUS, FETCH_MODEL):
+    for method in (STATUS_METHOD, FETCH_MODEL_METHOD):
         two = town.channel.stream_stream(method)(iter([b"", b"\xff"]), timeout=DEADLINE_S, metadata=TOKEN)
         assert len(list(two)) == 1
     town.honest_round()
@@ -358,7 +362,7 @@ def test_what_strangers_know_to_say_is_valid_but_for_the_moment(town: Town) -> N
 
 def test_the_status_command_says_who_was_refused(town: Town, processes: Processes) -> None:
     with RawStream(town.channel, TOKEN) as stream:
-        stream.send(engine_of("clumsy", DIMENSION).hello())
+        stream.send(engine_of("clumsy", DIMENSION).make_hello())
         stream.send(b"\xff")
         stream.half_close()
         town.ended(*stream.status())
@@ -366,11 +370,11 @@ def test_the_status_command_says_who_was_refused(town: Town, processes: Processe
     assert asking.wait() == 0
     status = json.loads(asking.out)
     [entry] = [r for r in status["rejections"] if r["name"] == "clumsy"]
-    assert (entry["address"], entry["kind"], entry["count"]) == ("127.0.0.1", "MalformedError", 1)
+    assert (entry["address"], entry["kind"], entry["count"]) == ("127.0.0.1", "MalformedMessageError", 1)
     assert entry["detail"].startswith("not a protocol message")
     assert 0 <= entry["ago_s"] < DEADLINE_S
     assert sum(r["count"] for r in status["rejections"]) == sum(status["rejection_counts"].values())
     asking = processes.loscar("status", "--server", town.server.address, "--token", "secret")
     assert asking.wait() == 0
     [line] = [line for line in asking.out.splitlines() if line.startswith("rejected clumsy 127.0.0.1 1 ×, last ")]
-    assert "MalformedError: not a protocol message" in line
+    assert "MalformedMessageError: not a protocol message" in line

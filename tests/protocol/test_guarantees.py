@@ -21,9 +21,9 @@ from unstable_links import Weather
 
 from loscar._runner.trainer import Trainer
 from loscar._sync import model_sync
-from loscar._sync.communicator import LoopHalf
+from loscar._sync.communicator import Communicator
 from loscar.round_record import RoundRecord
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli import options
 from loscar_cli.main import build_parser
 from loscar_core.errors import LoscarError
@@ -32,10 +32,10 @@ from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.history import Position
 from loscar_core.server.membership.members import Member
-from loscar_core.server.rounds.straggler_table import Lanes
+from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.worker import machine
 from loscar_core.worker.machine import WorkerEngine
-from loscar_core.worker.sync_schedule import Cycle
+from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 
@@ -139,7 +139,7 @@ def a_loop_learns_what_it_learns_alone(seed: int) -> None:
     model = task.make_model(seed)
     start = parameters_to_vector(model.parameters()).detach().clone()
     mine = partition(task.labels(), plan.partition, 1, 0, seed)
-    trainer = Trainer(task, model, LoscarSgd(), Batches(task.train, mine, task.batch_size, seed=seed, slot=0))
+    trainer = Trainer(task, model, LoscarSgd(), BatchIterator(task.train, mine, task.batch_size, seed=seed, slot=0))
     for _ in range(joined.steps[0]):
         trainer.step()
     alone = parameters_to_vector(model.parameters()).detach()
@@ -152,24 +152,24 @@ def a_loop_learns_what_it_learns_alone(seed: int) -> None:
 
 def overlap(patch: Patch) -> None:
     """Off: training goes on while averages travel."""
-    cycle_of = model_sync.cycle_of
+    cycle_of = model_sync.make_sync_schedule
 
-    def blocking(*pace: Any) -> Cycle:
+    def blocking(*pace: Any) -> SyncSchedule:
         cycle = cycle_of(*pace)
         cycle.overlap_steps = 0
         return cycle
 
-    patch.setattr(model_sync, "cycle_of", blocking)
+    patch.setattr(model_sync, "make_sync_schedule", blocking)
 
 
 def copies(patch: Patch) -> None:
     """Off: rounds are answered at once, from what was copied at the last step boundary."""
-    patch.setattr(LoopHalf, "answer_at_once", lambda *_: None)
+    patch.setattr(Communicator, "enable_prefetch", lambda *_: None)
 
 
 def members_aside(patch: Patch) -> None:
     """Off: a worker that holds up the rounds exchanges its progress beside them."""
-    patch.setattr(Lanes, "set_aside", lambda *_: False)
+    patch.setattr(StragglerTable, "demote", lambda *_: False)
 
 
 def deadlines(patch: Patch) -> None:
@@ -179,8 +179,8 @@ def deadlines(patch: Patch) -> None:
 
 def state_of_workers(patch: Patch) -> None:
     """Off: a new server takes the run's state from the workers."""
-    hello = WorkerEngine.hello
-    patch.setattr(WorkerEngine, "hello", lambda self: replace(hello(self), position=Position(), digest=0))
+    hello = WorkerEngine.make_hello
+    patch.setattr(WorkerEngine, "make_hello", lambda self: replace(hello(self), position=Position(), digest=0))
 
 
 def final_round(patch: Patch) -> None:

@@ -13,12 +13,12 @@ from test_false_claims import Returned
 from test_state_saving import come_back as resume
 from test_state_saving import counted, save
 
-from loscar_core.errors import RefusedError
+from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Leave, Reason
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import MemberGone, Notice
+from loscar_core.server.effects import MemberLeft, Notice
 from loscar_core.server.phases.handler import Phase
 
 LIMITS = ServerLimits(
@@ -34,7 +34,7 @@ def after_a_death(*, other_servers: bool) -> Cluster:
     run.run(until=lambda: min(w.merged_round for w in run.workers) >= 3)
     run.kill_server()
     for worker in run.workers:
-        worker.engine.other_servers = other_servers
+        worker.engine.has_other_servers = other_servers
     run.start_server()
     for worker in run.workers[2:]:
         worker.crashed = True
@@ -55,17 +55,19 @@ def test_workers_that_know_one_server_only_go_on_after_the_wait() -> None:
     run = after_a_death(other_servers=False)
     assert run.machine.phase is Phase.RUNNING
     assert run.machine.term == 2
-    before = run.machine.round
+    before = run.machine.open_round
     assert before is not None
-    run.run(until=lambda: run.machine.round is not None and run.machine.round.plan.round > before.plan.round + 2)
-    assert run.machine.round.members == 2
+    run.run(
+        until=lambda: run.machine.open_round is not None and run.machine.open_round.plan.round > before.plan.round + 2
+    )
+    assert run.machine.open_round.members == 2
 
 
 def test_workers_that_may_have_been_cut_off_wait_for_a_majority() -> None:
     run = after_a_death(other_servers=True)
     assert run.machine.phase is Phase.RECOVERING
-    gone = [e.departure for e in run.events if isinstance(e, MemberGone)]
-    sent_away = [d.name for d in gone if d.reason is Reason.CUT_OFF]
+    gone = [e.departure for e in run.events if isinstance(e, MemberLeft)]
+    sent_away = [d.name for d in gone if d.reason is Reason.NO_QUORUM]
     assert sent_away == ["w0", "w1", "w0", "w1"], "twice in a minute both look for the others elsewhere"
     wait(run, run.add_worker("new"))
     assert run.machine.phase is Phase.RECOVERING, "a newcomer has no say in where the run goes on"
@@ -123,7 +125,7 @@ def test_a_server_that_most_have_left_closes_no_round(stopping: bool) -> None:
     assert desk.round == 1
     desk.tick(desk.now + 60)
     assert desk.closed[1].goodbye is not None
-    assert desk.closed[1].goodbye.reason is Reason.CUT_OFF
+    assert desk.closed[1].goodbye.reason is Reason.NO_QUORUM
     desk.drop(1)
     held = claimed(desk) | OTHERS
     for peer, name in ((4, "w1"), (5, "w2")):
@@ -137,7 +139,7 @@ def test_a_run_does_not_begin_at_a_further_address() -> None:
     desk = Desk()
     for peer in (1, 2):
         desk.hello(peer, "w", other_servers=True, further_address=True)
-        assert isinstance(desk.error(peer), RefusedError)
+        assert isinstance(desk.error(peer), RejectedError)
     desk.tick(desk.now + 1000)
     assert desk.machine.phase is Phase.WAITING
 
@@ -145,7 +147,7 @@ def test_a_run_does_not_begin_at_a_further_address() -> None:
 def test_before_a_run_begins_a_worker_has_looked_for_it_elsewhere() -> None:
     desk = Desk()
     desk.hello(1, "first", **OTHERS)
-    assert isinstance(desk.error(1), RefusedError)
+    assert isinstance(desk.error(1), RejectedError)
     desk.hello(2, "first", **OTHERS)
     desk.hello(3, "second", **OTHERS)
     assert not {2, 3} & desk.closed.keys(), "one has found nothing: the next one need not look"
@@ -172,7 +174,7 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
     limits = ServerLimits(worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5)
     run = Cluster(3, RunConfig(seed=5, rounds=None, density=1.0, local_steps=1), limits=limits)
     for worker in run.workers:
-        worker.engine.other_servers = False
+        worker.engine.has_other_servers = False
     run.connect_all()
     run.run(until=lambda: all(w.merged_round >= 5 for w in run.workers))
     alone, *others = run.workers
@@ -203,8 +205,8 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
         run.tick(1.0)
     state = run.machine.replica
     assert state is not None
-    assert state.lineage.spans == ((1, 1),)
-    assert alone.engine.ledger.deferred >= rounds - 7
+    assert state.term_history.term_starts == ((1, 1),)
+    assert alone.engine.contribution_log.deferred >= rounds - 7
     alone.merge()
     np.testing.assert_allclose(counted(run, *lives), sum(w.progress for w in lives), atol=1e-2)
     assert float(np.abs(alone.live - alone.engine.anchor.vector).max()) > 1.0

@@ -9,7 +9,7 @@ from scripted_server import Desk
 
 from loscar_core.errors import ReplicaDivergedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import CatchUp, Refresh
+from loscar_core.protocol.messages import CatchUp, ResyncRequest
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.members import MemberState
 
@@ -58,7 +58,7 @@ def test_rounds_go_on_while_a_member_is_sent_everything() -> None:
     desk = Desk().start(1, 2, 3)
     desk.contribute(1)
     desk.contribute(2)
-    desk.send(3, Refresh(0))
+    desk.send(3, ResyncRequest(0))
     assert desk.round == 1, "nobody waits for what it cannot contribute"
     desk.contribute(1)
     desk.ready(3)
@@ -85,7 +85,7 @@ def test_a_refresh_that_is_cut_off_comes_with_the_next_stream(when: str) -> None
         w.step()
         w.gather()
         w.hand_over()
-    while victim.stream is not None and not any(isinstance(m, Refresh) for m in victim.stream.up):
+    while victim.stream is not None and not any(isinstance(m, ResyncRequest) for m in victim.stream.up):
         run.drain(other)
         run.deliver_up(victim) if len(victim.stream.up) else run.deliver_down(victim)
     if when == "before it has arrived":

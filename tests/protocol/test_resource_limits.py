@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 from scripted_server import Desk, incarnation, layout
 
-from loscar_core.errors import RefusedError, WrongModelError
-from loscar_core.protocol.history import Lineage, Position
-from loscar_core.protocol.layout import require_same
-from loscar_core.protocol.messages import CatchUp, Leave, Ready, Reason, Refresh, Welcome
+from loscar_core.errors import ModelMismatchError, RejectedError
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.layout import require_same_layout
+from loscar_core.protocol.messages import CatchUp, Leave, Ready, Reason, ResyncRequest, Welcome
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.members import SPARE_SLOTS
 from loscar_core.server.phases.handler import Phase
-from loscar_core.server.recovery.election import Claim
+from loscar_core.server.recovery.election import ReplicaReport
 
 
 def test_slots_of_names_that_never_come_back_are_given_to_others() -> None:
@@ -35,12 +35,12 @@ def test_slots_of_names_that_never_come_back_are_given_to_others() -> None:
 
 def test_claims_of_workers_that_have_left_a_recovery_are_not_kept_without_end() -> None:
     desk = Desk(limits={"max_workers": 20, "min_workers": 3})
-    lineage = Lineage(((1, 1),))
+    lineage = TermHistory(((1, 1),))
     for i in range(200):
-        desk.hello(1 + i, f"passer-by {i}", position=Position(1, 5), digest=7, lineage=lineage, members=3, term=1)
+        desk.hello(1 + i, f"passer-by {i}", position=Position(1, 5), digest=7, term_history=lineage, members=3, term=1)
         desk.send(1 + i, Leave(Reason.LEFT))
     assert desk.machine.phase is Phase.RECOVERING
-    assert sum(type(o) is Claim and o.digest == 7 for o in gc.get_objects()) <= 20
+    assert sum(type(o) is ReplicaReport and o.digest == 7 for o in gc.get_objects()) <= 20
 
 
 def test_the_slots_of_a_whole_run_stay_reserved_when_nearly_everybody_is_away() -> None:
@@ -61,7 +61,7 @@ def test_a_member_that_asks_again_and_again_without_reading_is_sent_everything_o
     desk.drained(2)
     before = len(desk.sent[2])
     for _ in range(1000):
-        desk.send(2, Refresh(1))
+        desk.send(2, ResyncRequest(1))
         desk.send(2, Ready(desk.position))
     assert len(desk.sent[2]) - before < 10
     assert len(desk.logged(fx.Notice)) < 10
@@ -89,7 +89,7 @@ def test_a_model_that_does_not_fit_into_the_server_is_refused(monkeypatch: pytes
     monkeypatch.setattr("loscar_core.server.replication.snapshot_receiver.np.empty", no_memory)
     desk.give_model(1)
     monkeypatch.undo()
-    assert isinstance(desk.error(1), RefusedError)
+    assert isinstance(desk.error(1), RejectedError)
     assert "8 coordinates" in str(desk.error(1))
     desk.start(2)
 
@@ -98,12 +98,12 @@ def test_refusals_are_told_with_their_stream() -> None:
     desk = Desk(config={"selection": SelectionKind.ALL}).start(1, 2)
     desk.send(2, desk.contribution(values=np.full(8, np.inf, np.float32).tobytes()))
     desk.hello(3, layout=layout(9))
-    assert [(r.peer, type(r.error).__name__) for r in desk.logged(fx.Refused)] == [
+    assert [(r.peer, type(r.error).__name__) for r in desk.logged(fx.Rejected)] == [
         (2, "NonFiniteError"),
-        (3, "WrongModelError"),
+        (3, "ModelMismatchError"),
     ]
 
 
 def test_a_wrong_model_s_names_cannot_move_a_terminal_s_cursor() -> None:
-    with pytest.raises(WrongModelError, match=r"w\?\[2J float32\[8\]"):
-        require_same(layout(8), layout(8, name="w\x1b[2J"))
+    with pytest.raises(ModelMismatchError, match=r"w\?\[2J float32\[8\]"):
+        require_same_layout(layout(8), layout(8, name="w\x1b[2J"))

@@ -11,8 +11,8 @@ from scripted_server import RUN, Desk
 from slow_link import QUICK_S, Road, Steady
 from unstable_links import Weather
 
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import RefusedError, WrongRoundError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
@@ -20,7 +20,7 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import Caller
-from loscar_core.server.status import status_of
+from loscar_core.server.status import build_status
 
 
 def included_steps(run: Road) -> np.ndarray:
@@ -31,7 +31,7 @@ def included_steps(run: Road) -> np.ndarray:
 
 def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
     run = Road()
-    run.retried = (WrongRoundError, RefusedError)
+    run.retried = (RoundMismatchError, RejectedError)
     run.thin.rng = Steady(1.0)
     run.until_aside()
     run.slow_s, run.heard = 4.0, run.now  # Far more than 32 rounds lie between two of its contributions.
@@ -54,20 +54,20 @@ def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
 
 
 def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None:
-    sizes = Sizes(part=8, least_part=4, unit=4, partial_catch_up=10, large=10)
-    run = Weather(161, sizes=sizes, value_type=ValueType.FLOAT32)
+    sizes = Sizes(max_bucket_size=8, min_bucket_size=4, alignment=4, max_partial_catch_up=10, large_model_size=10)
+    run = Weather(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)
     run.slow_s = 1.0
     run.change("a thin link")
     run.thin.rng = Steady(1.0)
     run.until_aside()
     run.go(4)
 
-    def until(effect: type[fx.TakenIn | fx.RoundCommitted], kind: RoundKind, count: int) -> None:
+    def until(effect: type[fx.AsyncUpdateApplied | fx.RoundCommitted], kind: RoundKind, count: int) -> None:
         while sum(isinstance(event, effect) and event.plan.kind is kind for event in run.events) < count:
             run.go(QUICK_S)
 
     run.stop()
-    until(fx.TakenIn, RoundKind.LAST_ASIDE, 5)
+    until(fx.AsyncUpdateApplied, RoundKind.ASYNC_FINAL, 5)
     run.change("the server is paused")
     until(fx.RoundCommitted, RoundKind.FINAL, 2)
     run.change("the server dies")
@@ -79,7 +79,7 @@ def trained_desk() -> Desk:
     """Return a run of two workers that have trained, and whose next round is the final one."""
     desk = Desk(config={"rounds": 1}).start(1, 2)
     for peer in (1, 2):
-        desk.send(peer, Heartbeat(1, 0, WorkerReport(steps=10, run_s=1.0)))
+        desk.send(peer, Heartbeat(1, 0, WorkerReport(steps=10, elapsed_s=1.0)))
         desk.send(peer, desk.contribution(total_steps=10, update_steps=10))
     return desk
 
@@ -102,8 +102,8 @@ def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_l
     assert [notice.is_warning for notice in desk.logged(fx.Notice) if notice.text.startswith(text)] == [True]
     assert [message.text.startswith(text) for message in desk.got(2, LogMessage)] == [True]
     assert not desk.got(1, LogMessage)
-    assert status_of(desk.machine, desk.now).lost_progress.keys() == {"w2"}
-    *_, saved = desk.machine.saved_state()
+    assert build_status(desk.machine, desk.now).lost_progress.keys() == {"w2"}
+    *_, saved = desk.machine.iter_saved_state()
     assert ServerMachine(desk.machine.config, desk.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {"w2"}
 
 
@@ -122,7 +122,7 @@ def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(a
     desk.contribute(1)
     desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
     assert desk.machine.phase == "finished"
-    desk.hello(3, "w2", position=state.position, digest=state.digest, lineage=state.lineage, term=1)
+    desk.hello(3, "w2", position=state.position, digest=state.digest, term_history=state.term_history, term=1)
     assert desk.machine.lost_progress == {"w2": reason}
     assert [reason in message.text for message in desk.got(3, LogMessage)] == [True]
 
@@ -135,7 +135,7 @@ def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
     run.slow_s = 1e9
     run.go(1)
     for worker in run.workers:  # All stay connected while the round's time runs out.
-        run.machine.members.heard(run.member(worker), run.now + run.limits.round_timeout_s)
+        run.machine.members.renew_lease(run.member(worker), run.now + run.limits.round_timeout_s)
     run.tick(run.limits.round_timeout_s)
     assert run.machine.lost_progress.keys() == {run.thin.name}
 
@@ -145,7 +145,7 @@ def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
     desk.contribute(1)
     desk.drop(1)
     desk.stop("enough")
-    *_, saved = desk.machine.saved_state()
+    *_, saved = desk.machine.iter_saved_state()
     assert saved is not None
     desk.machine = ServerMachine(desk.machine.config, desk.machine.limits, RUN, desk.now, saved)
     desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
@@ -159,10 +159,10 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
     """None of the workers has a ticket that may stop the run."""
     desk = Desk()
     hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, desk.layout, 0, term=term)
-    desk.machine.terms.own += term
+    desk.machine.terms.current += term
     for peer in range(3):
         named = replace(hello, name=f"w{peer}", incarnation=bytes([peer + 1] * 16))
-        desk.machine.received(peer, named, desk.now, Caller("192.0.2.1", "anna", may_stop=False))
+        desk.machine.on_message(peer, named, desk.now, Caller("192.0.2.1", "anna", may_stop=False))
     for peer in range(num_relaying):
         desk.send(peer, StopRun("enough", relayed=True))
     assert (desk.machine.stop_reason is not None) is stops
@@ -170,7 +170,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
 
 def test_long_pause_adds_no_progress_that_nobody_made() -> None:
     """A bfloat16 sum would stop growing at 256 times its terms. The worker that trains on is no outlier."""
-    size, sizes = 64, Sizes(large=16, rounded=1)
+    size, sizes = 64, Sizes(large_model_size=16, very_large_model_size=1)
     run = Cluster(2, RunConfig(density=0.5), dimension=size, sizes=sizes, booked=False)
     busy, paused = run.workers
     busy.rng, paused.rng = Steady(0.01), Steady(0.0)

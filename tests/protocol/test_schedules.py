@@ -11,8 +11,8 @@ from random_schedules import DEFAULTS, Chaos
 from small_sizes import SMALL
 
 from loscar._sync import communicator
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import WrongSelectionError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import SelectionMismatchError
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 
@@ -25,10 +25,10 @@ SCHEDULES = {
     "joiners": Chaos(cut=0.003, crash=0.001, joiners=3),
     "refreshes": Chaos(cut=0.002, garbled=0.05, slow=True, events=120_000),
     "one is never ready": Chaos(cut=0.003, deadlines=True, unready=True),
-    "bfloat16": Chaos(cut=0.004, deadlines=True, value_type=ValueType.BFLOAT16),
-    "int8": Chaos(cut=0.004, crash=0.001, value_type=ValueType.INT8),
-    "int4": Chaos(cut=0.004, crash=0.001, value_type=ValueType.INT4),
-    "int2": Chaos(cut=0.004, crash=0.001, value_type=ValueType.INT2),
+    "bfloat16": Chaos(cut=0.004, deadlines=True, wire_dtype=WireDtype.BFLOAT16),
+    "int8": Chaos(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT8),
+    "int4": Chaos(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT4),
+    "int2": Chaos(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT2),
     "topk": Chaos(cut=0.004, crash=0.001, deadlines=True, slow=True, joiners=1, selections=(SelectionKind.TOPK,)),
     "newcomers to a large model": Chaos(
         cut=0.004,
@@ -36,10 +36,10 @@ SCHEDULES = {
         density=(0.2,),
         dimension=24,
         selections=(SelectionKind.RANGE,),
-        limits={"consolidation_share": 0.3},
+        limits={"full_sync_fraction": 0.3},
         sizes=SMALL,
     ),
-    "topk and int8": Chaos(cut=0.004, backlog=2, selections=(SelectionKind.TOPK,), value_type=ValueType.INT8),
+    "topk and int8": Chaos(cut=0.004, backlog=2, selections=(SelectionKind.TOPK,), wire_dtype=WireDtype.INT8),
 }
 
 
@@ -62,9 +62,9 @@ def test_everything_adds_up_in_many_parts(name: str) -> None:
 @pytest.mark.parametrize("name", ["default settings", "deadlines", "refreshes", "int8", "newcomers to a large model"])
 def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """But for the rounding of averages that wait, which the book does not follow."""
-    monkeypatch.setattr(communicator, "halves", lambda size, _: torch.empty(size))
+    monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     for seed in range(3):
-        replace(SCHEDULES[name], sizes=replace(SMALL, rounded=1)).run(seed)
+        replace(SCHEDULES[name], sizes=replace(SMALL, very_large_model_size=1)).run(seed)
 
 
 def test_some_parts_in_and_others_not() -> None:
@@ -79,11 +79,11 @@ def test_some_parts_in_and_others_not() -> None:
             w.step()
         w.gather()
         run.hand_over(w)
-    assert run.machine.round is not None
-    assert len(run.machine.round.parts) == desk_parts  # 8 positions, 3 to a part
+    assert run.machine.open_round is not None
+    assert len(run.machine.open_round.buckets) == desk_parts  # 8 positions, 3 to a part
     while first.stream is not None and first.stream.up:
         run.deliver_up(first)
-    while run.machine.round.contributors(1) == {0}:
+    while run.machine.open_round.contributors(1) == {0}:
         run.deliver_up(second)  # the second worker's parts 0 and 1, but not its last
     run.tick(51.0)
     run.cut(second)
@@ -91,13 +91,13 @@ def test_some_parts_in_and_others_not() -> None:
     state = run.machine.replica
     assert state is not None
     assert state.position.round == 1
-    assert state.inclusion.of(first.engine.incarnation).parts == 0b111
-    assert state.inclusion.of(second.engine.incarnation).parts == 0b011
+    assert state.inclusion.entry_for(first.engine.incarnation).buckets == 0b111
+    assert state.inclusion.entry_for(second.engine.incarnation).buckets == 0b011
     run.connect(second)
     run.drain()
-    record = second.engine.ledger.records[1]
-    assert record.subtracted == 0b011
-    assert (second.engine.ledger.included, second.engine.ledger.deferred) == (1, 0)
+    record = second.engine.contribution_log.records[1]
+    assert record.subtracted_mask == 0b011
+    assert (second.engine.contribution_log.included, second.engine.contribution_log.deferred) == (1, 0)
     run.check()
     # What was left out goes out later, like any other progress.
     run.run()
@@ -107,5 +107,5 @@ def test_some_parts_in_and_others_not() -> None:
 def test_a_worker_that_cuts_rounds_in_another_way_is_refused() -> None:
     run = cluster_of(2)
     run.workers[1].engine.sizes = SMALL
-    with pytest.raises(WrongSelectionError):
+    with pytest.raises(SelectionMismatchError):
         run.run()

@@ -8,23 +8,23 @@ from scripted_server import Desk, layout
 from small_sizes import SMALL
 from test_begun_anew import after, claimed
 
-from loscar_core.errors import ConfigError, WrongRunError
+from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
-    COMEBACK,
+    RECONNECT_REASONS,
     Goodbye,
     Heartbeat,
     HeartbeatReply,
     OpenRound,
-    Purpose,
     Reason,
-    SendState,
-    VectorChunk,
+    SnapshotChunk,
+    SnapshotKind,
+    SnapshotRequest,
     Welcome,
     WorkerReport,
 )
-from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
@@ -38,20 +38,20 @@ def awaited(desk: Desk) -> int:
     desk.send(1, Heartbeat(0, 0))
     reply = desk.last(1, HeartbeatReply)
     assert reply is not None
-    return reply.awaited
+    return reply.pending_workers
 
 
 def test_a_barrier_waits_for_all() -> None:
     desk = Desk(limits={"min_workers": 3})
     for peer in 1, 2:
         desk.hello(peer)
-    assert [desk.last(p, Welcome).waiting_for for p in (1, 2)] == [2, 1]  # type: ignore[union-attr]
+    assert [desk.last(p, Welcome).pending_workers for p in (1, 2)] == [2, 1]  # type: ignore[union-attr]
     desk.tick(1e5)
     assert desk.machine.phase is Phase.WAITING
     assert awaited(desk) == 1
     desk.hello(3)
     assert desk.machine.phase is Phase.TRANSFERRING
-    assert desk.got(1, SendState) == [SendState(Purpose.INITIAL_MODEL)]
+    assert desk.got(1, SnapshotRequest) == [SnapshotRequest(SnapshotKind.INITIAL_MODEL)]
     desk.give_model(1)
     desk.ready(1)
     assert awaited(desk) == 2
@@ -59,8 +59,8 @@ def test_a_barrier_waits_for_all() -> None:
     assert desk.machine.phase is Phase.SYNCING
     desk.ready(3)
     assert desk.machine.phase is Phase.RUNNING
-    assert desk.machine.round is not None
-    assert desk.machine.round.members == 3
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.members == 3
     assert desk.machine.elapsed_s(1e5 + 3) == 3
 
 
@@ -117,7 +117,7 @@ def test_the_nearest_of_those_with_the_same_model_gives_it() -> None:
     for peer, rtt_s in (1, 0.1), (2, 0.01), (3, 0.05):
         desk.send(peer, Heartbeat(0, 0, WorkerReport(rtt_s=rtt_s)))
     desk.hello(4)
-    assert [peer for peer in (1, 2, 3, 4) if desk.got(peer, SendState)] == [3]
+    assert [peer for peer in (1, 2, 3, 4) if desk.got(peer, SnapshotRequest)] == [3]
 
 
 def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
@@ -138,8 +138,8 @@ def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
 )
 def test_the_log_says_what_a_sweep_carries_instead(density: float, said: str) -> None:
     desk = Desk(dimension=4813, config={"density": density, "selection": SelectionKind.SWEEP}).start(1)
-    assert desk.machine.round is not None
-    assert desk.machine.round.plan.count == 2407
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.plan.count == 2407
     told = [note.text for note in desk.logged(Notice) if "carries" in note.text]
     assert told == ["a round carries 0.5 of the model: the selection sweep cannot carry 0.9"] * (density == 0.9)
 
@@ -162,18 +162,18 @@ def test_a_worker_that_comes_during_the_transfer_takes_part_like_any_other() -> 
     run.connect(late)
     run.run()
     run.check_end()
-    assert late.engine.ledger.included > 1
+    assert late.engine.contribution_log.included > 1
 
 
 def test_a_donor_that_leaves_in_the_middle_is_replaced() -> None:
     desk = Desk(limits={"min_workers": 2})
     desk.hello(1)
     desk.hello(2)
-    desk.send(1, VectorChunk(Purpose.INITIAL_MODEL, 0, 8, desk.vector[:3].tobytes()))
+    desk.send(1, SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, desk.vector[:3].tobytes()))
     desk.drop(1)
     assert desk.machine.phase is Phase.WAITING
     desk.hello(3)
-    assert desk.last(2, SendState) is not None
+    assert desk.last(2, SnapshotRequest) is not None
     desk.give_model(2)
     assert desk.machine.phase is Phase.SYNCING
 
@@ -220,7 +220,7 @@ def test_a_term_of_another_run_says_nothing() -> None:
     run = Cluster(1, RunConfig(rounds=3, seed=5), booked=False)
     run.connect_all()
     run.run(until=lambda: run.workers[0].engine.term > 0)
-    run.workers[0].engine.term = run.workers[0].engine.term_heard = 9
+    run.workers[0].engine.term = run.workers[0].engine.highest_seen_term = 9
     run.kill_server()
     run.run_id = b"another run's id"
     run.start_server()
@@ -236,10 +236,10 @@ def test_whoever_holds_a_round_joins_no_other_run() -> None:
     run.kill_server()
     run.run_id = b"another run's id"
     run.start_server()
-    run.expected = (WrongRunError,)
+    run.expected = (RunMismatchError,)
     run.connect_all()
     run.drain()
-    assert [type(w.error) for w in run.workers] == [WrongRunError] * 2
+    assert [type(w.error) for w in run.workers] == [RunMismatchError] * 2
 
 
 def test_a_run_ended_before_it_began_tells_everybody() -> None:
@@ -259,11 +259,11 @@ def test_a_run_ended_before_it_began_tells_everybody() -> None:
     assert told.plan.kind is RoundKind.END
 
 
-@pytest.mark.parametrize("purpose", [Purpose.INITIAL_MODEL, Purpose.ANCHOR])
-def test_a_worker_that_does_not_give_the_model_is_replaced(purpose: Purpose) -> None:
+@pytest.mark.parametrize("purpose", [SnapshotKind.INITIAL_MODEL, SnapshotKind.ANCHOR])
+def test_a_worker_that_does_not_give_the_model_is_replaced(purpose: SnapshotKind) -> None:
     """It has the length of a lease for each usual message. While it comes back, the others have their turn."""
-    held = claimed(after(3, 1, 2, 3, value=1.0)) if purpose is Purpose.ANCHOR else {}
-    desk = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=Sizes(stream=2))
+    held = claimed(after(3, 1, 2, 3, value=1.0)) if purpose is SnapshotKind.ANCHOR else {}
+    desk = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=Sizes(snapshot_chunk_size=2))
 
     def pass_time(seconds: int) -> None:
         for _ in range(seconds):
@@ -272,7 +272,7 @@ def test_a_worker_that_does_not_give_the_model_is_replaced(purpose: Purpose) -> 
             desk.tick(desk.now + 1)
 
     def asked() -> list[int]:
-        return [p for p in range(1, 10) if SendState(purpose) in desk.got(p, SendState)]
+        return [p for p in range(1, 10) if SnapshotRequest(purpose) in desk.got(p, SnapshotRequest)]
 
     for peer in (1, 2, 3):
         desk.hello(peer, **held)
@@ -281,11 +281,11 @@ def test_a_worker_that_does_not_give_the_model_is_replaced(purpose: Purpose) -> 
     pass_time(15)
     assert asked() == [1, 2]
     assert desk.closed[1].goodbye is not None
-    assert desk.closed[1].goodbye.reason in COMEBACK
+    assert desk.closed[1].goodbye.reason in RECONNECT_REASONS
     desk.hello(4, "w1", **held)
-    if purpose is Purpose.INITIAL_MODEL:
+    if purpose is SnapshotKind.INITIAL_MODEL:
         for offset in (0, 2):
-            desk.send(2, VectorChunk(purpose, offset, 8, bytes(8)))
+            desk.send(2, SnapshotChunk(purpose, offset, 8, bytes(8)))
         pass_time(30)
         assert asked() == [1, 2]
     pass_time(15)
@@ -296,7 +296,7 @@ def test_a_worker_that_is_never_ready_does_not_hold_up_the_start() -> None:
     """Nor does one that is started again and again. The time in which one is sent the model does not count."""
     desk = Desk(limits={"min_workers": 3, "round_timeout_s": 60.0}, dimension=20, sizes=SMALL)
     for peer in 1, 2, 3:
-        desk.hello(peer, vector_checksum=peer if peer == 3 else checksum_of(desk.vector, desk.statistics))
+        desk.hello(peer, vector_checksum=peer if peer == 3 else state_checksum(desk.vector, desk.statistics))
     desk.give_model(1)
     desk.ready(1, 2)
     desk.now = 50.0
@@ -308,11 +308,11 @@ def test_a_worker_that_is_never_ready_does_not_hold_up_the_start() -> None:
     assert desk.machine.next_wakeup() == 110.0
     desk.tick(110.0)
     assert desk.machine.phase is Phase.RUNNING
-    assert desk.machine.round is not None
-    assert desk.machine.round.members == 2
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.members == 2
     desk.drained(4)
     desk.drained(4)
     desk.ready(4)
     for peer in 1, 2:
         desk.contribute(peer)
-    assert desk.machine.round.members == 3
+    assert desk.machine.open_round.members == 3

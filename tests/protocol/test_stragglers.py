@@ -13,17 +13,17 @@ from scripted_server import Desk
 from slow_link import LEASE_S, QUICK_S, SLOW_S, Road, Steady
 from small_sizes import SMALL
 
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, FinalRound
-from loscar_core.protocol.history import worker_of
+from loscar_core.protocol.history import worker_id_of
 from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.effects import Notice, TakenIn
+from loscar_core.server.effects import AsyncUpdateApplied, Notice
 from loscar_core.server.membership.members import MemberState
 from loscar_core.server.phases.handler import Phase
-from loscar_proto.system.memory import in_file
+from loscar_proto.system.memory import allocate_file_backed
 
 
 def test_rounds_go_on_without_a_slow_link_and_lose_nothing() -> None:
@@ -37,7 +37,7 @@ def test_rounds_go_on_without_a_slow_link_and_lose_nothing() -> None:
         np.testing.assert_allclose(road.held, first + road.learned, atol=1e-3)
     assert road.replica.position.round > rounds + 10 * SLOW_S / QUICK_S / 4
     assert road.thin.engine.anchor.position.round > own + 5
-    assert road.thin.engine.ledger.included > 5
+    assert road.thin.engine.contribution_log.included > 5
 
 
 def test_a_link_is_not_thin_since_another_worker_had_nothing_to_tell() -> None:
@@ -57,7 +57,7 @@ def test_round_1_does_not_wait_long_for_a_model_on_a_slow_link() -> None:
     assert road.replica.position.round > 10
     assert road.thin.steps == 0
     road.go(60.0)
-    assert road.thin.engine.ledger.included > 0
+    assert road.thin.engine.contribution_log.included > 0
     road.stop()
     road.until_finished()
 
@@ -80,7 +80,7 @@ def test_its_learning_rate_follows_the_run() -> None:
     road = Road(rounds=5000)
     road.until_aside()
     road.go(100 * SLOW_S)
-    shares = [w.engine.done(w.engine.elapsed_s, 0) for w in (road.thin, road.quick[0])]
+    shares = [w.engine.run_progress(w.engine.elapsed_s, 0) for w in (road.thin, road.quick[0])]
     assert shares == pytest.approx([road.replica.position.round / 5000] * 2, rel=0.05)
 
 
@@ -169,9 +169,9 @@ def test_the_server_knows_when_everybody_has_the_last_state(final: FinalRound) -
     road.stop()
     for _ in range(400):
         road.go(QUICK_S)
-        if road.machine.phase is Phase.FINISHED and road.machine.delivered:
+        if road.machine.phase is Phase.FINISHED and road.machine.all_workers_synced:
             break
-    assert road.machine.delivered
+    assert road.machine.all_workers_synced
     if final is FinalRound.DENSE:
         assert road.thin.engine.anchor.vector.tobytes() == road.replica.vector.tobytes()
 
@@ -180,7 +180,7 @@ def test_what_no_round_has_carried_counts_as_returned() -> None:
     """The server had taken it in, its successor has told so, and the next one goes on without what waited."""
     road = Road()
     road.until_aside()
-    while not isinstance(road.events[-1], TakenIn):
+    while not isinstance(road.events[-1], AsyncUpdateApplied):
         road.go(QUICK_S)
     road.save()
     road.kill_server()
@@ -188,7 +188,7 @@ def test_what_no_round_has_carried_counts_as_returned() -> None:
         pass
     road.connect_all()
     road.drain()
-    ledger = road.thin.engine.ledger
+    ledger = road.thin.engine.contribution_log
     told = ledger.counts()
     road.kill_server()
     road.checkpoints.clear()
@@ -222,7 +222,7 @@ def test_if_only_it_is_left_the_run_begins_again_with_its_model() -> None:
 )
 def test_a_new_server_counts_nothing_twice(later_s: float) -> None:
     """Of what it contributed aside, no inclusion table tells. Each step adds 1 to every coordinate."""
-    road = Road(aggregation=Aggregation.MEAN, value_type=ValueType.FLOAT32)
+    road = Road(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     first = road.workers[0].live.copy()
     for worker in road.workers:
         worker.rng = Steady(1.0)
@@ -273,27 +273,27 @@ def test_a_link_that_becomes_very_thin_holds_up_two_rounds_at_most(breaks: bool)
     road.quick, road.slow_s = road.workers[:-1], 8.0
     road.go(60)
     assert road.member(road.thin).state is MemberState.STRAGGLER
-    missed, own = road.member(road.thin).missed, road.thin.engine.ledger.included
+    missed, own = road.member(road.thin).rounds_missed, road.thin.engine.contribution_log.included
     assert missed <= 2
     road.go(60)
-    assert road.thin.engine.ledger.included > own
-    assert road.member(road.thin).missed == missed
+    assert road.thin.engine.contribution_log.included > own
+    assert road.member(road.thin).rounds_missed == missed
 
 
 def test_answers_to_the_others_do_not_suit_its_link() -> None:
     road = Road(dimension=1 << 16)
     road.until_aside()
-    sizes = {m.peer: 1 << 14 if m.lane else 1 << 20 for m in road.machine.members.by_peer.values()}
-    road.machine.fit_links(sizes)
-    assert road.machine.answer_bytes == 1 << 20
-    assert road.member(road.thin).answer_bytes == 1 << 14
+    sizes = {m.peer: 1 << 14 if m.straggler_aggregator else 1 << 20 for m in road.machine.members.by_peer.values()}
+    road.machine.set_chunk_sizes(sizes)
+    assert road.machine.chunk_bytes == 1 << 20
+    assert road.member(road.thin).chunk_bytes == 1 << 14
 
 
 @pytest.mark.slow
 def test_its_copy_of_the_model_is_freed_once_it_will_not_come_back() -> None:
     road = Road()
     road.until_aside()
-    lanes, worker = road.machine.stage.lanes, worker_of(road.thin.engine.incarnation)  # type: ignore[attr-defined]
+    lanes, worker = road.machine.handler.stragglers, worker_id_of(road.thin.engine.incarnation)  # type: ignore[attr-defined]
     road.cut(road.thin)
     road.go(road.limits.slot_ttl_s / 2)
     assert worker in lanes
@@ -320,7 +320,7 @@ def test_if_the_others_come_back_in_time_it_stays_aside() -> None:
     for _ in range(20):  # a long round: they only send heartbeats
         road.pass_time(LEASE_S / 20)
         for worker in road.workers:
-            worker.send([worker.engine.heartbeat(0, WorkerReport())])
+            worker.send([worker.engine.make_heartbeat(0, WorkerReport())])
         road.drain()
     due = road.machine.next_wakeup()
     assert due is None or due > road.now  # nothing is left of the wait for them
@@ -351,7 +351,7 @@ def test_without_the_others_it_takes_part_in_the_rounds_again() -> None:
     "config",
     [
         {"density": 0.25},
-        {"density": 0.25, "value_type": ValueType.INT8, "sync_interval_s": 0.01},
+        {"density": 0.25, "wire_dtype": WireDtype.INT8, "sync_interval_s": 0.01},
         {"selection": SelectionKind.ALL},
     ],
     ids=str,
@@ -366,9 +366,12 @@ def test_a_slow_link_does_not_stall_rounds_of_a_fixed_size(config: dict[str, obj
 
 
 def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_for_memory(tmp_path: Path) -> None:
-    road = Road(sizes=Sizes(aside=39), limits={"spill": lambda size: in_file(size, tmp_path)})
+    road = Road(
+        sizes=Sizes(straggler_memory_size=39),
+        limits={"file_allocator": lambda size: allocate_file_backed(size, tmp_path)},
+    )
     road.until_aside()
-    lane = road.member(road.thin).lane
+    lane = road.member(road.thin).straggler_aggregator
     assert lane is not None
     assert isinstance(lane.replica.vector.base, np.memmap)
     road.end_with_one_model()
@@ -379,7 +382,7 @@ def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_
     [
         ({"selection": SelectionKind.TOPK}, "top-k"),
         ({"overlap_steps": 1}, "fixed local or overlap steps"),
-        ({"sizes": Sizes(aside=39)}, "no disk space"),
+        ({"sizes": Sizes(straggler_memory_size=39)}, "no disk space"),
     ],
 )
 def test_the_log_says_once_why_rounds_keep_waiting_for_a_slow_link(settings: dict[str, Any], reason: str) -> None:
@@ -393,7 +396,7 @@ def test_the_log_says_once_why_rounds_keep_waiting_for_a_slow_link(settings: dic
 
 def test_a_newcomer_that_cannot_follow_the_rounds_gets_the_model_aside() -> None:
     """While rounds go on, their answers alone would fill its link."""
-    road = Road(dimension=10_000, sizes=Sizes(stream=1000, least_stream=1000))
+    road = Road(dimension=10_000, sizes=Sizes(snapshot_chunk_size=1000, min_snapshot_chunk_size=1000))
     road.until_aside()
     late = road.add_worker("late")
     road.connect(late)
@@ -401,35 +404,35 @@ def test_a_newcomer_that_cannot_follow_the_rounds_gets_the_model_aside() -> None
         road.go(SLOW_S / 2)
         road.deliver_up(late)
         road.deliver_down(late)
-        if late.engine.initialised:
+        if late.engine.initialized:
             break
     assert road.member(late).state is MemberState.STRAGGLER, road.describe()
-    assert late.engine.initialised
+    assert late.engine.initialized
 
 
 def test_the_open_round_carries_what_comes_from_aside() -> None:
     """Also if that is the first remainder that the run has."""
-    road = Road(value_type=ValueType.FLOAT32)
-    while road.machine.remainder is None:
+    road = Road(wire_dtype=WireDtype.FLOAT32)
+    while road.machine.residual is None:
         road.go(QUICK_S)
-    current, remainder = road.machine.round, road.machine.remainder
+    current, remainder = road.machine.open_round, road.machine.residual
     assert current is not None
     assert remainder.any()
-    while road.machine.round is current:
+    while road.machine.open_round is current:
         road.go(QUICK_S)
-    assert not remainder[current.where].any()
+    assert not remainder[current.indexer].any()
 
 
 def test_once_its_link_is_good_again_it_takes_part_in_the_rounds() -> None:
-    road = Road(aggregation=Aggregation.MEAN, value_type=ValueType.FLOAT32)
+    road = Road(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     first = road.workers[0].live.copy()
     road.until_aside()
     road.slow_s = 2 * QUICK_S
     road.go(10)
     assert road.member(road.thin).state is MemberState.ACTIVE
-    missed = road.member(road.thin).missed
+    missed = road.member(road.thin).rounds_missed
     road.go(5)
-    assert road.member(road.thin).missed == missed
+    assert road.member(road.thin).rounds_missed == missed
     np.testing.assert_allclose(road.held, first + road.learned, atol=1e-3)
 
 
@@ -440,7 +443,7 @@ def test_its_next_exchange_may_have_the_numbers_of_the_last_one() -> None:
         road.go(QUICK_S)
     others, road.quick, road.slow_s = road.quick, [], QUICK_S
     road.go(5)
-    own = max(record.plan.round for record in road.thin.engine.ledger.all())
+    own = max(record.plan.round for record in road.thin.engine.contribution_log.all_records())
     assert own > road.replica.position.round + 10
     road.quick = others
     road.go(3 * QUICK_S)
@@ -449,13 +452,13 @@ def test_its_next_exchange_may_have_the_numbers_of_the_last_one() -> None:
     while road.member(road.thin).state is not MemberState.STRAGGLER:
         road.go(QUICK_S)
     assert road.replica.position.round < own
-    sent = road.thin.engine.ledger.included
+    sent = road.thin.engine.contribution_log.included
     road.go(20)
-    assert road.thin.engine.ledger.included > sent + 3
+    assert road.thin.engine.contribution_log.included > sent + 3
 
 
 def test_the_end_waits_for_its_last_progress() -> None:
-    road = Road(aggregation=Aggregation.MEAN, value_type=ValueType.FLOAT32)
+    road = Road(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     first = road.workers[0].live.copy()
     road.until_aside()
     road.go(5)
@@ -467,7 +470,7 @@ def test_the_end_waits_for_its_last_progress() -> None:
 def test_the_end_waits_for_a_member_that_was_put_aside_since_it_missed_a_round() -> None:
     road = Road()
     road.until_aside()
-    road.member(road.thin).contributes = False  # as after a round that was closed without it
+    road.member(road.thin).is_contributing = False  # as after a round that was closed without it
     road.end_with_one_model()
     assert Records.of(road).audited().failures == []
 
@@ -475,7 +478,7 @@ def test_the_end_waits_for_a_member_that_was_put_aside_since_it_missed_a_round()
 def test_the_end_does_not_wait_longer_for_it_than_any_round() -> None:
     road = Road()
     road.until_aside()
-    road.machine.limits = road.machine.rounds.limits = replace(road.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
+    road.machine.limits = road.machine.aggregator.limits = replace(road.limits, round_timeout_s=30.0)  # type: ignore[union-attr]
     road.go(5)
     road.slow_s = 25.0  # its last progress takes minutes
     road.stop()
@@ -496,7 +499,9 @@ def test_a_large_model_whose_end_takes_several_rounds() -> None:
 def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
     """Until a worker knows how long its steps are, it has no copies ready. Its empty messages say nothing either."""
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
+    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(very_large_model_size=1)).start(
+        1, 2
+    )
     for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
         desk.now += 0.4
         desk.contribute(1)
@@ -510,7 +515,9 @@ def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
 @pytest.mark.parametrize(("slow", "state"), [(3, MemberState.ACTIVE), (20, MemberState.STRAGGLER)])
 def test_a_few_slow_rounds_put_nobody_aside_with_a_very_large_model(slow: int, state: MemberState) -> None:
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(rounded=1)).start(1, 2)
+    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(very_large_model_size=1)).start(
+        1, 2
+    )
     for late_s in [0.0] * 16 + [5.0] * slow:
         if desk.member(2).state is MemberState.ACTIVE:
             desk.now += 0.4

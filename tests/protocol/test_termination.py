@@ -10,10 +10,10 @@ from cluster import Cluster, cluster_of
 from scripted_server import RUN, Desk, layout
 from small_sizes import SMALL
 
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import WrongModelError, WrongRoundError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import ModelMismatchError, RoundMismatchError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.history import Lineage, Position
+from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.messages import (
     Commit,
     Heartbeat,
@@ -21,7 +21,7 @@ from loscar_core.protocol.messages import (
     Leave,
     OpenRound,
     Reason,
-    SendState,
+    SnapshotRequest,
     StopRun,
     WorkerReport,
 )
@@ -35,36 +35,38 @@ from loscar_core.server.phases.handler import Phase
 
 
 @pytest.mark.parametrize(
-    ("value_type", "last"),
-    [(ValueType.FLOAT32, ValueType.FLOAT32), (ValueType.INT8, ValueType.INT8), (ValueType.INT2, ValueType.INT8)],
+    ("wire_dtype", "last"),
+    [(WireDtype.FLOAT32, WireDtype.FLOAT32), (WireDtype.INT8, WireDtype.INT8), (WireDtype.INT2, WireDtype.INT8)],
 )
 @pytest.mark.parametrize(("at_once", "rounds"), [(40, 1), (7, 6), (2, 20)])
-def test_the_last_rounds_bring_everything_in(value_type: ValueType, last: ValueType, at_once: int, rounds: int) -> None:
-    run = cluster_of(3, sizes=Sizes(large=at_once), density=0.1, value_type=value_type, aggregation=Aggregation.MEAN)
+def test_the_last_rounds_bring_everything_in(wire_dtype: WireDtype, last: WireDtype, at_once: int, rounds: int) -> None:
+    run = cluster_of(
+        3, sizes=Sizes(large_model_size=at_once), density=0.1, wire_dtype=wire_dtype, aggregation=Aggregation.MEAN
+    )
     run.run(until=lambda: all(w.session.in_final_round for w in run.workers))
     mean, steps = np.mean([w.live for w in run.workers], axis=0), [w.steps for w in run.workers]
     run.run()
     run.check_end()
     plans = [e.plan for e in run.events if isinstance(e, fx.RoundCommitted)]
     assert [p.kind for p in plans] == [RoundKind.TRAIN] * 6 + [RoundKind.FINAL] * rounds
-    assert {p.value_type for p in plans[6:]} == {last}
+    assert {p.wire_dtype for p in plans[6:]} == {last}
     assert np.concatenate([p.indices(0, 40) for p in plans[6:]]).size == 40
     assert [w.steps for w in run.workers] == steps
     assert len({w.live.tobytes() for w in run.workers}) == 1
     np.testing.assert_array_equal(run.workers[0].live, run.workers[0].engine.anchor.vector)
-    if rounds == 1 and value_type is ValueType.FLOAT32:  # without what earlier rounds have rounded off
+    if rounds == 1 and wire_dtype is WireDtype.FLOAT32:  # without what earlier rounds have rounded off
         np.testing.assert_allclose(run.workers[0].live, mean, atol=1e-5)
 
 
 def test_after_many_averages_four_bits_carry_the_rest() -> None:
-    def last(value_type: ValueType, averages: int) -> ValueType:
-        config = RunConfig(value_type=value_type, rounds=10 * averages)
-        return plan_round(config, 400, Sizes(), 10 * averages + 1, 40, value_type, stopping=False).value_type
+    def last(wire_dtype: WireDtype, averages: int) -> WireDtype:
+        config = RunConfig(wire_dtype=wire_dtype, rounds=10 * averages)
+        return plan_round(config, 400, Sizes(), 10 * averages + 1, 40, wire_dtype, stopping=False).wire_dtype
 
-    assert [last(ValueType.INT2, 8), last(ValueType.INT2, 9), last(ValueType.INT8, 9)] == [
-        ValueType.INT8,
-        ValueType.INT4,
-        ValueType.INT8,
+    assert [last(WireDtype.INT2, 8), last(WireDtype.INT2, 9), last(WireDtype.INT8, 9)] == [
+        WireDtype.INT8,
+        WireDtype.INT4,
+        WireDtype.INT8,
     ]
 
 
@@ -87,7 +89,7 @@ def test_a_run_ends_when_its_time_is_over() -> None:
     assert desk.machine.phase is Phase.FINISHED
     assert desk.last(1, Commit).plan.kind is RoundKind.END  # type: ignore[union-attr]
     assert desk.machine.elapsed_s(t0 + 500) == 101
-    assert desk.logged(fx.RunFinished)[-1].why == "the duration is over"
+    assert desk.logged(fx.RunFinished)[-1].reason == "the duration is over"
 
 
 @pytest.mark.parametrize("by", ["a worker", "the operator"])
@@ -104,7 +106,7 @@ def test_a_run_ends_when_it_is_told_to(by: str) -> None:
     for peer in 1, 2:
         desk.contribute(peer)
     assert desk.machine.phase is Phase.FINISHED
-    assert desk.logged(fx.RunFinished)[-1].why == "max steps"
+    assert desk.logged(fx.RunFinished)[-1].reason == "max steps"
 
 
 @pytest.mark.parametrize("false", [1, 3])
@@ -136,15 +138,15 @@ def test_a_server_stays_until_all_have_its_last_state_whatever_they_had_before()
     last = desk.machine.replica
     assert last is not None
     for peer in 1, 2:
-        assert not desk.machine.delivered
+        assert not desk.machine.all_workers_synced
         desk.send(peer, Heartbeat(0, last.position.round))
-    assert desk.machine.delivered
-    desk.hello(3, position=last.position, digest=1, lineage=last.lineage, term=1)
+    assert desk.machine.all_workers_synced
+    desk.hello(3, position=last.position, digest=1, term_history=last.term_history, term=1)
     desk.send(3, Heartbeat(0, last.position.round))
     desk.drained(3)
-    assert not desk.machine.delivered
+    assert not desk.machine.all_workers_synced
     desk.ready(3)
-    assert desk.machine.delivered
+    assert desk.machine.all_workers_synced
 
 
 def test_a_member_that_insists_on_false_steps_takes_time_to_bring_the_end_nearer() -> None:
@@ -167,7 +169,7 @@ def done(desk: Desk, peer: int, done: bool = True) -> int:
     desk.send(peer, Heartbeat(0, 0, WorkerReport(done=done)))
     reply = desk.last(peer, HeartbeatReply)
     assert reply is not None
-    return reply.awaited
+    return reply.pending_workers
 
 
 def test_a_run_ends_when_nobody_trains_any_more() -> None:
@@ -178,8 +180,8 @@ def test_a_run_ends_when_nobody_trains_any_more() -> None:
     assert desk.machine.stop_reason == "all workers have finished training"
     for peer in 1, 2, 3:
         desk.contribute(peer)
-    assert desk.machine.round is not None
-    assert desk.machine.round.plan.kind is RoundKind.FINAL
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.plan.kind is RoundKind.FINAL
     assert done(desk, 1) == 3
     desk.contribute(2)
     assert done(desk, 1) == 2
@@ -219,7 +221,7 @@ def test_who_comes_after_the_end_gets_the_final_model() -> None:
 def test_who_comes_after_the_end_with_another_model_means_another_run() -> None:
     desk = Desk(config={"rounds": 1, "final_round": FinalRound.NONE}).start(1)
     desk.hello(2, layout=layout(9))
-    assert isinstance(desk.error(2), WrongModelError)
+    assert isinstance(desk.error(2), ModelMismatchError)
     desk.contribute(1)
     desk.hello(3, layout=layout(9))
     assert str(desk.error(3)) == f"run {RUN.hex()} is over, and its model was another one"
@@ -228,7 +230,7 @@ def test_who_comes_after_the_end_with_another_model_means_another_run() -> None:
 def in_the_middle(n: int, **limits: float) -> Cluster:
     """A sparse run that is told to end while its rounds go on: most of what was learned is in no round yet."""
     given = {"worker_timeout_s": 1e6, "round_timeout_s": 1e6, "recovery_timeout_s": 60.0, "start_delay_s": 0.5} | limits
-    run = Cluster(n, RunConfig(seed=5, value_type=ValueType.FLOAT32, density=0.05), limits=ServerLimits(n, **given))
+    run = Cluster(n, RunConfig(seed=5, wire_dtype=WireDtype.FLOAT32, density=0.05), limits=ServerLimits(n, **given))
     run.connect_all()
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 6)
     run.carry_out(run.machine, run.machine.request_stop("enough", run.now))
@@ -236,7 +238,7 @@ def in_the_middle(n: int, **limits: float) -> Cluster:
 
 
 def in_the_final_round(run: Cluster) -> bool:
-    return run.machine.round is not None and run.machine.round.plan.kind is RoundKind.FINAL
+    return run.machine.open_round is not None and run.machine.open_round.plan.kind is RoundKind.FINAL
 
 
 def everything_is_in(run: Cluster) -> None:
@@ -347,8 +349,8 @@ def test_the_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> Non
     desk = Desk(dimension=6, sizes=SMALL, config={"rounds": 1}, limits={"round_timeout_s": 100.0}).start(1, 2)
     for peer in 1, 2:
         desk.contribute(peer)
-    assert desk.machine.round is not None
-    assert desk.machine.round.plan.kind is RoundKind.FINAL
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.plan.kind is RoundKind.FINAL
     before, state = desk.machine.replica.vector.copy(), desk.machine.replica  # type: ignore[union-attr]
     for peer in 1, 2:
         desk.send(peer, desk.contribution(1.0))
@@ -361,7 +363,7 @@ def test_the_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> Non
     assert desk.machine.phase is Phase.RUNNING, "what the first has learned is lost"
     assert state is not None
     for peer, name in [(3, "w1"), (4, "w2")][: 1 + both]:
-        desk.hello(peer, name, term=1, position=state.position, digest=state.digest, lineage=state.lineage)
+        desk.hello(peer, name, term=1, position=state.position, digest=state.digest, term_history=state.term_history)
         desk.ready(peer)
     for peer in (3, 4)[: 1 + both]:
         desk.contribute(peer)
@@ -371,14 +373,14 @@ def test_the_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> Non
 
 def test_whoever_only_says_that_it_is_ready_holds_up_the_end_once() -> None:
     """The final round of a large model is many."""
-    desk = Desk(dimension=32, limits={"round_timeout_s": 100.0}, sizes=Sizes(large=2)).start(1, 2, 3)
+    desk = Desk(dimension=32, limits={"round_timeout_s": 100.0}, sizes=Sizes(large_model_size=2)).start(1, 2, 3)
     desk.stop()
     since = desk.now
     while desk.machine.phase is not Phase.FINISHED:
         for peer in 1, 2:
             desk.drained(peer)
             desk.contribute(peer)
-        if desk.machine.round is not None:
+        if desk.machine.open_round is not None:
             desk.ready(3)
             desk.tick(desk.now + 5.0)
         assert desk.now < since + 400, f"round {desk.round} waits for it again"
@@ -397,7 +399,9 @@ def test_the_final_round_begins_again_once_for_all_that_come_back() -> None:
     desk.contribute(1)
     assert done(desk, 1) == 4
     for peer in 3, 4, 5:
-        desk.hello(peer + 10, f"w{peer}", term=1, position=desk.position, digest=state.digest, lineage=state.lineage)
+        desk.hello(
+            peer + 10, f"w{peer}", term=1, position=desk.position, digest=state.digest, term_history=state.term_history
+        )
     desk.ready(13, 14, 15)
     for peer in 1, 2, 13, 14, 15:
         desk.contribute(peer)
@@ -410,7 +414,7 @@ def test_the_final_round_waits_for_who_still_receives_what_it_has_missed() -> No
     """It has been here for longer than lost workers are waited for."""
     desk = Desk(limits={"recovery_timeout_s": 60.0, "round_timeout_s": 100.0}).start(1, 2, 3)
     desk.drop(3)
-    desk.hello(4, "w3", term=1, position=Position(1, 0), lineage=Lineage())
+    desk.hello(4, "w3", term=1, position=Position(1, 0), term_history=TermHistory())
     for _ in range(3):
         for peer in 1, 2:
             desk.contribute(peer)
@@ -433,10 +437,10 @@ def test_who_comes_to_the_final_round_is_not_given_anothers_progress() -> None:
     desk.stop()
     for peer in 1, 2:
         desk.contribute(peer)
-    asked = len(desk.got(1, SendState) + desk.got(2, SendState))
+    asked = len(desk.got(1, SnapshotRequest) + desk.got(2, SnapshotRequest))
     desk.hello(3)
     desk.ready(3)
-    assert len(desk.got(1, SendState) + desk.got(2, SendState)) == asked
+    assert len(desk.got(1, SnapshotRequest) + desk.got(2, SnapshotRequest)) == asked
 
 
 def test_the_work_of_the_final_round_does_not_grow_with_the_square_of_those_that_are_lost(
@@ -444,7 +448,7 @@ def test_the_work_of_the_final_round_does_not_grow_with_the_square_of_those_that
 ) -> None:
     count = 60
     desk = Desk(limits={"min_workers": count}).start(*range(1, count + 1))
-    looked, original = 0, Member.worker.fget  # type: ignore[attr-defined]
+    looked, original = 0, Member.worker_id.fget  # type: ignore[attr-defined]
 
     def counted(member: Member) -> bytes:
         nonlocal looked
@@ -456,7 +460,7 @@ def test_the_work_of_the_final_round_does_not_grow_with_the_square_of_those_that
         desk.drop(peer)
     for peer in range(1, count // 2):
         desk.contribute(peer)
-    monkeypatch.setattr(Member, "worker", property(counted))
+    monkeypatch.setattr(Member, "worker_id", property(counted))
     for peer in range(1, count // 2):
         desk.contribute(peer)
     assert desk.machine.phase is Phase.RUNNING
@@ -492,9 +496,9 @@ def test_what_was_learned_beside_lost_workers_keeps_its_weight() -> None:
 
 def test_a_server_that_dies_before_the_end_does_not_take_the_wish_with_it() -> None:
     run = in_the_middle(3)
-    assert not run.machine.end_is_known
+    assert not run.machine.stop_is_replicated
     run.drain()
-    assert run.machine.end_is_known
+    assert run.machine.stop_is_replicated
     run.kill_server()
     run.start_server()
     run.connect_all()
@@ -514,4 +518,4 @@ def test_shutting_down_commits_nothing_and_says_goodbye() -> None:
         assert goodbye is not None
         assert goodbye.reason is Reason.SERVER_STOPPED
     desk.hello(4)
-    assert isinstance(desk.error(4), WrongRoundError)
+    assert isinstance(desk.error(4), RoundMismatchError)

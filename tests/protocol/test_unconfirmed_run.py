@@ -8,11 +8,11 @@ import pytest
 from cluster import Cluster
 from scripted_server import Desk
 
-from loscar_core.errors import RefusedError
+from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import RECENT_SENT, Goodbye, Purpose, Reason, SendState
+from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Goodbye, Reason, SnapshotKind, SnapshotRequest
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import MemberGone
+from loscar_core.server.effects import MemberLeft
 from loscar_core.server.phases.handler import Phase
 
 
@@ -24,8 +24,8 @@ def claimed(desk: Desk) -> dict[str, Any]:
         "term": desk.machine.term,
         "position": state.position,
         "digest": state.digest,
-        "lineage": state.lineage,
-        "recent": state.history.last(RECENT_SENT),
+        "term_history": state.term_history,
+        "recent_rounds": state.history.last(NUM_RECENT_ROUNDS),
         "members": state.members,
         "run_id": desk.machine.run_id,
         "config": desk.machine.config,
@@ -58,7 +58,7 @@ def test_the_run_itself_is_taken_up_again(rounds: int, first_back: int) -> None:
     desk.hello(19, "w9", **own)
     desk.hello(3 - first_back, **held)
     desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
-    asked = [peer for peer in (1, 2, 19) if desk.last(peer, SendState) == SendState(Purpose.ANCHOR)]
+    asked = [peer for peer in (1, 2, 19) if desk.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)]
     assert asked in ([1], [2])
 
 
@@ -70,7 +70,7 @@ def test_what_was_begun_anew_is_all_there_is_when_the_others_leave_again() -> No
     desk.drop(1)
     desk.hello(19, "w9", **own)
     desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
-    assert desk.last(19, SendState) == SendState(Purpose.ANCHOR)
+    assert desk.last(19, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
 
 
 def test_losses_of_what_was_begun_anew_are_not_held_against_the_run_itself() -> None:
@@ -90,7 +90,7 @@ def test_losses_of_what_was_begun_anew_are_not_held_against_the_run_itself() -> 
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round == 2)
     for worker in run.workers[:2]:
         run.cut(worker)
-    run.retried, run.workers = (RefusedError,), old
+    run.retried, run.workers = (RejectedError,), old
     run.events.clear()
     for _ in range(4):
         for worker in old:
@@ -101,7 +101,7 @@ def test_losses_of_what_was_begun_anew_are_not_held_against_the_run_itself() -> 
     assert run.machine.phase is Phase.RUNNING
     assert [m.name for m in run.machine.members.active()] == ["w0", "w1", "w2"]
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 10)
-    assert Reason.CUT_OFF not in [e.departure.reason for e in run.events if isinstance(e, MemberGone)]
+    assert Reason.NO_QUORUM not in [e.departure.reason for e in run.events if isinstance(e, MemberLeft)]
 
 
 def test_a_round_is_not_given_up_while_one_of_its_members_is_missing() -> None:
@@ -123,4 +123,4 @@ def test_a_round_is_not_given_up_while_one_of_its_members_is_missing() -> None:
         new.hello(peer, **held[round_])
         assert new.machine.phase is Phase.RECOVERING
     new.hello(3, **held[5])
-    assert any(new.last(peer, SendState) == SendState(Purpose.ANCHOR) for peer in (1, 2, 3))
+    assert any(new.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))

@@ -24,17 +24,17 @@ from loscar_core.errors import (
     InterruptedRunError,
     LoscarError,
     ModelChangedError,
+    ModelMismatchError,
     NonFiniteError,
     ProtocolError,
-    RefusedError,
+    RejectedError,
     ReplicaDivergedError,
-    RunOverError,
+    RunFinishedError,
+    RunMismatchError,
     ServerLostError,
     SessionFailedError,
     SupersededError,
     VersionMismatchError,
-    WrongModelError,
-    WrongRunError,
 )
 
 # Set before gRPC is imported: with its fork support, forked DataLoader workers sometimes crash while a stream is
@@ -44,7 +44,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 if TYPE_CHECKING:
     from loscar._attach.attach import attach
     from loscar._join import join
-    from loscar.optim.lr_scheduler import schedule
+    from loscar.optim.lr_scheduler import lr_scheduler
     from loscar.round_record import RoundRecord
     from loscar.session import Session
 
@@ -56,22 +56,22 @@ __all__ = [
     "InterruptedRunError",
     "LoscarError",
     "ModelChangedError",
+    "ModelMismatchError",
     "NonFiniteError",
     "ProtocolError",
-    "RefusedError",
+    "RejectedError",
     "ReplicaDivergedError",
     "RoundRecord",
-    "RunOverError",
+    "RunFinishedError",
+    "RunMismatchError",
     "ServerLostError",
     "Session",
     "SessionFailedError",
     "SupersededError",
     "VersionMismatchError",
-    "WrongModelError",
-    "WrongRunError",
     "attach",
     "join",
-    "schedule",
+    "lr_scheduler",
 ]
 
 
@@ -80,7 +80,7 @@ _LATER = {
     "Session": "session",
     "attach": "_attach.attach",
     "join": "_join",
-    "schedule": "optim.lr_scheduler",
+    "lr_scheduler": "optim.lr_scheduler",
 }
 
 

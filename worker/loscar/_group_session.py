@@ -21,12 +21,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from loscar._torch.flat_model import ModelView, unwrapped
-from loscar._torch.optimizer_hooks import after_steps
+from loscar._torch.flat_model import FlatModel, iter_wrapped_modules
+from loscar._torch.optimizer_hooks import post_step_hook
 from loscar.session import Session
-from loscar_core.data.ranges import DataShare
+from loscar_core.data.ranges import DataAssignment
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
-from loscar_core.protocol.layout import require_same
+from loscar_core.protocol.layout import require_same_layout
 from loscar_core.protocol.messages import Reason
 
 if TYPE_CHECKING:
@@ -34,44 +34,55 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-FOREVER = timedelta(days=365)
+FOLLOWER_TIMEOUT = timedelta(days=365)
 """How long the others wait for rank 0, which may wait for the run."""
 
-SAMPLE = 4096
+NUM_CHECKSUM_SAMPLES = 4096
 """About how many coordinates of a storage are compared to find out whether the ranks' models are the same."""
 
-LINE = 2048
+SHORT_MESSAGE_BYTES = 2048
 """Bytes of a short message among the ranks."""
 
-FIGURES = (
-    *("name", "slot", "run_id", "run_name", "method", "joined_at_start", "begun", "done", "in_final_round", "finished"),
+BROADCAST_PROPERTIES = (
+    *(
+        "name",
+        "slot",
+        "run_id",
+        "run_name",
+        "method",
+        "joined_at_start",
+        "started",
+        "draining",
+        "in_final_round",
+        "finished",
+    ),
     "end_marker",
-    *("steps", "loss", "round", "position", "progress", "run_s", "idle_s", "idle_fraction", "service_s"),
-    *("contributions", "bytes_up", "bytes_down", "reconnects", "connected", "round_trip_s"),
+    *("steps", "loss", "round", "position", "progress", "elapsed_s", "idle_s", "idle_fraction", "overhead_s"),
+    *("contributions", "bytes_up", "bytes_down", "reconnects", "connected", "rtt_s"),
 )
 """What all ranks know about rank 0's session."""
 
 
-def no_shares() -> ConfigError:
+def multi_rank_split_error() -> ConfigError:
     """Says that such a worker does not take part in sharing out data."""
     return ConfigError("several processes that are one worker cannot get their share of the data").with_hint(
-        "give each rank a part with torch's DistributedSampler; or make each a worker of its own: join(group=None)"
+        "give each rank a part with torch's DistributedSampler; or make each a worker of its own: join(process_group=None)"
     )
 
 
-def group_of(model: nn.Module, group: ProcessGroup | str | None) -> ProcessGroup | None:
+def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | None) -> ProcessGroup | None:
     """The processes that are one worker with this one; None if there are no others. Arguments as for `join`.
 
     Raises:
         ConfigError: the model's gradients are averaged over other processes than these; or torchrun has started
             several processes that do not know each other yet.
     """
-    wrapper = next((m for m in unwrapped(model) if isinstance(m, DistributedDataParallel)), None)
+    wrapper = next((m for m in iter_wrapped_modules(model) if isinstance(m, DistributedDataParallel)), None)
     averaging: Any = None if wrapper is None else wrapper.process_group
-    chosen: Any = group
-    if isinstance(group, str):
-        if group != "auto":
-            raise ConfigError(f"group {group!r} is neither a process group, nor None, nor auto")
+    chosen: Any = process_group
+    if isinstance(process_group, str):
+        if process_group != "auto":
+            raise ConfigError(f"group {process_group!r} is neither a process group, nor None, nor auto")
         chosen = averaging or (dist.group.WORLD if dist.is_available() else None)
         if (
             chosen is None
@@ -81,40 +92,44 @@ def group_of(model: nn.Module, group: ProcessGroup | str | None) -> ProcessGroup
         ):
             raise ConfigError("torchrun has started several processes, which do not know each other yet").with_hint(
                 "call torch.distributed.init_process_group() before joining, to make them one worker; with "
-                "join(group=None) each is a worker of its own"
+                "join(process_group=None) each is a worker of its own"
             )
     if averaging is not None and averaging.size() > 1 and chosen is not averaging:
         raise ConfigError(
-            "group= is not the group over which DistributedDataParallel averages the gradients"
-        ).with_hint("leave out group=, or join with a model that is not wrapped")
+            "process_group= is not the group over which DistributedDataParallel averages the gradients"
+        ).with_hint("leave out process_group=, or join with a model that is not wrapped")
     return chosen if chosen is not None and chosen.size() > 1 else None
 
 
-class GroupSession(Session):
+class MultiRankSession(Session):
     """One rank's part in the session of several processes; made by `join`.
 
     All ranks have to call `step`, `all_reduce`, `consensus`, `state_dict`, `part` and `finish`, and to leave the `with`
     block, in the same order. The figures are those of rank 0's session at the end of the last such call, so that a loop
     takes the same way on all ranks. A rank that finds itself apart from rank 0 raises ConfigError. There is no
-    `engine`, `halves`, `keep_last` or `last_values`.
+    `engine`, `halves`, `keep_last` or `last_local_values`.
 
     Args:
-        group: the processes.
-        view: this rank's model.
-        enter: joins the run with rank 0's model.
+        process_group: the processes.
+        flat_model: this rank's model.
+        join_run: joins the run with rank 0's model.
         timeout_s: how long to wait for the other ranks to join.
 
     Raises:
         ConfigError: not all ranks have joined.
-        WrongModelError: the ranks' models are of different kinds.
+        ModelMismatchError: the ranks' models are of different kinds.
         LoscarError: as `join`, on all ranks.
     """
 
     def __init__(
-        self, group: ProcessGroup, view: ModelView, enter: Callable[[ModelView], Session], timeout_s: float
+        self,
+        process_group: ProcessGroup,
+        flat_model: FlatModel,
+        join_run: Callable[[FlatModel], Session],
+        timeout_s: float,
     ) -> None:  # without that of Session, since only rank 0 has one
-        self._group, self._ranks = group, dist.get_process_group_ranks(group)
-        self._view = view
+        self._group, self._ranks = process_group, dist.get_process_group_ranks(process_group)
+        self._view = flat_model
         self._leads = dist.get_rank() == self._ranks[0]
         self._session: Session  # on rank 0 only
         self._figures: Mapping[str, Any] = {}
@@ -123,23 +138,25 @@ class GroupSession(Session):
         # The first group only finds out in time whether all are there. Neither is ever destroyed: torch names a group
         # by the number of those that exist, so a later one would get a name that is in use.
         try:
-            for timeout in (timedelta(seconds=timeout_s), FOREVER):
+            for timeout in (timedelta(seconds=timeout_s), FOLLOWER_TIMEOUT):
                 # Over gloo, so that no words wait for a GPU.
                 self._words = dist.new_group(self._ranks, timeout, "gloo", use_local_synchronization=True)
         except RuntimeError as error:
             raise ConfigError(
                 f"rank {dist.get_rank()} joins, but not all ranks of its worker do: {str(error).splitlines()[0]}"
-            ).with_hint("call join on all ranks; with join(group=None), each rank is a worker of its own") from None
+            ).with_hint(
+                "call join on all ranks; with join(process_group=None), each rank is a worker of its own"
+            ) from None
         layouts: list[Any] = [None] * len(self._ranks)
-        dist.all_gather_object(layouts, view.layout, self._words)
+        dist.all_gather_object(layouts, flat_model.layout, self._words)
         for layout in layouts:
-            require_same(layouts[0], layout)
+            require_same_layout(layouts[0], layout)
 
         def join() -> None:
-            self._session = enter(view)
-            self._session.followed = True
-            for half in self._session.halves:
-                half.in_slices = False  # the other ranks get the whole model after each slice
+            self._session = join_run(flat_model)
+            self._session.has_follower_ranks = True
+            for half in self._session.model_syncs:
+                half.merges_incrementally = False  # the other ranks get the whole model after each slice
 
         self._together("join", join)
 
@@ -155,7 +172,7 @@ class GroupSession(Session):
         if what != first:
             raise ConfigError(f"rank {dist.get_rank()} calls {what}, but rank {self._ranks[0]} {first}").with_hint(
                 "all ranks of a worker make the same calls with the same model: wrap it in DistributedDataParallel; "
-                "with join(group=None), each rank is a worker of its own"
+                "with join(process_group=None), each rank is a worker of its own"
             )
         if error is not None:
             raise error
@@ -169,7 +186,9 @@ class GroupSession(Session):
         """Rank 0's words, on all ranks: one message of fixed size if they are short, as after most steps, since
         `broadcast_object_list` takes four times as long."""
         pickled = pickle.dumps(words)
-        line = bytearray((pickled if len(pickled) <= LINE else pickle.dumps(None)).ljust(LINE, b"\0"))
+        line = bytearray(
+            (pickled if len(pickled) <= SHORT_MESSAGE_BYTES else pickle.dumps(None)).ljust(SHORT_MESSAGE_BYTES, b"\0")
+        )
         dist.broadcast(torch.frombuffer(line, dtype=torch.uint8), self._ranks[0], self._words)
         told = [pickle.loads(line)]
         if told[0] is None:
@@ -192,7 +211,7 @@ class GroupSession(Session):
         except BaseException as error:  # such as Ctrl+C: the others would wait forever
             self._told((what, InterruptedRunError(f"rank {self._ranks[0]}: {error!r}"), None, False, {}))
             raise
-        figures = {name: getattr(self._session, name) for name in FIGURES}
+        figures = {name: getattr(self._session, name) for name in BROADCAST_PROPERTIES}
         return what, None, result, self._sent != self._state(figures["round"]), figures
 
     def _state(self, round_: int) -> list[int]:
@@ -202,11 +221,11 @@ class GroupSession(Session):
 
     def _follow(self) -> None:
         """Give all ranks rank 0's model."""
-        self._view.reclaim()
-        self._view.copies.look(self._view.storages, wait=True)  # on all ranks the same
-        for storage in (*self._view.storages, *self._view.copies.tensors):
+        self._view.reattach_parameters()
+        self._view.shadow_weights.scan(self._view.storages, wait=True)  # on all ranks the same
+        for storage in (*self._view.storages, *self._view.shadow_weights.tensors):
             self._share(storage)
-        self._view.share_statistics(self._share)
+        self._view.broadcast_buffers(self._share)
         self._sent = self._state(self.round)
 
     def _share(self, values: Tensor) -> None:
@@ -215,7 +234,9 @@ class GroupSession(Session):
 
     def _checksum(self) -> int:
         """Of a sample of the model. Waits for the GPU."""
-        samples = [storage[:: 1 + storage.numel() // SAMPLE].float().cpu() for storage in self._view.storages]
+        samples = [
+            storage[:: 1 + storage.numel() // NUM_CHECKSUM_SAMPLES].float().cpu() for storage in self._view.storages
+        ]
         return crc32(torch.cat(samples).numpy().data)
 
     # --- what all ranks do together --------------------------------------------------------------------------
@@ -251,18 +272,18 @@ class GroupSession(Session):
         )
         return mean.to(tensor.device)
 
-    def pool(self, tensors: Iterable[Tensor]) -> None:
+    def average_over_ranks(self, tensors: Iterable[Tensor]) -> None:
         for tensor in tensors:
             dist.all_reduce(tensor, group=self._group)
             tensor /= len(self._ranks)
 
     @contextmanager
-    def consensus(self) -> Iterator[None]:
-        """As `Session.consensus`. An exception in the block ends the session: the ranks' models differ afterwards."""
+    def global_model(self) -> Iterator[None]:
+        """As `Session.global_model`. An exception in the block ends the session: the ranks' models differ afterwards."""
         if self.finished:
             self._put_back(keep_parameters=self._keeps_edits)
         with ExitStack() as lent:  # on rank 0; closed at an exception too
-            self._together("consensus", lambda: lent.enter_context(self._session.consensus()))
+            self._together("global_model", lambda: lent.enter_context(self._session.global_model()))
             yield
             self._together("the end of consensus", lent.close)
 
@@ -272,8 +293,8 @@ class GroupSession(Session):
         self._together("state_dict", lambda: state.update(self._session.state_dict()))
         return state
 
-    def part(self, timeout_s: float) -> bool:
-        return self._together("part", lambda: self._session.part(timeout_s))
+    def drain(self, timeout_s: float) -> bool:
+        return self._together("drain", lambda: self._session.drain(timeout_s))
 
     def finish(self, timeout_s: float | None = None) -> bool:
         return self.finished or self._together("finish", lambda: self._session.finish(timeout_s))
@@ -289,34 +310,34 @@ class GroupSession(Session):
             self._session.__exit__(kind, error, at)
         self.close()
 
-    def _batches(self, told: DataShare, size: int) -> NoReturn:
-        raise no_shares()
+    def _batches(self, told: DataAssignment, size: int) -> NoReturn:
+        raise multi_rank_split_error()
 
     # --- what concerns rank 0 only ---------------------------------------------------------------------------
 
-    def note_loss(self, loss: Tensor | float) -> None:
+    def report_loss(self, loss: Tensor | float) -> None:
         if self._leads:
-            self._session.note_loss(loss)
+            self._session.report_loss(loss)
 
-    def moved_to(self, servers: str) -> None:
+    def set_address(self, servers: str) -> None:
         if self._leads:
-            self._session.moved_to(servers)
+            self._session.set_address(servers)
 
     def interrupt(self) -> None:
         if self._leads:
             self._session.interrupt()
 
-    def stop_run(self, why: str = "a worker asked for it") -> None:
+    def stop_run(self, reason: str = "a worker asked for it") -> None:
         if self._leads:
-            self._session.stop_run(why)
+            self._session.stop_run(reason)
 
     def close(self, reason: Reason | None = None, detail: str = "") -> None:
-        after_steps.leave(self._after_step)
+        post_step_hook.remove_listener(self._after_step)
         self._view.constraints.close()
         if self._leads:
             self._session.close(reason, detail)
         if not self.closed:
-            self._view.release()
+            self._view.unflatten()
         self.closed = True
 
 
@@ -324,5 +345,5 @@ def _figure(name: str) -> property:
     return property(lambda session: session._figures[name])
 
 
-for _name in FIGURES:
-    setattr(GroupSession, _name, _figure(_name))
+for _name in BROADCAST_PROPERTIES:
+    setattr(MultiRankSession, _name, _figure(_name))

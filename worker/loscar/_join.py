@@ -16,25 +16,25 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._group_session import GroupSession, group_of
+from loscar._group_session import MultiRankSession, resolve_process_group
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.log_handler import install_default_handler
-from loscar._sync.model_sync import Pace, cycle_of
+from loscar._sync.model_sync import SyncOverrides, make_sync_schedule
 from loscar._sync.observer import Observer
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.metadata import encode_metadata, model_metadata
-from loscar._torch.optimizer_hooks import after_steps
-from loscar._torch.shadow_weights import innermost
+from loscar._torch.optimizer_hooks import post_step_hook
+from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.round_record import RoundRecord
 from loscar.session import Session
-from loscar_core.array_pool import Buffers
+from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.config import run_id_bytes
-from loscar_core.protocol.history import MAX_SLOTS, incarnation_of
+from loscar_core.protocol.config import run_id_from_name
+from loscar_core.protocol.history import MAX_SLOTS, make_incarnation
 from loscar_core.protocol.layout import Shard
 from loscar_core.worker.machine import WorkerEngine
-from loscar_proto.rpc.channel import ClientSecurity, check_secrecy, parse_servers
-from loscar_proto.system.memory import in_workers_file, keep_freed_memory
+from loscar_proto.rpc.channel import ClientSecurity, check_client_security, parse_servers
+from loscar_proto.system.memory import allocate_in_temp_file_or_warn, tune_malloc_for_training
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -79,7 +79,7 @@ def _parse_run_name(run_name: str | None) -> bytes:
     """Return the 16-byte id of the named run, or no bytes for any run. Raises ConfigError if the name is no string."""
     if run_name is not None and not isinstance(run_name, str):
         raise ConfigError(f"run_name must be the server's --run-name or a `Session.run_id`, got {run_name!r}")
-    return run_id_bytes(run_name) if run_name else b""
+    return run_id_from_name(run_name) if run_name else b""
 
 
 def _check_types(**arguments: tuple[object, Any]) -> None:
@@ -97,11 +97,11 @@ def join(
     name: str | None = None,
     slot: int | None = None,
     run_name: str | None = None,
-    over: bytes = b"",
+    seen_end_marker: bytes = b"",
     local_steps: int | str | None = None,
     sync_interval_s: float | None = None,
     overlap_steps: int | str | None = None,
-    statistics: Iterable[str] = (),
+    extra_buffers: Iterable[str] = (),
     own_base: bool = False,
     tls_ca: Path | str | None = None,
     tls_cert: Path | str | None = None,
@@ -111,9 +111,9 @@ def join(
     server_timeout_s: float = 600.0,
     on_round: Callable[[RoundRecord], None] | None = None,
     on_evaluation: Callable[[Session, int], None] | None = None,
-    state: Mapping[str, Any] | None = None,
+    state_dict: Mapping[str, Any] | None = None,
     observer: Observer | None = None,
-    group: ProcessGroup | str | None = "auto",
+    process_group: ProcessGroup | str | None = "auto",
     optimizer: Optimizer | None = None,
     project: Callable[[], object] | None = None,
     metadata: Mapping[str, Any] | None = None,
@@ -134,10 +134,10 @@ def join(
         slot: a fixed place in the sums, or None for the smallest free one.
         run_name: the server's `--run-name` or a `Session.run_id`, to insist on one run. If it is over, the model gets
             its final values, and the session is finished at once.
-        over: the bytes of a `Session.end_marker` that this worker has seen: that run is not joined again, even if a
+        seen_end_marker: the bytes of a `Session.end_marker` that this worker has seen: that run is not joined again, even if a
             server that has lost its memory begins it anew.
-        local_steps, sync_interval_s, overlap_steps: see `Pace`.
-        statistics: names of buffers and frozen parameters to average in any case; others are found.
+        local_steps, sync_interval_s, overlap_steps: see `SyncOverrides`.
+        extra_buffers: names of buffers and frozen parameters to average in any case; others are found.
         own_base: untrained tensors stay as they are here, and are not compared: for adapters whose base is float16 or
             quantised on some machines. Either all workers say so, or none.
         tls_ca, tls_cert, tls_key: PEM files; TLS is on when `tls_ca` is given.
@@ -145,11 +145,11 @@ def join(
         connect_timeout_s: how long to look for a server.
         server_timeout_s: how long the server may stay away later, while training goes on.
         on_round: called in the training thread after every merge.
-        state: from `Session.state_dict`: come back as the worker that saved it (its name and slot count), with its
+        state_dict: from `Session.state_dict`: come back as the worker that saved it (its name and slot count), with its
             parameters and its unsent progress.
-        on_evaluation: called right after each `evaluate_every`-th round was merged, with the session and the round.
+        on_evaluation: called right after each `eval_every`-th round was merged, with the session and the round.
         observer: told of every contribution and of all that the model follows, for audits.
-        group: the processes of `torch.distributed` that are one worker, and all have to call this: rank 0 joins the run
+        process_group: the processes of `torch.distributed` that are one worker, and all have to call this: rank 0 joins the run
             (its arguments count), and the other ranks' models follow its model. By default those over which
             DistributedDataParallel averages the gradients, or else all; with None this process is a worker of its own.
         optimizer: one that trains the model. Each of its steps counts, so nobody has to call `Session.step`.
@@ -163,8 +163,8 @@ def join(
     Raises:
         ConfigError: something about the arguments or the model, or not all processes of the group have called this.
         ConnectError: no server in time.
-        RunOverError: the run has ended.
-        WrongModelError, WrongRunError, VersionMismatchError, AuthenticationError, RefusedError: the server
+        RunFinishedError: the run has ended.
+        ModelMismatchError, RunMismatchError, VersionMismatchError, AuthenticationError, RejectedError: the server
             does not take this worker.
     """
     install_default_handler()
@@ -190,33 +190,35 @@ def join(
         insecure,
     )
     for target in (target for targets in targets_of for target in targets):
-        check_secrecy(target, security)
+        check_client_security(target, security)
     if optimizer is not None:
         _check_trains(optimizer, model)
-    pace = Pace(local_steps, sync_interval_s, overlap_steps)
-    cycle_of(pace, 1, 1.0, None, 0.0)
+    pace = SyncOverrides(local_steps, sync_interval_s, overlap_steps)
+    make_sync_schedule(pace, 1, 1.0, None, 0.0)
 
-    def enter(view: ModelView) -> Session:
+    def enter(view: FlatModel) -> Session:
         secret = os.urandom(16)
-        incarnation = incarnation_of(secret, os.urandom(16))
+        incarnation = make_incarnation(secret, os.urandom(16))
         shards = []
         for index, targets in enumerate(targets_of):
             shard = Shard(index, len(targets_of))
-            part = view.part(shard)
+            part = view.shard_view(shard)
             engine = WorkerEngine(
                 worker_name,
                 incarnation,
                 part.layout,
-                part.vector(),
-                part.statistics(),
+                part.read_parameters(),
+                part.read_buffers(),
                 run_id=wanted_run,
                 slot=slot,
                 shard=shard,
                 secret=secret,
-                over=over,
-                buffers=Buffers(in_workers_file),
+                finished_run_marker=seen_end_marker,
+                array_pool=ArrayPool(allocate_in_temp_file_or_warn),
             )
-            engine.held_back = len(targets_of) > 1  # no shard should wait for this worker before all have welcomed it
+            engine.ready_withheld = (
+                len(targets_of) > 1
+            )  # no shard should wait for this worker before all have welcomed it
             shards.append((engine, ConnectionOptions(targets, security, connect_timeout_s, server_timeout_s)))
         session = Session(
             view,
@@ -226,8 +228,8 @@ def join(
             on_evaluation=on_evaluation,
             observer=observer,
         )
-        if state is not None:
-            session.resume(state)
+        if state_dict is not None:
+            session.resume(state_dict)
             for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
                 if given not in (None, saved):
                     log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
@@ -237,11 +239,11 @@ def join(
     place = repr(targets_of)
     worker_name = _reserve_default_name(place) if name is None else name
     try:
-        ranks = group_of(model, group)
+        ranks = resolve_process_group(model, process_group)
         settings = encode_metadata({**model_metadata(model), **(metadata or {})})
-        whole = ModelView(model, statistics, own_base=own_base, metadata=settings)
-        whole.copies.watch()
-        session = enter(whole) if ranks is None else GroupSession(ranks, whole, enter, connect_timeout_s)
+        whole = FlatModel(model, extra_buffers, own_base=own_base, metadata=settings)
+        whole.shadow_weights.register_hooks()
+        session = enter(whole) if ranks is None else MultiRankSession(ranks, whole, enter, connect_timeout_s)
     except BaseException:
         if name is None:
             del _default_names[place, worker_name]
@@ -249,14 +251,14 @@ def join(
     if name is None:
         _default_names[place, worker_name] = ref(session)
     session._training_thread = threading.get_ident()
-    after_steps.tell(session._after_step)
+    post_step_hook.add_listener(session._after_step)
     if optimizer is not None:
-        whole.copies.lay_out(innermost(optimizer))  # it may be about to take a step
-        session.count_steps_of(optimizer)
+        whole.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # it may be about to take a step
+        session.register_optimizer(optimizer)
     whole.constraints.start(project, expects_session_step=optimizer is None)
     whole.constraints.apply()
     if tune_allocator:
-        keep_freed_memory()
+        tune_malloc_for_training()
     return session
 
 

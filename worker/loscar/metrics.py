@@ -23,21 +23,21 @@ from prometheus_client.registry import Collector
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 
-STEP_SECONDS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
-MERGE_SECONDS = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
-STEPS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
+STEP_SECONDS_BUCKETS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
+MERGE_SECONDS_BUCKETS = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
+STEP_COUNT_BUCKETS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
 _COUNTERS: dict[str, tuple[str, Callable[[Session], float]]] = {
     "steps": ("Optimizer steps taken.", lambda s: s.steps),
     "idle_seconds": ("Time that training waited for synchronization, excluding the final round.", lambda s: s.idle_s),
-    "overhead_seconds": ("Training thread time spent on synchronization, excluding waits.", lambda s: s.service_s),
+    "overhead_seconds": ("Training thread time spent on synchronization, excluding waits.", lambda s: s.overhead_s),
     "contributions_sent": ("Contributions taken from the model for a round.", lambda s: s.contributions["sent"]),
     "sent_payload_bytes": ("Payload bytes of contributions, excluding framing.", lambda s: s.bytes_up),
     "received_payload_bytes": ("Payload bytes of aggregates, excluding framing.", lambda s: s.bytes_down),
     "reconnects": ("Reconnections after a lost connection.", lambda s: s.reconnects),
 }
 _GAUGES: dict[str, tuple[str, Callable[[Session], float]]] = {
-    "run_seconds": ("Seconds since the first round of the run opened.", lambda s: s.run_s),
+    "run_seconds": ("Seconds since the first round of the run opened.", lambda s: s.elapsed_s),
     "idle_ratio": ("Fraction of this worker's run time that training spent waiting.", lambda s: s.idle_fraction),
     "round": ("Last round that this worker has committed.", lambda s: s.position.round),
     "term": ("Server term of the last committed round.", lambda s: s.position.term),
@@ -60,25 +60,25 @@ class WorkerMetrics(Collector):
             return Histogram(f"loscar_worker_{name}", text, buckets=buckets, registry=None)
 
         self._step_seconds = histogram(
-            "step_seconds", "Duration of an optimizer step, excluding synchronization and waits.", STEP_SECONDS
+            "step_seconds", "Duration of an optimizer step, excluding synchronization and waits.", STEP_SECONDS_BUCKETS
         )
         self._merge_seconds = histogram(
-            "merge_seconds", "Time that the merge of a round blocked the training thread.", MERGE_SECONDS
+            "merge_seconds", "Time that the merge of a round blocked the training thread.", MERGE_SECONDS_BUCKETS
         )
         self._overlap_steps = histogram(
-            "overlap_steps", "Steps from a contribution's snapshot to the merge of its round.", STEPS
+            "overlap_steps", "Steps from a contribution's snapshot to the merge of its round.", STEP_COUNT_BUCKETS
         )
         self._local_steps = histogram(
-            "local_steps", "Steps from the previous merge to a contribution's snapshot.", STEPS
+            "local_steps", "Steps from the previous merge to a contribution's snapshot.", STEP_COUNT_BUCKETS
         )
-        self.stepped = self._step_seconds.observe
+        self.record_step = self._step_seconds.observe
         """Called by the training thread with every step's seconds."""
 
-    def joined(self, session: Session) -> None:
+    def set_session(self, session: Session) -> None:
         """Set the session to report on."""
         self._session = session
 
-    def merged(self, record: RoundRecord) -> None:
+    def record_round(self, record: RoundRecord) -> None:
         """A round was merged."""
         self._merge_seconds.observe(record.merge_s)
         if record.snapshot_s is not None:
@@ -106,7 +106,7 @@ class WorkerMetrics(Collector):
         yield GaugeMetricFamily(
             "loscar_worker_rtt_seconds",
             "Round-trip time of the last heartbeat.",
-            None if session is None else session.round_trip_s,
+            None if session is None else session.rtt_s,
         )
         names = {"run_id": "", "worker": ""} if session is None else {"run_id": session.run_id, "worker": session.name}
         info = {"version": self._version, **names}

@@ -26,54 +26,54 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._sync.background import Background
-from loscar._sync.base_session import BaseSession, Looks
+from loscar._sync.background import ConnectionRunner
+from loscar._sync.base_session import BaseSession, MailboxVersions
 from loscar._sync.connection import ConnectionOptions
-from loscar._sync.mailbox import wait_changed
-from loscar._sync.model_sync import Hooks, Pace, TrainingHalf
+from loscar._sync.mailbox import wait_for_change
+from loscar._sync.model_sync import ModelSync, SessionHooks, SyncOverrides
 from loscar._sync.observer import Observer
-from loscar._sync.progress_log import ProgressLog
-from loscar._sync.session_copy import PastSession
-from loscar._sync.training_stats import TrainingLog
-from loscar._sync.wait_log import WaitLog
-from loscar._torch.flat_model import ModelView
-from loscar._torch.optimizer_hooks import after_steps
-from loscar._torch.shadow_weights import innermost
-from loscar.data import Batches, data_set
+from loscar._sync.progress_log import ProgressLogger
+from loscar._sync.session_copy import DetachedSession
+from loscar._sync.training_stats import TrainingStats
+from loscar._sync.wait_log import WaitLogger
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.optimizer_hooks import post_step_hook
+from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar.data import AssignedBatchSampler, make_dataset_spec
 from loscar.round_record import RoundRecord
-from loscar_core.data.ranges import DataShare
+from loscar_core.data.ranges import DataAssignment
 from loscar_core.errors import (
     ConfigError,
     InterruptedRunError,
-    MalformedError,
+    MalformedMessageError,
     NonFiniteError,
-    RunOverError,
+    RunFinishedError,
     ServerLostError,
     SessionFailedError,
     StopDeniedError,
 )
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.layout import require_same
+from loscar_core.protocol.layout import require_same_layout
 from loscar_core.protocol.messages import Reason
 from loscar_core.worker.checkpoint import import_worker
 from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action
-from loscar_proto.formats.checkpoint import decode_worker
+from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.rpc.channel import parse_servers
-from loscar_proto.system.memory import return_freed_memory
+from loscar_proto.system.memory import release_freed_memory
 
 log = logging.getLogger("loscar.worker")
 
-WAIT_SLICE_S = 1.0
+WAIT_POLL_INTERVAL_S = 1.0
 ALL_REDUCE_POLL_S = 0.1
-PARTING_S = 60.0
-WELCOME_SLICE_S = 0.02
+DRAIN_TIMEOUT_S = 60.0
+WELCOME_POLL_INTERVAL_S = 0.02
 
 MAX_DEFERRED_STEPS = 16
 """Calls of `step` that may wait for the optimizer, which a gradient scaler skips several times in a row."""
 
-OWN = frozenset(
-    ("seed", "shard", "rounds", "duration_s", "max_steps", "evaluate_every", "generation", "generation_round")
+PER_SHARD_SETTINGS = frozenset(
+    ("seed", "shard", "rounds", "duration_s", "max_steps", "eval_every", "generation", "generation_round")
 )
 """Settings that may differ between the servers of a run: each has its own selections, and only shard 0 ends and
 evaluates the run."""
@@ -83,16 +83,16 @@ class Session(BaseSession):
     """One worker's membership of a run; made by `join`, closed by `with` or `close`.
 
     Args:
-        view: the model.
+        flat_model: the model.
         shards: for each shard's server the worker's half of the protocol, and how to connect.
-        pace: overrides the servers' pace.
+        overrides: overrides the servers' pace.
         on_round: called in the training thread after every merged round.
-        on_evaluation: called right after each `evaluate_every`-th round was merged, with this object and the round.
+        on_evaluation: called right after each `eval_every`-th round was merged, with this object and the round.
         observer: see `Observer`.
 
     Attributes:
         name: this worker's name.
-        followed: whether other processes take over this model, storage by storage.
+        has_follower_ranks: whether other processes take over this model, storage by storage.
         closed: whether it has left the run for good.
     """
 
@@ -105,36 +105,36 @@ class Session(BaseSession):
 
     def __init__(
         self,
-        view: ModelView,
+        flat_model: FlatModel,
         shards: Sequence[tuple[WorkerEngine, ConnectionOptions]],
-        pace: Pace,
+        overrides: SyncOverrides,
         *,
         on_round: Callable[[RoundRecord], None] | None = None,
         on_evaluation: Callable[[Session, int], None] | None = None,
         observer: Observer | None = None,
     ) -> None:
-        changed, training = threading.Condition(), TrainingLog(time.monotonic)
+        changed, training = threading.Condition(), TrainingStats(time.monotonic)
         evaluate = None if on_evaluation is None else partial(on_evaluation, self)
-        hooks = Hooks(on_round, evaluate, observer)
-        self._backgrounds: list[Background] = []
+        hooks = SessionHooks(on_round, evaluate, observer)
+        self._backgrounds: list[ConnectionRunner] = []
         halves = []
         for engine, options in shards:
-            part = view.part(engine.shard)
-            report = partial(training.report, engine)
-            background = Background(engine, part, options, report, changed, observer)
+            part = flat_model.shard_view(engine.shard)
+            report = partial(training.make_report, engine)
+            background = ConnectionRunner(engine, part, options, report, changed, observer)
             self._backgrounds.append(background)
-            halves.append(TrainingHalf(part, background.half, pace, training, hooks))
-        super().__init__(view, halves, training)
-        self._shares = self._backgrounds[0].connection.shares
+            halves.append(ModelSync(part, background.communicator, overrides, training, hooks))
+        super().__init__(flat_model, halves, training)
+        self._shares = self._backgrounds[0].connection.data_cursors
         self.name = self.engine.name
-        self.followed = False
+        self.has_follower_ranks = False
         self._pid = os.getpid()
         self._interrupted = False
         self._until = math.inf  # when `finish` or `part` gives up
-        self._wait_log: WaitLog | None = None  # once the last wait has begun
+        self._wait_log: WaitLogger | None = None  # once the last wait has begun
         self.closed = False
         self._all_reduces = 0  # number of all-reduces without a label
-        self._progress_log = ProgressLog(self)
+        self._progress_log = ProgressLogger(self)
         self._lent = False  # whether the model has the run's values for a while
         self._was_changed = False  # after the run's end
 
@@ -143,28 +143,28 @@ class Session(BaseSession):
     def _join(self) -> None:
         """Connect, take the initial model, and wait for the run's start."""
         first, *further = self._backgrounds
-        boxes = [half.mailbox for half in self.halves]
-        resumed = self.engine.initialised
+        boxes = [half.mailbox for half in self.model_syncs]
+        resumed = self.engine.initialized
         first.start()
         atexit.register(self._disconnect)
         try:
             if further:
-                self._wait_for(lambda: self.engine.welcome is not None, WELCOME_SLICE_S)
+                self._wait_for(lambda: self.engine.welcome is not None, WELCOME_POLL_INTERVAL_S)
             for background in further:  # as the worker that shard 0 has welcomed
-                engine = background.half.engine
-                engine.run_id, engine.any_run, engine.slot = self.engine.run_id, False, self.engine.slot
+                engine = background.communicator.engine
+                engine.run_id, engine.accepts_any_run, engine.slot = self.engine.run_id, False, self.engine.slot
                 background.start()
             if not resumed:
-                self._wait_for(lambda: all(box.initialised for box in boxes))
-            return_freed_memory()
-            for half in self.halves:
-                half.loop.let_count()
-            self._wait_for(lambda: all(box.open is not None or box.ended is not None for box in boxes))
-            if not resumed and self.engine.any_run:
+                self._wait_for(lambda: all(box.initialized for box in boxes))
+            release_freed_memory()
+            for half in self.model_syncs:
+                half.communicator.announce_ready()
+            self._wait_for(lambda: all(box.pending_round is not None or box.run_end is not None for box in boxes))
+            if not resumed and self.engine.accepts_any_run:
                 self._check_not_over()
-            for half in self.halves[1:]:
-                require_alike(self.engine.config, half.engine.config)
-            self.begin()
+            for half in self.model_syncs[1:]:
+                check_shard_configs_match(self.engine.config, half.engine.config)
+            self.start_training()
             # With N = 0 the first snapshot is due before the first step.
             self._synchronise()
         except BaseException as error:
@@ -172,23 +172,25 @@ class Session(BaseSession):
             raise
 
     def _check_not_over(self) -> None:
-        """Raises RunOverError when no time has passed in the run since this worker was welcomed, and it has ended."""
+        """Raises RunFinishedError when no time has passed in the run since this worker was welcomed, and it has ended."""
         welcome, engine = self.engine.welcome, self.engine
-        if welcome is None or self.halves[0].mailbox.ended is None or engine.elapsed_s > welcome.elapsed_s:
+        if welcome is None or self.model_syncs[0].mailbox.run_end is None or engine.elapsed_s > welcome.elapsed_s:
             return
         rounds = engine.anchor.position.round
-        raise RunOverError(f"run {self.run_name} is over, after {rounds} rounds: its server only gives its model away")
+        raise RunFinishedError(
+            f"run {self.run_name} is over, after {rounds} rounds: its server only gives its model away"
+        )
 
-    def _wait_for(self, ready: Callable[[], bool], slice_s: float = WAIT_SLICE_S) -> None:
-        wait_log, boxes = WaitLog(self, self._backgrounds[0].connection), [half.mailbox for half in self.halves]
+    def _wait_for(self, ready: Callable[[], bool], slice_s: float = WAIT_POLL_INTERVAL_S) -> None:
+        wait_log, boxes = WaitLogger(self, self._backgrounds[0].connection), [half.mailbox for half in self.model_syncs]
         while True:
             looks = [(box, box.version) for box in boxes]  # taken first: later changes end the wait
             for box in boxes:
-                box.raise_failure()
+                box.raise_if_failed()
             if ready():
                 return
-            wait_changed(looks, slice_s)
-            wait_log.look()
+            wait_for_change(looks, slice_s)
+            wait_log.log_if_due()
 
     # --- training -------------------------------------------------------------------------------------------
 
@@ -217,12 +219,12 @@ class Session(BaseSession):
         """Whether the run is over, so that the training loop should end."""
         return self.finished
 
-    def count_steps_of(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         """Call `step` by itself after each step of this optimizer; further calls only note the loss."""
-        self._counted = innermost(optimizer)
+        self._counted = unwrap_optimizer(optimizer)
 
     def _after_step(self, optimizer: Optimizer) -> None:
-        if optimizer is not self._counted and not self._view.copies.follows(optimizer):
+        if optimizer is not self._counted and not self._view.shadow_weights.is_tracking(optimizer):
             return
         self._training_thread = threading.get_ident()
         edited_after = self._view.constraints.edited_after
@@ -265,7 +267,7 @@ class Session(BaseSession):
             self._keeps_edits = self.finished and self._has_uncounted_step
             self._has_uncounted_step = False
         elif loss is not None:
-            self.note_loss(loss)
+            self.report_loss(loss)
 
     def _defer_step(self) -> bool:
         """Leave this step to the optimizer's hook if the loop edits weights; return whether it was deferred."""
@@ -278,7 +280,7 @@ class Session(BaseSession):
         self._deferred_steps += 1
         return True
 
-    def advance(self) -> tuple[Action, Looks]:
+    def advance(self) -> tuple[Action, MailboxVersions]:
         """Do what `BaseSession.advance` does, and restore the loop's constraints if that changed the model."""
         versions = self._view.versions
         result = super().advance()
@@ -296,13 +298,13 @@ class Session(BaseSession):
         self._require_own_model()
         entered = time.perf_counter()
         waited_before = self.idle_s
-        self.note_step()
-        self._shares.stepped()
+        self.record_step()
+        self._shares.on_step()
         if loss is not None:
-            self.note_loss(loss)
+            self.report_loss(loss)
         self._synchronise()
-        self._progress_log.look()
-        self._training.service_s += time.perf_counter() - entered - (self.idle_s - waited_before)
+        self._progress_log.log_if_due()
+        self._training.overhead_s += time.perf_counter() - entered - (self.idle_s - waited_before)
 
     def _synchronise(self) -> None:
         """Do everything that is due between these two steps, and wait if the pace demands it."""
@@ -312,12 +314,12 @@ class Session(BaseSession):
                 return
             self._wait(looks)
 
-    def _wait(self, looks: Looks) -> None:
+    def _wait(self, looks: MailboxVersions) -> None:
         """Wait until something arrives, or for a short time."""
-        self.note_wait(wait_changed(looks, min(WAIT_SLICE_S, max(0.0, self._until - time.monotonic()))))
-        if self.halves[0].parting or self.in_final_round:  # without steps, nothing else shows the progress
-            self._wait_log = self._wait_log or WaitLog(self, self._backgrounds[0].connection)
-            self._wait_log.look()
+        self.record_wait(wait_for_change(looks, min(WAIT_POLL_INTERVAL_S, max(0.0, self._until - time.monotonic()))))
+        if self.model_syncs[0].drain_started or self.in_final_round:  # without steps, nothing else shows the progress
+            self._wait_log = self._wait_log or WaitLogger(self, self._backgrounds[0].connection)
+            self._wait_log.log_if_due()
 
     @property
     def _gives_up(self) -> bool:
@@ -326,7 +328,7 @@ class Session(BaseSession):
 
     # --- data -----------------------------------------------------------------------------------------------
 
-    def batches(self, length: int, batch_size: int, *, seed: int = 0, name: str = "data") -> Batches:
+    def batch_sampler(self, length: int, batch_size: int, *, seed: int = 0, name: str = "data") -> AssignedBatchSampler:
         """This machine's share of a data set, for `DataLoader(dataset, batch_sampler=…)`.
 
         In each epoch the run's machines train each sample once. Who asks more often gets more, and what a lost machine
@@ -343,9 +345,9 @@ class Session(BaseSession):
             ConfigError: a number makes no sense, or another data set has the name; by the loader, if it is another one
                 than the other workers'.
         """
-        return self._batches(data_set(name, length, batch_size, seed, units=False), batch_size)
+        return self._batches(make_dataset_spec(name, length, batch_size, seed, units=False), batch_size)
 
-    def units(self, length: int, *, seed: int = 0, name: str = "data") -> Iterator[int]:
+    def assigned_items(self, length: int, *, seed: int = 0, name: str = "data") -> Iterator[int]:
         """This machine's share of data that come in whole units, such as the files of a stream: their numbers, each
         until the next one is asked for. One pass, which ends with the run's epoch; otherwise as `batches`.
 
@@ -353,12 +355,12 @@ class Session(BaseSession):
             length: number of units.
             seed, name: see `batches`.
         """
-        return self._batches(data_set(name, length, 1, seed, units=True), 1).one_by_one()
+        return self._batches(make_dataset_spec(name, length, 1, seed, units=True), 1).iter_items()
 
-    def _batches(self, told: DataShare, size: int) -> Batches:
+    def _batches(self, told: DataAssignment, size: int) -> AssignedBatchSampler:
         if self.closed or os.getpid() != self._pid:
             raise SessionFailedError("data are shared out in the process that has joined, before the session is closed")
-        return Batches(self, self._backgrounds[0], self._shares.share(told, size), size)
+        return AssignedBatchSampler(self, self._backgrounds[0], self._shares.get_cursor(told, size), size)
 
     # --- all-reduce ---------------------------------------------------------------------------------------------
 
@@ -386,8 +388,8 @@ class Session(BaseSession):
         Raises:
             ConfigError: not a floating tensor, or an option that makes no sense.
             NonFiniteError: NaN or infinity in it, or in the mean.
-            RefusedError: fewer than `at_least` came in time, the label was used before, or the server lacks memory.
-            MalformedError: the others' tensors are of another size.
+            RejectedError: fewer than `at_least` came in time, the label was used before, or the server lacks memory.
+            MalformedMessageError: the others' tensors are of another size.
             LoscarError: as `step`.
         """
         if self.closed or os.getpid() != self._pid:
@@ -409,7 +411,7 @@ class Session(BaseSession):
             raise NonFiniteError("all_reduce() of a tensor with NaN or infinity")
         try:
             future = self._backgrounds[0].all_reduce(label, values, timeout_s, at_least)
-        except MalformedError as error:
+        except MalformedMessageError as error:
             raise ConfigError(str(error)) from None
         return torch.from_numpy(self._wait_for_mean(future)).reshape(tensor.shape).to(tensor.device, tensor.dtype)
 
@@ -423,15 +425,15 @@ class Session(BaseSession):
                     return future.result()
                 if self._interrupted:
                     raise InterruptedRunError("interrupted while waiting for an all-reduce")
-                self.halves[0].mailbox.raise_failure()
+                self.model_syncs[0].mailbox.raise_if_failed()
                 if self.closed:
                     raise SessionFailedError("the session was closed during an all-reduce")
                 if self._backgrounds[0].ended:
                     raise ServerLostError("the run has finished, and no server is left for the all-reduce")
         finally:
-            self.note_wait(time.monotonic() - started)
+            self.record_wait(time.monotonic() - started)
 
-    def moved_to(self, servers: str) -> None:
+    def set_address(self, servers: str) -> None:
         """Set new addresses of the run's servers, as for `join`; used for the next connection."""
         for background, targets in zip(self._backgrounds, parse_servers(servers), strict=True):
             background.connection.servers = targets
@@ -448,15 +450,15 @@ class Session(BaseSession):
         return all(background.connection.connected for background in self._backgrounds)
 
     @property
-    def round_trip_s(self) -> float | None:
+    def rtt_s(self) -> float | None:
         """Round trip of the last answered heartbeat, or None; with several shards the longest."""
-        known = [b.connection.round_trip_s for b in self._backgrounds if b.connection.round_trip_s is not None]
+        known = [b.connection.rtt_s for b in self._backgrounds if b.connection.rtt_s is not None]
         return max(known, default=None)
 
     # --- the run's model ------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def consensus(self) -> Iterator[None]:
+    def global_model(self) -> Iterator[None]:
         """Within this block the model has what the run has learned so far, not what this worker has.
 
         It holds the last average of each weight; validate or save it there. After the block the model has its own
@@ -468,11 +470,11 @@ class Session(BaseSession):
             yield  # the model is the consensus
             return
         self._require_own_model()
-        parts = [background.consensus() for background in self._backgrounds]
+        parts = [background.copy_global_model() for background in self._backgrounds]
         vector, statistics = parts[0] if len(parts) == 1 else map(np.concatenate, zip(*parts, strict=True))
         self._lent = True
         try:
-            with self._view.replaced(vector, statistics):
+            with self._view.swap_values(vector, statistics):
                 del parts, vector, statistics
                 yield
         finally:
@@ -482,9 +484,9 @@ class Session(BaseSession):
         """Raises SessionFailedError within `consensus`, where a merge would be lost, and ModelChangedError if what the
         model trains now is not what the run averages."""
         if self._lent:
-            raise SessionFailedError("not within consensus(): the model has the run's values there, not its own")
+            raise SessionFailedError("not within global_model(): the model has the run's values there, not its own")
         if not self.finished:
-            self._view.watch.look()
+            self._view.change_detector.check()
 
     def _put_back(self, *, keep_parameters: bool = False) -> bool:
         """The run is over: undo what was done to the model since, as by a library that cannot stop at once.
@@ -497,14 +499,14 @@ class Session(BaseSession):
         Returns:
             Whether the model had changed.
         """
-        ends = [half.ended for half in self.halves]
+        ends = [half.run_end for half in self.model_syncs]
         vectors = [end.vector for end in ends if end is not None and end.vector is not None]
-        if self.closed or len(vectors) < len(ends) or ends[0] is None or ends[0].statistics is None:
+        if self.closed or len(vectors) < len(ends) or ends[0] is None or ends[0].buffers is None:
             return False
         vector = None
         if not keep_parameters:
             vector = vectors[0] if len(vectors) == 1 else np.concatenate(vectors)
-        changed = self._view.put_back(vector, ends[0].statistics)
+        changed = self._view.restore(vector, ends[0].buffers)
         if changed and not self._was_changed:
             self._was_changed = True
             log.warning(
@@ -524,48 +526,50 @@ class Session(BaseSession):
         `torch.load(weights_only=True)` accept it.
         """
         self._require_own_model()
-        self._view.wait()
-        shards = list(map(self._exported, self.halves, self._backgrounds))
+        self._view.synchronize_devices()
+        shards = list(map(self._exported, self.model_syncs, self._backgrounds))
         self._view.constraints.apply()
         return {
             "shards": shards,
-            "live": torch.from_numpy(self._view.vector()),
-            "live_statistics": torch.from_numpy(self._view.statistics()),
-            "frozen": [list(segment.sketch) for segment in self._view.frozen()],
+            "live": torch.from_numpy(self._view.read_parameters()),
+            "live_statistics": torch.from_numpy(self._view.read_buffers()),
+            "frozen": [list(segment.fingerprint) for segment in self._view.fingerprint_frozen()],
             "steps": self.steps,
             "all_reduces": self._all_reduces,
         }
 
     @staticmethod
-    def _exported(half: TrainingHalf, background: Background) -> dict[str, Tensor]:
+    def _exported(half: ModelSync, background: ConnectionRunner) -> dict[str, Tensor]:
         while True:
-            exported = background.exported(half.merge_waiting())
+            exported = background.export_state(half.merge_pending())
             if exported is not None:  # otherwise there are new updates to merge first
                 return {name: torch.from_numpy(array) for name, array in exported.items()}
 
-    def resume(self, state: Mapping[str, Any]) -> None:
+    def resume(self, state_dict: Mapping[str, Any]) -> None:
         """Go on as the worker that saved this `state_dict`; call it before joining.
 
         Raises:
             ConfigError: it is not such a state, or the run has another number of shards.
         """
         try:
-            kept = state["shards"]
-            if len(kept) != len(self.halves):
-                raise ConfigError(f"the state is of a run over {len(kept)} shards, not {len(self.halves)}")
-            for half, tensors in zip(self.halves, kept, strict=True):
+            kept = state_dict["shards"]
+            if len(kept) != len(self.model_syncs):
+                raise ConfigError(f"the state is of a run over {len(kept)} shards, not {len(self.model_syncs)}")
+            for half, tensors in zip(self.model_syncs, kept, strict=True):
                 arrays = {name: tensor.numpy() for name, tensor in tensors.items()}
-                saved = decode_worker(arrays, half.engine.sizes)
-                told, sketches = saved.state.layout, state["frozen"]
-                frozen = (replace(s, sketch=tuple(sketch)) for s, sketch in zip(told.frozen, sketches, strict=True))
-                require_same(replace(told, frozen=tuple(frozen)), half.engine.layout)
+                saved = decode_worker_state(arrays, half.engine.sizes)
+                told, sketches = saved.state.layout, state_dict["frozen"]
+                frozen = (
+                    replace(s, fingerprint=tuple(sketch)) for s, sketch in zip(told.frozen, sketches, strict=True)
+                )
+                require_same_layout(replace(told, frozen=tuple(frozen)), half.engine.layout)
                 half.engine.layout = told  # training may have changed frozen tensors since
                 import_worker(half.engine, saved)
-            self._view.load_vector(state["live"].numpy())
-            self._view.load_statistics(state["live_statistics"].numpy(), run=self.engine.anchor.statistics)
+            self._view.load_parameters(state_dict["live"].numpy())
+            self._view.load_buffers(state_dict["live_statistics"].numpy(), global_values=self.engine.anchor.buffers)
             self.name = self.engine.name
-            self._training.steps = state["steps"]
-            self._all_reduces = state["all_reduces"]
+            self._training.steps = state_dict["steps"]
+            self._all_reduces = state_dict["all_reduces"]
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"state is not what Session.state_dict gives in this version: {error!r}") from None
 
@@ -575,7 +579,7 @@ class Session(BaseSession):
         """End the waiting in `step` soon, so that the training loop can end. Signal handlers may call it."""
         self._interrupted = True
 
-    def stop_run(self, why: str = "a worker asked for it") -> None:
+    def stop_run(self, reason: str = "a worker asked for it") -> None:
         """Ask the server to end the run for all workers, with its final round.
 
         Raises:
@@ -584,9 +588,9 @@ class Session(BaseSession):
         welcome = self.engine.welcome
         if welcome is not None and welcome.stop_denied:
             raise StopDeniedError(f"the ticket of worker {self.name} may not stop the run")
-        self.halves[0].loop.stop_run(why)
+        self.model_syncs[0].communicator.stop_run(reason)
 
-    def part(self, timeout_s: float) -> bool:
+    def drain(self, timeout_s: float) -> bool:
         """Before leaving, take part in rounds without training until all progress was contributed, or the time is over.
         With density ρ and sweeps that takes about 1/ρ rounds.
 
@@ -599,15 +603,15 @@ class Session(BaseSession):
         self._require_own_model()
         self._interrupted = False  # the interrupt has ended the training, and must not end this
         self._until = time.monotonic() + timeout_s
-        for half in self.halves:
-            half.start_parting(leaves=len(self.halves) == 1)
+        for half in self.model_syncs:
+            half.start_drain(leave_when_drained=len(self.model_syncs) == 1)
         return self._hand_over()
 
     def _hand_over(self) -> bool:
-        """Wait until all progress was contributed since `start_parting`. False if the waiting ended before that."""
+        """Wait until all progress was contributed since `start_drain`. False if the waiting ended before that."""
         while True:
             _, looks = self.advance()
-            parted = self.finished or all(half.parted for half in self.halves)
+            parted = self.finished or all(half.drained for half in self.model_syncs)
             if parted or self._gives_up:
                 return parted
             self._wait(looks)
@@ -633,22 +637,22 @@ class Session(BaseSession):
         if self.closed or os.getpid() != self._pid:
             raise SessionFailedError("finish() after the session was closed, or in a forked process")
         self._until = math.inf if timeout_s is None else time.monotonic() + timeout_s
-        for half in self.halves:
-            half.start_parting(leaves=False)
+        for half in self.model_syncs:
+            half.start_drain(leave_when_drained=False)
         config = self.engine.config
         if config is not None and config.final_round is FinalRound.NONE:
             self._hand_over()  # there is no final round to include the progress
-        self._training.done = True
-        self._shares.give_back()
+        self._training.draining = True
+        self._shares.release_all()
         if not self._asked_to_stop:  # otherwise the run ends anyway, and the report would arrive before the reason
-            self._backgrounds[0].report_now()
+            self._backgrounds[0].send_heartbeat()
         self._synchronise()
         return self.finished
 
     def _leave(self) -> None:
         """The `with` block was left before the run's end: finish, or contribute the progress if the run has no end."""
         config = self.engine.config
-        if self.halves[0].parting or self._interrupted or config is None:
+        if self.model_syncs[0].drain_started or self._interrupted or config is None:
             return
         if (config.rounds, config.duration_s, config.max_steps) != (None, None, None):
             self.finish()
@@ -658,20 +662,22 @@ class Session(BaseSession):
             "session.finish() waits until all workers have finished, or the run is stopped",
             self.name,
         )
-        self.part(PARTING_S)
+        self.drain(DRAIN_TIMEOUT_S)
 
     def close(self, reason: Reason | None = None, detail: str = "") -> None:
         """Leave the run at once; may be called twice. The model keeps its values, which are the consensus only after
         the run's end, and its parameters get memory of their own again."""
-        after_steps.leave(self._after_step)
+        post_step_hook.remove_listener(self._after_step)
         self._view.constraints.close()
         if not self.closed:
             self._disconnect(reason, detail)
             if self.finished:
-                for half in self.halves:
-                    half.forget()
-            if not self.followed and all(half.idle for half in self.halves):  # else `state_dict` still has to merge
-                self._view.release()
+                for half in self.model_syncs:
+                    half.free_final_model()
+            if not self.has_follower_ranks and all(
+                half.is_fully_merged for half in self.model_syncs
+            ):  # else `state_dict` still has to merge
+                self._view.unflatten()
 
     def _disconnect(self, reason: Reason | None = None, detail: str = "") -> None:
         if self.closed or os.getpid() != self._pid:
@@ -680,16 +686,16 @@ class Session(BaseSession):
         atexit.unregister(self._disconnect)
         if reason is None:
             reason = Reason.FINISHED if self.finished else Reason.LEFT
-            if self.begun and not self.finished:
+            if self.started and not self.finished:
                 log.warning("%s has left before the run's end: its model is its own, not the consensus", self.name)
         # A background that died has been reported by step(); closing must not hide that error.
         for background in reversed(self._backgrounds):
             with contextlib.suppress(Exception):
                 background.close(reason, detail)
 
-    def __reduce__(self) -> tuple[type[PastSession], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[type[DetachedSession], tuple[Any, ...]]:
         """A copy, such as in a pickled callback, only tells what this session was."""
-        return PastSession, tuple(getattr(self, field.name) for field in fields(PastSession))
+        return DetachedSession, tuple(getattr(self, field.name) for field in fields(DetachedSession))
 
     def __enter__(self) -> Self:
         self._is_in_block = True
@@ -716,13 +722,13 @@ def _why(error: BaseException | None) -> tuple[Reason | None, str]:
     return Reason.FAILED, f"{type(error).__name__}: {error}"[:500]
 
 
-def require_alike(first: RunConfig | None, other: RunConfig | None) -> None:
+def check_shard_configs_match(first: RunConfig | None, other: RunConfig | None) -> None:
     """Raises ConfigError if the servers of two shards were started with different settings."""
     assert first is not None
     assert other is not None
     for field in fields(RunConfig):
         one, two = getattr(first, field.name), getattr(other, field.name)
-        if field.name not in OWN and one != two:
+        if field.name not in PER_SHARD_SETTINGS and one != two:
             name = field.name.removesuffix("_s").replace("_", " ")
             raise ConfigError(
                 f"the servers of shards {first.shard} and {other.shard} were not started alike: "

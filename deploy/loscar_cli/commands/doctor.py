@@ -24,7 +24,7 @@ from loscar_cli import options as o
 from loscar_cli.commands import quiet_grpc
 from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
-from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, SystemRefusedError, VersionMismatchError
+from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, ResourceError, VersionMismatchError
 from loscar_core.units import size
 
 if TYPE_CHECKING:
@@ -124,9 +124,9 @@ def torch() -> str:
 
 
 def listen(address: str) -> str:
-    from loscar_proto.rpc.channel import check_free, parse_address
+    from loscar_proto.rpc.channel import check_port_free, parse_address
 
-    check_free(*parse_address(address, "--listen"))
+    check_port_free(*parse_address(address, "--listen"))
     return f"{address} is free"
 
 
@@ -217,7 +217,7 @@ def folder(out: Path) -> str:
             with contextlib.suppress(NotADirectoryError):
                 probe.unlink(missing_ok=True)
     except OSError as error:
-        kind = SystemRefusedError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ConfigError
+        kind = ResourceError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ConfigError
         raise kind(f"{existing} cannot be written: {error.strerror}") from None
     text = f"{existing} can be written, {size(free)} are free"
     if free < LEAST_DISK_BYTES:

@@ -41,7 +41,7 @@ def run(args: Namespace) -> int:
     _await_server(folder)
     issuer = open_issuer(folder)
     if args.revoke is not None:
-        issuer.withdraw(args.revoke)
+        issuer.revoke(args.revoke)
         said = {"withdrawn": args.revoke}
         print_json(said) if args.json else print(
             f"withdrew the tickets named {args.revoke}; their workers are disconnected"
@@ -51,7 +51,7 @@ def run(args: Namespace) -> int:
         raise ConfigError("--expires needs --name: the server's own ticket is everybody's")
     if args.allow_stop and args.name is None:
         raise ConfigError("--allow-stop needs --name: the server's own ticket may always stop the run")
-    ticket = issuer.ticket(args.name, expires, may_stop=args.allow_stop)
+    ticket = issuer.issue(args.name, expires, may_stop=args.allow_stop)
     if args.json:
         print_json({"join": ticket})
     else:
@@ -61,10 +61,10 @@ def run(args: Namespace) -> int:
 
 def _await_server(folder: Path) -> None:
     """Raises ConfigError if no server makes tickets in this folder, which is there."""
-    from loscar_proto.rpc.join_url import Issuer
+    from loscar_proto.rpc.join_url import JoinUrlIssuer
 
     end = None
-    while folder.is_dir() and not (folder / Issuer.OWN).exists():
+    while folder.is_dir() and not (folder / JoinUrlIssuer.LOCAL_URL_FILE).exists():
         if end is None:
             log.warning("waiting for a server to begin in %s", folder)
             end = time.monotonic() + BEGIN_S

@@ -16,7 +16,7 @@ from loscar_cli.stdio import lenient
 from loscar_cli.strict_json import print_json
 from loscar_cli.tls.clock_check import wrong_clock
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.config import RunConfig, run_id_bytes
+from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.server.config import ServerLimits
 from loscar_server import config as options
 from loscar_server.config import ServerOptions
@@ -55,19 +55,19 @@ def run(args: Namespace) -> int:
         from loscar_cli.run_dir.server_writer import ServerFolder
         from loscar_cli.run_dir.writer import RunFolder
         from loscar_cli.tls.join_urls import how_to_invite, how_to_join, how_to_reach, invite, with_tickets
-        from loscar_proto.rpc.join_url import Issuer
-        from loscar_proto.system.memory import return_large_arrays
+        from loscar_proto.rpc.join_url import JoinUrlIssuer
+        from loscar_proto.system.memory import tune_malloc_for_server
         from loscar_server.process import ServerProcess, serve
 
-    return_large_arrays()
+    tune_malloc_for_server()
     config = o.run_config(args)
     server = ServerOptions(
         **o.read(ServerOptions, args),
         config=config,
-        given=frozenset(o.chosen(RunConfig, args)),
+        explicit_options=frozenset(o.chosen(RunConfig, args)),
         limits=o.server_limits(args),
         security=o.server_security(args),
-        guard=options.StreamLimits(**o.read(options.StreamLimits, args)),
+        stream_limits=options.StreamLimits(**o.read(options.StreamLimits, args)),
     )
     if server.resume and server.checkpoint_dir is None:
         raise ConfigError("--resume needs --checkpoint-dir: the folder to go on from")
@@ -77,7 +77,7 @@ def run(args: Namespace) -> int:
         log.warning("%s: until it is right, tickets do not expire, and certificates may be refused", wrong)
     server = with_tickets(server, args.advertise, args.credentials_dir)
     if server.run_name is not None:
-        log_format.know(run=server.run_name, run_id=run_id_bytes(server.run_name).hex())
+        log_format.know(run=server.run_name, run_id=run_id_from_name(server.run_name).hex())
 
     with (
         metrics_at(o.given("--metrics", args.metrics)) as endpoint,
@@ -109,7 +109,7 @@ def run(args: Namespace) -> int:
                 told["dashboard"] = dashboard.url
             log_format.know(run=process.service.machine.run_name, run_id=told["run_id"])
             issuer = server.security.token
-            if isinstance(issuer, Issuer):
+            if isinstance(issuer, JoinUrlIssuer):
                 told["join"] = invite(issuer, process.address, args.advertise)
             if args.json:
                 print_json(told)
@@ -118,7 +118,7 @@ def run(args: Namespace) -> int:
             also += "" if dashboard is None else f", dashboard at {dashboard.url}"
             say = partial(print, flush=True) if (seen := not log_format.collected()) else log.info
             say(f"listening on {process.address}, run {process.service.machine.run_name}{also}")
-            if isinstance(issuer, Issuer):
+            if isinstance(issuer, JoinUrlIssuer):
                 if seen:  # whoever may read a log does not get the ticket with it
                     say(how_to_join(told["join"]))
                 say(how_to_invite(issuer, first=not seen))

@@ -70,15 +70,15 @@ def run(args: Namespace) -> int:
         from loscar.session import Session
         from loscar_cli.monitor.prometheus import metrics_at
         from loscar_cli.run_dir.writer import RunFolder
-        from loscar_core.protocol.config import run_id_bytes
-        from loscar_proto.formats.model_file import run_ended_with
+        from loscar_core.protocol.config import run_id_from_name
+        from loscar_proto.formats.model_file import read_end_marker
 
     if args.download:
         download(args)
     values = o.read(WorkerOptions, args)
     values["name"] = values["name"] or default_name()
     # Started again after the run's end, it has nothing to add to a folder that is complete.
-    ended = values["save_model"] is not None and run_ended_with(values["save_model"])
+    ended = values["save_model"] is not None and read_end_marker(values["save_model"])
     if args.output is not None and not (ended and RunFolder.is_complete(args.output)):
         folder = RunFolder(args.output, goes_on=True)
         if not folder.config.exists():  # the server's, on the same machine
@@ -86,7 +86,7 @@ def run(args: Namespace) -> int:
         values["result"] = values["result"] or folder.worker_result(values["name"])
         values["rounds_log"] = values["rounds_log"] or folder.worker_rounds(values["name"])
     security = {name: getattr(args, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
-    run_id = run_id_bytes(args.run_name) if o.given("--run-name", args.run_name) else b""
+    run_id = run_id_from_name(args.run_name) if o.given("--run-name", args.run_name) else b""
     worker = WorkerOptions(**values, **security, token=o.token(args), run_id=run_id)
     if worker.name is not None:
         log_format.know(worker=worker.name)
@@ -115,8 +115,8 @@ def run_command(args: Namespace) -> int:
     """
     require_torch()
     from loscar._attach import startup
-    from loscar._attach.attach import VARIABLE, nothing_joined
-    from loscar_proto.system.signals import EndSignals
+    from loscar._attach.attach import ATTACH_ENV_VAR, no_optimizer_step_error
+    from loscar_proto.system.signals import ShutdownSignalHandler
 
     others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
     if only := sorted((o.chosen(WorkerOptions, args).keys() | others) - {*OF_COMMANDS}):
@@ -135,7 +135,7 @@ def run_command(args: Namespace) -> int:
             "log_level": args.log_level,
         }
         places = [*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]
-        environment = {**os.environ, VARIABLE: json.dumps(told), "PYTHONPATH": os.pathsep.join(places)}
+        environment = {**os.environ, ATTACH_ENV_VAR: json.dumps(told), "PYTHONPATH": os.pathsep.join(places)}
         environment |= {
             "GRPC_ENABLE_FORK_SUPPORT": "0",
             "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", o.SERVER),
@@ -151,8 +151,8 @@ def run_command(args: Namespace) -> int:
             if number != signal.SIGINT:  # a terminal sends that to both
                 process.send_signal(number)
 
-        with EndSignals(pass_on):
+        with ShutdownSignalHandler(pass_on):
             status = process.wait()
         if status == 0 and not joined.exists():
-            raise nothing_joined()
+            raise no_optimizer_step_error()
     return 128 - status if status < 0 else status

@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError, ConnectError, NoModelError, SystemRefusedError, WrongRunError
-from loscar_core.protocol.layout import Shard, joined
+from loscar_core.errors import ConfigError, ConnectError, ModelUnavailableError, ResourceError, RunMismatchError
+from loscar_core.protocol.layout import Shard, concat_shard_layouts
 from loscar_core.server.status import RunStatus
-from loscar_proto.formats.model_file import save_model, saved_bytes
+from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.rpc.admin_client import Client, FetchedModel
 from loscar_proto.rpc.channel import ClientSecurity, parse_servers
 
@@ -32,9 +32,9 @@ async def fetch(
     Raises:
         ConfigError: `out` cannot be written, or there is no such configuration; checked before the model is fetched.
         ConnectError: no server answers.
-        NoModelError: the server's run has not begun, or is being recovered.
-        WrongRunError: the servers are not the shards of one run, in order.
-        SystemRefusedError: the disk is full.
+        ModelUnavailableError: the server's run has not begun, or is being recovered.
+        RunMismatchError: the servers are not the shards of one run, in order.
+        ResourceError: the disk is full.
     """
     shards = parse_servers(servers, "--server")
     save = save_model
@@ -50,16 +50,16 @@ async def fetch(
     status, first = parts[0]
     for (other, _), addresses in zip(parts, shards, strict=True):
         if other.run_id != status.run_id:
-            raise WrongRunError(f"{addresses[0]} holds run {other.run_name}, not {status.run_name}")
+            raise RunMismatchError(f"{addresses[0]} holds run {other.run_name}, not {status.run_name}")
     if config_from is None and status.phase == "finished":
-        save = partial(save_model, final_of=status.end_marker)
-    layout = joined([part.layout for _, part in parts])
+        save = partial(save_model, end_marker=status.end_marker)
+    layout = concat_shard_layouts([part.layout for _, part in parts])
     vector = first.vector if len(parts) == 1 else np.concatenate([part.vector for _, part in parts])
     try:
         save(out, layout, vector, first.statistics)
     except OSError as error:
-        raise SystemRefusedError(f"--output {out} cannot be written: {error.strerror or error}") from None
-    size = saved_bytes(layout)
+        raise ResourceError(f"--output {out} cannot be written: {error.strerror or error}") from None
+    size = model_file_bytes(layout)
     if as_json:
         found = {"file": str(out), "run_id": status.run_id, "phase": status.phase, "bytes": size}
         print_json({**found, "term": first.position.term, "round": first.position.round})
@@ -75,9 +75,9 @@ async def _part(shard: Shard, addresses: tuple[str, ...], security: ClientSecuri
         try:
             status = await client.status()
             if (found := status.config.get("shard")) != str(shard):
-                raise WrongRunError(f"{address} is shard {found} of its run, not {shard}")
+                raise RunMismatchError(f"{address} is shard {found} of its run, not {shard}")
             return status, await client.fetch_model()
-        except (ConnectError, NoModelError):
+        except (ConnectError, ModelUnavailableError):
             if last == 0:
                 raise
         finally:

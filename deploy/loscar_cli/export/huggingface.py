@@ -13,10 +13,10 @@ from huggingface_hub import snapshot_download
 from safetensors.torch import load_file, save
 
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.replica import Floats
-from loscar_proto.formats.model_file import tensors_of
-from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.formats.model_file import iter_named_tensors
+from loscar_proto.system.atomic_files import write_atomic
 
 TEXTS = ["*.json", "*.txt", "*.model", "*.jinja"]
 """Configuration and tokenizer."""
@@ -75,16 +75,16 @@ def save_pretrained(source: Path, out: Path, layout: Layout, vector: Floats, sta
         layout = replace(
             layout,
             parameters=tuple(map(_without_adapter, layout.parameters)),
-            statistics=tuple(map(_without_adapter, layout.statistics)),
+            buffers=tuple(map(_without_adapter, layout.buffers)),
         )
-    tensors = {name: torch.tensor(value) for name, value in tensors_of(layout, vector, statistics)}
+    tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, statistics)}
     known: dict[str, torch.Tensor] = {}
     for file in sorted(source.glob(f"{prefix}model*.safetensors")):  # a large model has several
         known |= load_file(file)
     index = source / f"{weights}.index.json"
     listed = known.keys() | (json.loads(index.read_text())["weight_map"].keys() if index.is_file() else set())
     if adapters:
-        left_out = {segment.name for segment in layout.statistics} - known.keys() if known else ()
+        left_out = {segment.name for segment in layout.buffers} - known.keys() if known else ()
         tensors = _with_prompt(source, {name: value for name, value in tensors.items() if name not in left_out})
     names = tensors.keys()
     matrices = {name for name in names if not name.endswith(".bias")}
@@ -104,7 +104,7 @@ def save_pretrained(source: Path, out: Path, layout: Layout, vector: Floats, sta
     _write(source, out, {source}, {source / weights: tensors})
 
 
-def _without_adapter(segment: Segment) -> Segment:
+def _without_adapter(segment: TensorSpec) -> TensorSpec:
     """Named as in PEFT's files, which leave out the adapter's name."""
     name = segment.name.replace(".modules_to_save.default", "").replace(".default", "")
     return replace(segment, name=name.replace("lora_magnitude_vector.weight", "lora_magnitude_vector"))
@@ -138,10 +138,10 @@ def _with_prompt(source: Path, tensors: dict[str, torch.Tensor]) -> dict[str, to
 def _save_parts(source: Path, out: Path, layout: Layout, vector: Floats, statistics: Floats) -> None:
     """As `save_pretrained`, for sentence-transformers. Its files leave out the place of each part in the model."""
     layout = replace(layout, parameters=tuple(map(_without_adapter, layout.parameters)))
-    tensors = {name: torch.tensor(value) for name, value in tensors_of(layout, vector, statistics)}
+    tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, statistics)}
     files: dict[Path, dict[str, torch.Tensor]] = {}
     left, missing = set(tensors), []
-    kept = [segment.name for segment in (*layout.frozen, *layout.statistics)]  # as the source has them
+    kept = [segment.name for segment in (*layout.frozen, *layout.buffers)]  # as the source has them
     parts = json.loads((source / PARTS).read_text(encoding="utf-8"))
     for part in parts:
         for file in (source / part["path"]).glob("*.safetensors"):
@@ -175,4 +175,4 @@ def _write(source: Path, out: Path, folders: Iterable[Path], weights: Mapping[Pa
     for file in (*weights, *(text for text in texts if text.name not in NOT_COPIED)):
         place = out / file.relative_to(source)
         place.parent.mkdir(exist_ok=True)
-        write_whole(place, save(weights[file], {"format": "pt"}) if file in weights else file.read_bytes())
+        write_atomic(place, save(weights[file], {"format": "pt"}) if file in weights else file.read_bytes())

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import numpy as np
 
-from loscar._runner.eval_snapshots import LiveVector, read_round, read_rounds
-from loscar._torch.flat_model import ModelView
+from loscar._runner.eval_snapshots import EvalSnapshot, read_round, read_rounds
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
 from loscar_cli.launch.processes import handed_over
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.replica import Floats
-from loscar_proto.system.atomic_files import Expendable
+from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.log_rotation import append_to_series
 
 POLL_S = 0.05
@@ -39,7 +39,7 @@ class Average:
     values: Floats
 
 
-def average_of(vectors: list[LiveVector]) -> Average:
+def average_of(vectors: list[EvalSnapshot]) -> Average:
     """Average the vectors, in float64, and return float32. The time is that of the last worker."""
     total = np.zeros(vectors[0].values.size, np.float64)
     for v in vectors:
@@ -60,7 +60,7 @@ class LiveEvaluator:
         self._paths = paths
         self._task = task
         self._model = task.make_model(0)
-        self._view = ModelView(self._model)
+        self._view = FlatModel(self._model)
         self._done = 0
         self._writing = len(paths)
         self._seen_at: dict[int, float] = {}
@@ -88,9 +88,9 @@ class LiveEvaluator:
 
     def evaluate(self, average: Average) -> dict[str, float | list[int] | None]:
         """Loss and accuracy of an average on the test data, as a line for evaluations.jsonl."""
-        dimension = self._view.layout.dimension
-        self._view.load_vector(average.values[:dimension])
-        self._view.load_statistics(average.values[dimension:])
+        dimension = self._view.layout.num_parameters
+        self._view.load_parameters(average.values[:dimension])
+        self._view.load_buffers(average.values[dimension:])
         result = self._task.evaluate(self._model)
         return {
             "round": average.round,
@@ -116,7 +116,7 @@ def main() -> int:
     except LoscarError as error:
         print(f"loscar: {error}", file=sys.stderr)
         return error.exit_code
-    expendable = Expendable(settings["out"])
+    expendable = BestEffortWrites(settings["out"])
     while True:
         average = evaluator.next()
         if average is None:

@@ -28,7 +28,7 @@ from loscar_core.errors import (
     ConnectError,
     InterruptedRunError,
     LoscarError,
-    SystemRefusedError,
+    ResourceError,
     WorkerFailedError,
     all_errors,
 )
@@ -40,8 +40,8 @@ from loscar_netem.proxy import LinkFarm
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.admin_client import Client, FetchedModel
 from loscar_proto.rpc.channel import ClientSecurity, parse_address
-from loscar_proto.system.atomic_files import Expendable
-from loscar_proto.system.signals import EndSignals
+from loscar_proto.system.atomic_files import BestEffortWrites
+from loscar_proto.system.signals import ShutdownSignalHandler
 
 POLL_S = 0.25
 METRICS_EVERY_S = 1.0
@@ -86,7 +86,7 @@ class LocalRun:
         self._progress = progress
         self._writers = writers or Writers({})
         self._evaluated_round = -1
-        self._expendable = Expendable(str(folder.metrics))
+        self._expendable = BestEffortWrites(str(folder.metrics))
         self._children = Children()
         self._server: Child | None = None
         self._workers: list[Child] = []
@@ -145,7 +145,7 @@ class LocalRun:
             self._loop = None
 
     def on_signal(self, _: signal.Signals, again: bool) -> None:
-        """See `EndSignals`: the first one lets the command finish in order, a repeated one does not."""
+        """See `ShutdownSignalHandler`: the first one lets the command finish in order, a repeated one does not."""
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._asked_to_end, again)
         elif again:
@@ -208,12 +208,12 @@ class LocalRun:
                 result=folder.worker_result(name),
                 rounds_log=folder.worker_rounds(name),
                 save_local_model=folder.worker_model(name) if self._plan.args.keep_models else None,
-                evaluation=folder.worker_slots(name) if self._plan.config.evaluate_every else None,
+                evaluation=folder.worker_slots(name) if self._plan.config.eval_every else None,
             )
             self._workers.append(await self._children.start("loscar_cli worker", written(own), folder.log(name)))
 
     async def _start_evaluator(self) -> None:
-        if self._plan.config.evaluate_every:
+        if self._plan.config.eval_every:
             worker = self._plan.workers[0]
             settings = {
                 "slots": [str(self._folder.worker_slots(name)) for name in self._plan.names],
@@ -315,7 +315,7 @@ class LocalRun:
         """Write the run's model, which is nowhere else: with a full disk, wait until there is room.
 
         Raises:
-            SystemRefusedError: there is none in time, or the user does not want to wait.
+            ResourceError: there is none in time, or the user does not want to wait.
         """
         path, until = self._folder.model, time.monotonic() + ROOM_S
         said = False
@@ -325,7 +325,7 @@ class LocalRun:
             except OSError as error:
                 reason = f"{path} cannot be written: {error.strerror or error}"
             if self.signals or time.monotonic() > until:
-                raise SystemRefusedError(reason)
+                raise ResourceError(reason)
             if not said:
                 said = True
                 self._progress.say(f"{reason}; trying again for {ROOM_S / 60:g} minutes, Ctrl+C gives the model up")
@@ -384,10 +384,10 @@ def execute(
             return await run.run()
 
     try:
-        with EndSignals(run.on_signal):
+        with ShutdownSignalHandler(run.on_signal):
             summary = uvloop.run(go())
             summary.update(evaluate_model(folder.model, args.task, args.data_dir))
-            with Expendable(str(folder.summary)):
+            with BestEffortWrites(str(folder.summary)):
                 folder.write_summary(summary)
             run.follow_evaluations()
             writers.result(summary)

@@ -22,7 +22,7 @@ from typing import Any
 import tomli_w
 
 from loscar_cli.log_format import VARIABLE
-from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import rotate_if_large
 
 TERMINATE_S = 10.0
@@ -69,7 +69,7 @@ class Children:
         """
         log.parent.mkdir(parents=True, exist_ok=True)
         config = log.with_suffix(".toml")
-        write_whole(config, tomli_w.dumps(settings))
+        write_atomic(config, tomli_w.dumps(settings))
         environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
         environment[VARIABLE] = "text"  # `last_words` reads it
         with log.open("ab") as file:

@@ -33,7 +33,7 @@ from loscar_core.errors import ConfigError, ConnectError, InterruptedRunError, L
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.admin_client import Client, FetchedModel
 from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity, format_address, parse_address
-from loscar_proto.system.atomic_files import Expendable, write_whole
+from loscar_proto.system.atomic_files import BestEffortWrites, write_atomic
 from loscar_server.config import ServerOptions
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class WorkerActor(Actor):
         def follow(session: Session) -> None:
             with contextlib.suppress(ray.exceptions.RayError):  # the server has no restarts left
                 while not session.finished:
-                    session.moved_to(address())
+                    session.set_address(address())
                     time.sleep(FOLLOW_S)
 
         folder = Path(tempfile.gettempdir()) / f"loscar-{options.run_id.hex()}-{options.name}"
@@ -354,8 +354,8 @@ class RayRun(LocalRun):
                     (self._folder.worker_model(worker.name), model),
                 ):
                     if content is not None:
-                        with Expendable(str(path)):
-                            write_whole(path, content)
+                        with BestEffortWrites(str(path)):
+                            write_atomic(path, content)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from loscar_cli.extras import require
-from loscar_proto.rpc.channel import cannot_listen, format_address, parse_address
+from loscar_proto.rpc.channel import format_address, make_listen_error, parse_address
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -63,7 +63,7 @@ def metrics_at(listen: str | None) -> Iterator[MetricsEndpoint | None]:
     try:
         started, thread = start_http_server(port, host, registry)
     except OSError as error:
-        raise cannot_listen(OPTION, host, port, error) from None
+        raise make_listen_error(OPTION, host, port, error) from None
     server: Any = started
     server.RequestHandlerClass.timeout = IDLE_S
     server.handle_error = _note_broken

@@ -20,12 +20,12 @@ REASONS: dict[str, str] = {
     Reason.SUPERSEDED: "a newer process went on from its saved state",
     Reason.LEASE_EXPIRED: "no message came for the length of a lease",
     Reason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
-    Reason.REFUSED: "it broke a rule",
+    Reason.REJECTED: "it broke a rule",
     Reason.DIVERGED: "its copy of the state differed from the server's twice in a row",
     Reason.FAILED: "it reported an error of its own",
     Reason.SERVER_STOPPED: "the server is shutting down",
     Reason.STEPPED_DOWN: "the run goes on elsewhere: this server stepped down",
-    Reason.CUT_OFF: "most other workers were lost, so it was sent to its other addresses",
+    Reason.NO_QUORUM: "most other workers were lost, so it was sent to its other addresses",
 }
 """Why a member left."""
 

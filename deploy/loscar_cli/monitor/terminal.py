@@ -90,7 +90,7 @@ class Watch:
 
 
 def view(state: dict[str, Any], width: int, height: int | None = None) -> RenderableType:
-    """Render the result of `History.since(0)`.
+    """Render the result of `History.plans_since(0)`.
 
     Args:
         width: of the terminal, in characters.

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from loscar_cli.extras import require
 from loscar_core.errors import ConfigError
-from loscar_core.server.status import RunStatus, numbers
+from loscar_core.server.status import RunStatus, numeric_fields
 
 log = logging.getLogger("loscar")
 
@@ -124,10 +124,10 @@ class Writers:
 def scalars_of(status: RunStatus) -> dict[str, float | None]:
     """All numbers of a status: `run/FIGURE` for the run, and FIGURE/NAME for each worker."""
     workers = status.members
-    found = {f"run/{name}": value for name, value in numbers(status).items()}
+    found = {f"run/{name}": value for name, value in numeric_fields(status).items()}
     losses = [w.loss for w in workers if w.loss is not None]
     found |= {"run/workers": len(workers), "run/loss": sum(losses) / len(losses) if losses else None}
-    found |= {f"{figure}/{w.name}": value for w in workers for figure, value in numbers(w).items()}
+    found |= {f"{figure}/{w.name}": value for w in workers for figure, value in numeric_fields(w).items()}
     return found | {f"departures/{reason}": count for reason, count in status.departure_counts.items()}
 
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from loscar_cli.run_dir.summary import summary_of
 from loscar_cli.run_dir.writer import RunFolder
-from loscar_core.errors import SystemRefusedError
+from loscar_core.errors import ResourceError
 from loscar_proto.formats.model_file import save_model
-from loscar_proto.system.atomic_files import Expendable
+from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
@@ -36,7 +36,7 @@ class ServerFolder:
         self._folder.write_options(args)
         if self._folder.metrics.exists():  # the last line is cut short if the machine has failed
             os.truncate(self._folder.metrics, self._folder.metrics.read_bytes().rfind(b"\n") + 1)
-        self._expendable = Expendable(str(self._folder.metrics))
+        self._expendable = BestEffortWrites(str(self._folder.metrics))
         self._following: asyncio.Task[None] | None = None
 
     def follow(self, service: ParameterService) -> None:
@@ -47,7 +47,7 @@ class ServerFolder:
         """The server has ended: finish the folder, unless the run is only paused.
 
         Raises:
-            OSError, SystemRefusedError: the model or the summary cannot be written.
+            OSError, ResourceError: the model or the summary cannot be written.
         """
         if self._following is None:
             return
@@ -58,26 +58,26 @@ class ServerFolder:
 
     async def _follow(self, service: ParameterService) -> None:
         try:
-            found, over = service.look(), False
+            found, over = service.current_status(), False
             while not over:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(service.finished.wait(), EVERY_S)
-                over, before, found = service.finished.is_set(), found, service.look()
+                over, before, found = service.finished.is_set(), found, service.current_status()
                 with self._expendable:
                     await asyncio.to_thread(self._folder.append_metrics, found)
             # Some workers may have left already, but the summary is about them, too.
             members = {m.name: m for m in (*before.members, *found.members)}
             found = replace(found, members=tuple(members.values()))
-            state = await service.copied()
-            if service.stepped_down is not None or state is None:
+            state = await service.copy_state()
+            if service.step_down_reason is not None or state is None:
                 return
             self._folder.write_summary(summary_of(state.config, list(members), found, self._folder))
             if state.config.shard.count == 1:
                 replica = state.replica
                 end_marker = state.config.end_marker(state.run_id).hex()
-                save = (self._folder.model, state.layout, replica.vector, replica.statistics, end_marker)
+                save = (self._folder.model, state.layout, replica.vector, replica.buffers, end_marker)
                 await asyncio.to_thread(save_model, *save)
-        except (OSError, SystemRefusedError) as error:  # now, since the server may linger for long
+        except (OSError, ResourceError) as error:  # now, since the server may linger for long
             log.error("--output: %s", error)
             raise
         else:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from loscar_cli.run_dir.writer import RunFolder, distances_of, method_options, settings_of, valley_width
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.round_plan import final_rounds
+from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.status import MemberStatus, RunStatus
 
@@ -48,7 +48,9 @@ def summary_of(
         **settings_of(config, len(workers)),
         "term": last.term,
         "first_round": last.first_round,
-        "rounds": max(0, last.round - final_rounds(config, last.num_parameters, Sizes())) if last.num_parameters else 0,
+        "rounds": max(0, last.round - num_final_rounds(config, last.num_parameters, Sizes()))
+        if last.num_parameters
+        else 0,
         "final": config.final_round.value,
         "steps": [w["steps"] for w in workers],
         "wall_seconds": last.elapsed_s,
@@ -83,7 +85,7 @@ def _figures(folder: RunFolder, name: str, last: RunStatus) -> dict[str, Any]:
         "bytes_up": report.bytes_up,
         "bytes_down": report.bytes_down,
         "step_seconds_median": None,
-        "idle_fraction": report.idle_fraction if report.run_s else None,
+        "idle_fraction": report.idle_fraction if report.elapsed_s else None,
         "contributions": {
             "sent": report.sent,
             "included": report.included,

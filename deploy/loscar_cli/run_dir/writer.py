@@ -17,12 +17,12 @@ from loscar_cli.options import Default
 from loscar_cli.ray_options import RayOptions
 from loscar_cli.run_dir.reader import json_lines
 from loscar_cli.strict_json import dumps
-from loscar_core.errors import ConfigError, SystemRefusedError
-from loscar_core.options import options_of
+from loscar_core.errors import ConfigError, ResourceError
+from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import append_to_series
 from loscar_proto.system.plugins import load_method
 
@@ -111,11 +111,11 @@ class RunFolder:
         kinds = [RunConfig] * (given.get("method", "loscar") != "loscar") + [RayOptions] * (
             given.get("ray_address") is None
         )
-        void = {name for kind in kinds for name, _, _ in options_of(kind) if isinstance(given.get(name), Default)}
+        void = {name for kind in kinds for name, _, _ in iter_options(kind) if isinstance(given.get(name), Default)}
         known = {k: v for k, v in given.items() if v is not None and k not in NOT_SAVED | void}
         texts = {k: str(v) if isinstance(v, Path) else v for k, v in known.items()}
         with _naming(self.config):
-            write_whole(self.config, tomli_w.dumps(texts))
+            write_atomic(self.config, tomli_w.dumps(texts))
 
     def options(self) -> dict[str, Any]:
         """The options that `write_options` has written."""
@@ -135,7 +135,7 @@ class RunFolder:
 
     def write_summary(self, summary: dict[str, Any]) -> None:
         with _naming(self.summary):
-            write_whole(self.summary, dumps(summary, indent=2) + "\n")
+            write_atomic(self.summary, dumps(summary, indent=2) + "\n")
 
     def append_metrics(self, found: RunStatus) -> None:
         """Append a status of the server as one line."""
@@ -145,11 +145,11 @@ class RunFolder:
 
 @contextlib.contextmanager
 def _naming(path: Path) -> Iterator[None]:
-    """Turn an error of a write into a SystemRefusedError that names the file."""
+    """Turn an error of a write into a ResourceError that names the file."""
     try:
         yield
     except OSError as error:
-        raise SystemRefusedError(f"{path} cannot be written: {error.strerror or error}") from None
+        raise ResourceError(f"{path} cannot be written: {error.strerror or error}") from None
 
 
 def distances_of(rounds: Iterable[Path]) -> list[tuple[int, float]]:
@@ -169,7 +169,7 @@ def settings_of(config: RunConfig, workers: int) -> dict[str, Any]:
         "selection": config.selection.value if config.selection else "auto",
         "overlap_steps": config.overlap_steps if config.overlap_steps is not None else "auto",
         "local_steps": config.local_steps if config.local_steps is not None else "auto",
-        "wire_dtype": config.value_type.value if config.value_type else "auto",
+        "wire_dtype": config.wire_dtype.value if config.wire_dtype else "auto",
         "seed": config.seed,
     }
 

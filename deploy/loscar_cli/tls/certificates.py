@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from loscar_proto.rpc.join_url import CERTIFIED
-from loscar_proto.system.atomic_files import replacing
+from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME
+from loscar_proto.system.atomic_files import open_atomic
 
 VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 VALID_UNTIL = datetime.datetime(2200, 1, 1, tzinfo=datetime.UTC)
@@ -24,7 +24,7 @@ def make_identity(file: Path) -> None:
     machine whose clock starts in 1970.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, CERTIFIED)])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, CERTIFICATE_HOSTNAME)])
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -33,11 +33,11 @@ def make_identity(file: Path) -> None:
         .serial_number(x509.random_serial_number())
         .not_valid_before(VALID_FROM)
         .not_valid_after(VALID_UNTIL)
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(CERTIFIED)]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(CERTIFICATE_HOSTNAME)]), critical=False)
         .sign(key, hashes.SHA256())
     )
     pem = serialization.Encoding.PEM
     key_pem = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with replacing(file, mode=0o600) as out:  # A partial file would block the next start.
+    with open_atomic(file, mode=0o600) as out:  # A partial file would block the next start.
         out.write(certificate.public_bytes(pem) + key_pem)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.channel import ServerSecurity, format_address, is_loopback, parse_address
-from loscar_proto.rpc.join_url import Issuer
+from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions
 
 _FAR = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
@@ -38,7 +38,7 @@ def with_tickets(options: ServerOptions, advertised: str | None, kept: Path | No
         return options
     reachable(options.listen, advertised)  # raises before anything is made
     issuer = open_issuer(kept or options.checkpoint_dir or state_folder(port), make=True)
-    return replace(options, security=ServerSecurity(issuer, issuer.identity, issuer.identity))
+    return replace(options, security=ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
 
 
 def state_folder(port: int) -> Path:
@@ -46,7 +46,7 @@ def state_folder(port: int) -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar" / str(port)
 
 
-def open_issuer(folder: Path, *, make: bool = False) -> Issuer:
+def open_issuer(folder: Path, *, make: bool = False) -> JoinUrlIssuer:
     """The issuer of the tickets of the server whose certificate is in this folder.
 
     Args:
@@ -55,13 +55,13 @@ def open_issuer(folder: Path, *, make: bool = False) -> Issuer:
     Raises:
         ConfigError: there is none, or it cannot be read or written.
     """
-    identity = folder / Issuer.IDENTITY
+    identity = folder / JoinUrlIssuer.IDENTITY_FILE
     try:
         if make and not identity.exists():
             from loscar_cli.tls.certificates import make_identity
 
             make_identity(identity)
-        return Issuer(folder)
+        return JoinUrlIssuer(folder)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "not a server's certificate and key"
         refused = ConfigError(f"{identity}: {reason}")
@@ -94,12 +94,12 @@ def _outward() -> str:
     return socket.gethostname()
 
 
-def invite(issuer: Issuer, listening: str, advertised: str | None) -> str:
+def invite(issuer: JoinUrlIssuer, listening: str, advertised: str | None) -> str:
     """The ticket of the server that listens here, which `loscar invite` has from now on too."""
     host, port = parse_address(listening, "--listen")
     here = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    issuer.moved_to(reachable(listening, advertised), format_address(here, port))
-    return issuer.ticket()
+    issuer.set_addresses(reachable(listening, advertised), format_address(here, port))
+    return issuer.issue()
 
 
 def how_to_join(ticket: str) -> str:
@@ -108,18 +108,18 @@ def how_to_join(ticket: str) -> str:
     return f'Another machine joins with\n{command}\nand a loop of your own with\nloscar.join("{ticket}", model)'
 
 
-def how_to_invite(issuer: Issuer, *, first: bool = False) -> str:
+def how_to_invite(issuer: JoinUrlIssuer, *, first: bool = False) -> str:
     """Where tickets come from: further ones, or the first."""
     return f"{'The ticket for other machines' if first else 'Further tickets, and their end'}: {_inviting(issuer)}"
 
 
-def _inviting(issuer: Issuer) -> str:
-    return shlex.join(["loscar", "invite", str(issuer.identity.parent.resolve())])
+def _inviting(issuer: JoinUrlIssuer) -> str:
+    return shlex.join(["loscar", "invite", str(issuer.identity_path.parent.resolve())])
 
 
 def how_to_reach(listening: str, security: ServerSecurity) -> tuple[str, str]:
     """The options with which `loscar worker` and `loscar fetch` find a server, without any secret, and a remark."""
-    if isinstance(security.token, Issuer):
+    if isinstance(security.token, JoinUrlIssuer):
         return (
             "--join TICKET",
             f"The server has printed the ticket. On its machine, {_inviting(security.token)} does so too.",

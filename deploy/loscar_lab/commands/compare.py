@@ -17,7 +17,7 @@ from loscar_cli.commands.run import check_task, run_plan
 from loscar_cli.extras import require
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.config import INTERVAL_S
+from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_proto.system.atomic_files import write_json
 
@@ -178,7 +178,7 @@ def _blocking_steps(args: Namespace) -> int:
     if step_s == 0:
         raise ConfigError("--blocking-steps is needed: --local-steps auto and no --step-time do not say how many fit")
     automatic = args.sync_interval == "auto"
-    interval_s = INTERVAL_S if automatic else o.seconds("--sync-interval", args.sync_interval)
+    interval_s = DEFAULT_SYNC_INTERVAL_S if automatic else o.seconds("--sync-interval", args.sync_interval)
     return max(1, round(interval_s / step_s))
 
 

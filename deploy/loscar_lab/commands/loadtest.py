@@ -38,9 +38,9 @@ def run(args: Namespace) -> int:
 
     from loscar_lab.loadtest.options import LoadPlan
     from loscar_lab.loadtest.report import answer, lines_of, most_workers, run_load_tests
-    from loscar_proto.system.memory import keep_freed_memory
+    from loscar_proto.system.memory import tune_malloc_for_training
 
-    keep_freed_memory()  # as real workers do
+    tune_malloc_for_training()  # as real workers do
     limit_s = math.inf if args.limit is None else o.seconds("--limit", args.limit, positive=True)
     counts = args.workers.split(",")
     several = len(counts) > 1 or args.limit is not None

@@ -20,11 +20,11 @@ from typing import Any
 from loscar_cli import options as o
 from loscar_cli.run_dir.reader import RunData, load_run
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError, LoscarError
-from loscar_core.options import options_of
+from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.report.timeline import write_trace
 from loscar_lab.speedup import measured_speedup
-from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.plugins import load_method
 
 ALONE = "alone"
@@ -183,8 +183,8 @@ def _settings(variant: str, blocking_steps: int, own_density: bool) -> dict[str,
         blocks = {"local_steps": str(blocking_steps), "overlap_steps": "0"} if variant == "blocking" else {}
         return {"merge": "overwrite" if variant == "overwrite" else "delay-corrected", **blocks}
     method = load_method(variant)
-    fixed = {*method.demands(), *({"density"} & method.defaults.keys() if own_density else ())}
-    return {"method": variant, **{name: None for name, field, _ in options_of(RunConfig) if field.name in fixed}}
+    fixed = {*method.required_config(), *({"density"} & method.defaults.keys() if own_density else ())}
+    return {"method": variant, **{name: None for name, field, _ in iter_options(RunConfig) if field.name in fixed}}
 
 
 def run_all(
@@ -343,7 +343,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
     writer = csv.writer(text)
     writer.writerow([f.name for f in fields(Row)])
     writer.writerows(["" if v is None else v for v in asdict(row).values()] for row in rows)
-    write_whole(path, text.getvalue())
+    write_atomic(path, text.getvalue())
 
 
 def draw(out: Path, rows: Sequence[Row], results: Sequence[dict[str, Any]], target_loss: float | None) -> None:

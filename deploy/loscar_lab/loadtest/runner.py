@@ -26,21 +26,21 @@ import numpy as np
 
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_cli.launch.processes import Child, Children
-from loscar_core.array_pool import Buffers
+from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import Reason, WorkerReport
-from loscar_core.protocol.replica import checksum_of
-from loscar_core.protocol.round_plan import parts_of, slices
+from loscar_core.protocol.replica import state_checksum
+from loscar_core.protocol.round_plan import chunk_ranges, make_buckets
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.effects import Averaged, RoundOpen, RunEnded, WorkerEffect
+from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.loadtest.echo_baseline import echo_cost
 from loscar_lab.loadtest.options import LoadPlan
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.channel import ClientSecurity, format_address, parse_address, parse_server
-from loscar_proto.rpc.join_url import Ticket
+from loscar_proto.rpc.join_url import JoinUrl
 from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
@@ -69,8 +69,8 @@ def check_near(server: str) -> None:
 
 def message_sizes(selected: int, message_bytes: int) -> Iterator[tuple[int, int, int]]:
     """How a contribution of so many values is sent: part, offset and number of values of each message."""
-    for part in parts_of(selected):
-        for offset, length in slices(part, message_bytes // 4):
+    for part in make_buckets(selected):
+        for offset, length in chunk_ranges(part, message_bytes // 4):
             yield part.index, offset, length
 
 
@@ -85,14 +85,14 @@ class SyntheticWorker:
         plan = test.plan
         self.seconds: list[float] = []
         self._test = test
-        layout = Layout((Segment("w", (plan.dimension,), "float32"),), ())
+        layout = Layout((TensorSpec("w", (plan.dimension,), "float32"),), ())
         name = f"load-{os.getpid()}-{number}"
         self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NOTHING)
         self._engine.anchor = Anchor(test.zeros, NOTHING, digest=test.digest)
         self._opened = (0, 0.0)
         self._connection: Connection | None = None
         self._later: asyncio.TimerHandle | None = None
-        self._buffers = Buffers()
+        self._buffers = ArrayPool()
 
     async def live(self, address: str) -> None:
         options = ConnectionOptions((address,), self._test.security)
@@ -117,14 +117,14 @@ class SyntheticWorker:
 
     def _on_effect(self, effect: WorkerEffect) -> None:
         match effect:
-            case RoundOpen():
+            case RoundOpened():
                 self._opened = effect.plan.round, time.perf_counter()
                 if not effect.contributed:
                     pause = self._test.plan.pause_s
                     self._later = asyncio.get_running_loop().call_later(pause, self._contribute, effect)
-            case Averaged(new_anchor=average) if average.any():
+            case AggregateUpdate(new_anchor=average) if average.any():
                 raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
-            case Averaged(plan=plan):
+            case AggregateUpdate(plan=plan):
                 if plan.round == self._opened[0]:
                     self._test.note(self, plan.round, time.perf_counter() - self._opened[1])
             case RunEnded():
@@ -132,17 +132,17 @@ class SyntheticWorker:
             case _:
                 pass
 
-    def _contribute(self, opened: RoundOpen) -> None:
+    def _contribute(self, opened: RoundOpened) -> None:
         assert self._connection is not None
-        zeros = self._buffers.take(opened.size)
+        zeros = self._buffers.allocate(opened.size)
         zeros.fill(0.0)
-        messages = self._engine.snapshot(opened, zeros, NOTHING, 1, 0)
+        messages = self._engine.make_contribution(opened, zeros, NOTHING, 1, 0)
         if messages:
             self._test.contributions += 1
             # The engine leaves values out where all are 0. Those of a trained model travel.
-            kind, cut = opened.plan.value_type, message_sizes(opened.size, self._engine.message_bytes)
+            kind, cut = opened.plan.wire_dtype, message_sizes(opened.size, self._engine.message_bytes)
             self._connection.send(
-                replace(messages[0], part=part, offset=offset, values=encode_view(self._test.zeros[:length], kind))
+                replace(messages[0], bucket=part, offset=offset, values=encode_view(self._test.zeros[:length], kind))
                 for part, offset, length in cut
             )
 
@@ -170,7 +170,7 @@ class LoadTest:
         self.contributions = 0
         self.measured = 0
         self.zeros = np.zeros(plan.dimension, np.float32)
-        self.digest = checksum_of(self.zeros, NOTHING)
+        self.digest = state_checksum(self.zeros, NOTHING)
         self._warm = max(1, int(plan.rounds * WARM_UP))
         self._first = 0
         self._round = 0
@@ -266,8 +266,8 @@ class LoadTest:
         settings = {"host": host, "port": port, "link": str(plan.link), "workers": plan.workers}
         _, ports = await _started(children, "loscar_lab.loadtest.link_process", settings, folder / "links.log")
         targets = [format_address("127.0.0.1", port) for port in ports]
-        if isinstance(address, Ticket):
-            return [Ticket(target, address.fingerprint, address.token) for target in targets]
+        if isinstance(address, JoinUrl):
+            return [JoinUrl(target, address.fingerprint, address.token) for target in targets]
         return targets
 
     async def _drive(self, targets: Sequence[str]) -> None:

@@ -14,15 +14,15 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
-from loscar._sync.communicator import MOST_WAITING
+from loscar._sync.communicator import MAX_PENDING_FRACTION
 from loscar.round_record import RoundRecord
 from loscar.tasks.base import ArrayDataset, Batch, Task
-from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.round_plan import RoundKind, usual_count
+from loscar_core.protocol.round_plan import RoundKind, resolve_count
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.selectors import EXPLICIT, SelectionKind
+from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.result import SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
@@ -71,7 +71,7 @@ class Question:
     server_link: LinkSpec | None = None
 
     def __post_init__(self) -> None:
-        if self.config.selection in EXPLICIT:
+        if self.config.selection in TOP_K_SELECTIONS:
             raise ConfigError(f"--selection {self.config.selection.value} cannot be planned: use sweep, random or all")
 
     @property
@@ -129,7 +129,7 @@ class Plan:
 
     Attributes:
         count: coordinates that a round carries.
-        value_type: of its values.
+        wire_dtype: of its values.
         pause_s: from its opening to the contributions.
         round_s: from a round to the next.
         flight_s: from the contribution until the answer has arrived, for the slowest group.
@@ -140,7 +140,7 @@ class Plan:
 
     question: Question
     count: int
-    value_type: ValueType
+    wire_dtype: WireDtype
     pause_s: float
     round_s: float
     flight_s: float
@@ -151,7 +151,7 @@ class Plan:
     @property
     def payload(self) -> int:
         """Bytes of values each way, as `bytes_up` and `bytes_down` of a run count them."""
-        return payload_size(self.value_type, self.count)
+        return payload_size(self.wire_dtype, self.count)
 
     @property
     def rounds_per_coordinate(self) -> float:
@@ -207,14 +207,14 @@ class Plan:
         of narrow value types.
         """
         d, k, small = self.question.dimension, self.count, not Sizes().is_large(self.question.dimension)
-        narrow = self.question.config.value_type is not ValueType.FLOAT32
+        narrow = self.question.config.wire_dtype is not WireDtype.FLOAT32
         making = 19 * k if self.question.config.selection is SelectionKind.RANDOM else 0
         arriving = min(d, k * max(seat.step_s for seat in self.question.seats) / self.round_s)
         if Sizes().is_very_large(d):  # in two bytes each, and the rest in files
-            arriving = min(arriving, MOST_WAITING * d) / 2
+            arriving = min(arriving, MAX_PENDING_FRACTION * d) / 2
         worker = (8 if small else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
         server = (12 if narrow and small else 8) * d + (16 if narrow else 12) * k + 2 * self.payload + making
-        replicas = min(self.workers_aside, Sizes().aside // d)  # Further ones are kept in files.
+        replicas = min(self.workers_aside, Sizes().straggler_memory_size // d)  # Further ones are kept in files.
         return worker, server + 4 * k * self.question.workers + 4 * d * replicas
 
 
@@ -249,8 +249,13 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
         return replace(direction, delay_s=direction.delay_s + direction.jitter_s, jitter_s=0.0)
 
     usual = Sizes()
-    part, large = max(_PART, usual.part * small // size), max(1, usual.large * small // size)
-    sizes = replace(usual, part=part, large=large, rounded=small if usual.is_very_large(size) else small + 1)
+    part, large = max(_PART, usual.max_bucket_size * small // size), max(1, usual.large_model_size * small // size)
+    sizes = replace(
+        usual,
+        max_bucket_size=part,
+        large_model_size=large,
+        very_large_model_size=small if usual.is_very_large(size) else small + 1,
+    )
     plan = SimulationPlan(
         _SmallModel(small, len(seats), alike=alike),
         config,
@@ -268,12 +273,12 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
 def make_plan(question: Question) -> Plan:
     """Simulate the run. Raises ConfigError for impossible values."""
     dimension, seats = question.dimension, question.seats
-    rounds = COUNTED if question.config.fixed_pace else SETTLING + COUNTED
+    rounds = COUNTED if question.config.has_fixed_schedule else SETTLING + COUNTED
     config = replace(question.config, rounds=rounds, final_round=FinalRound.NONE)
     told, merges = _simulate(seats, config, dimension, alike=True)
     tuning = told.tuning
     assert tuning is not None
-    count = usual_count(question.config, dimension, Sizes()) or -(-dimension // tuning.length)
+    count = resolve_count(question.config, dimension, Sizes()) or -(-dimension // tuning.sweep_length)
     courses, flights_s = [], []
     for seat, merged in zip(seats, merges, strict=True):
         course = _course(seat, merged)
@@ -282,11 +287,11 @@ def make_plan(question: Question) -> Plan:
             records = [record for record, *_ in merged[-COUNTED // 2 :]]
             since_copy_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
             # With automatic pace, values are copied at the last step boundary and wait there for their round.
-            flights_s.append(min(since_copy_s, course.round_s - (0.0 if config.fixed_pace else tuning.pause_s)))
+            flights_s.append(min(since_copy_s, course.round_s - (0.0 if config.has_fixed_schedule else tuning.pause_s)))
     return Plan(
         question,
         count,
-        tuning.value_type,
+        tuning.wire_dtype,
         tuning.pause_s,
         max(course.round_s for course in courses if not course.aside),
         max(flights_s),
@@ -317,7 +322,7 @@ def _course(seat: Seat, merges: list[tuple[RoundRecord, int, int]]) -> Course:
         up=_seconds(up, seat.link.up) / round_s,
         down=_seconds(down, seat.link.down) / round_s,
         round_s=round_s,
-        aside=RoundKind[records[-1].kind.upper()].aside,
+        aside=RoundKind[records[-1].kind.upper()].is_async,
     )
 
 
@@ -328,8 +333,8 @@ def _seconds(size: float, direction: DirectionSpec) -> float:
 def _start_and_end(question: Question) -> tuple[float, float]:
     """Seconds until all workers have the initial model, and seconds of the final rounds together."""
     seats = question.seats if len(question.seats) > 1 else question.seats * 2
-    value_type = question.config.value_type or ValueType.INT8
-    config = RunConfig(rounds=1, local_steps=1, selection=SelectionKind.ALL, value_type=value_type)
+    wire_dtype = question.config.wire_dtype or WireDtype.INT8
+    config = RunConfig(rounds=1, local_steps=1, selection=SelectionKind.ALL, wire_dtype=wire_dtype)
     result, merges = _simulate(seats, config, question.dimension, alike=False)
     finals = [[record for record, *_ in merged if record.kind == "final"] for merged in merges]
     return result.started_s, max(each[-1].merged_s - (each[0].snapshot_s or 0.0) for each in finals)

@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 
 from loscar_cli.options import flags, written
-from loscar_core.protocol.round_plan import final_rounds, selection_of
+from loscar_core.protocol.round_plan import num_final_rounds, resolve_selection
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.units import size, span, speed
@@ -47,7 +47,7 @@ class Place:
 
 def round_timeout_s(plan: Plan) -> float | None:
     """The server's --round-timeout, if its default would close rounds too early."""
-    finals = max(1, final_rounds(plan.question.config, plan.question.dimension, Sizes()))
+    finals = max(1, num_final_rounds(plan.question.config, plan.question.dimension, Sizes()))
     longest = max(plan.final_s / finals, plan.round_s)
     return None if 1.5 * longest <= ServerLimits().round_timeout_s else math.ceil(2 * longest)
 
@@ -89,7 +89,7 @@ def as_json(plan: Plan, place: Place) -> dict[str, Any]:
         "speedup_high": plan.speedup[1],
         "coordinates": plan.count,
         "density": plan.count / question.dimension,
-        "wire_dtype": plan.value_type.value,
+        "wire_dtype": plan.wire_dtype.value,
         "pause_seconds": plan.pause_s,
         "round_seconds": plan.round_s,
         "flight_seconds": plan.flight_s,
@@ -169,9 +169,9 @@ def _table(plan: Plan) -> Table:
 
     row("expected speedup", describe_expected(*plan.speedup))
     share = plan.count / plan.question.dimension
-    selection = selection_of(config, plan.question.dimension, Sizes())
+    selection = resolve_selection(config, plan.question.dimension, Sizes())
     row("density", f"{share:.4g} by {selection.value}: {plan.count:,} coordinates a round")
-    row("values", f"{plan.value_type.value}: {size(plan.payload)} a round each way")
+    row("values", f"{plan.wire_dtype.value}: {size(plan.payload)} a round each way")
     row("a round", f"every {span(plan.round_s)}, {span(plan.flight_s)} of it in flight")
     apart = plan.rounds_per_coordinate
     steps = _range(apart * c.steps for c in plan.together)

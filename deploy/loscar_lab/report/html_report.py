@@ -16,7 +16,7 @@ from loscar_core.units import size
 from loscar_lab.report import plots
 from loscar_lab.report.timeline import write_trace
 from loscar_lab.speedup import describe_expected, expected_speedup, measured_speedup
-from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.atomic_files import write_atomic
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -99,7 +99,7 @@ def write_report(runs: Sequence[RunData], folder: Path) -> dict[str, Any]:
         folder.mkdir(parents=True, exist_ok=True)
         timeline = write_trace(runs, folder / "timeline.json")
         files = {name: plots.save(figure, folder / f"{name}.png") for name, figure in figures.items()}
-        write_whole(page, page_of(runs, files))
+        write_atomic(page, page_of(runs, files))
     except OSError as error:
         raise ConfigError(f"--output {folder} cannot be written: {error.strerror or error}") from None
     written = {"page": str(page), "timeline": str(timeline), "figures": [str(p) for p in files.values()]}

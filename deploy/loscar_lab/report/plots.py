@@ -16,7 +16,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, Literal
 
 from loscar_cli.run_dir.reader import Curve, RunData
-from loscar_proto.system.atomic_files import replacing
+from loscar_proto.system.atomic_files import open_atomic
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -82,7 +82,7 @@ def new_figure(height_in: float, width_in: float = WIDTH_IN) -> Figure:
 
 def save(figure: Figure, path: Path) -> Path:
     """Write a PNG; returns its path."""
-    with replacing(path) as file:
+    with open_atomic(path) as file:
         figure.savefig(file, format="png", metadata={"Software": None})
     return path
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_cli.run_dir.reader import RunData
-from loscar_proto.system.atomic_files import write_whole
+from loscar_proto.system.atomic_files import write_atomic
 
 Span = tuple[str, float, float, dict[str, Any]]
 """Name, start and end in seconds of run time, and details."""
@@ -54,5 +54,5 @@ def write_trace(runs: Sequence[RunData], path: Path) -> Path:
                 for what, start, end, details in spans
                 if end > start
             ]
-    write_whole(path, json.dumps({"traceEvents": events}))
+    write_atomic(path, json.dumps({"traceEvents": events}))
     return path

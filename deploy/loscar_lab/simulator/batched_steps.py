@@ -16,14 +16,14 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
 from loscar._runner.trainer import Trainer
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task
 from loscar.tasks.base import Batch
 
 BLOCK = 1 << 22
 """Coordinates that are trained at a time, so that they stay in the processor's cache."""
 
-Due = tuple[ModelView, Trainer, int]
+Due = tuple[FlatModel, Trainer, int]
 """A worker's model, its trainer, and the number of steps to take, at least 1."""
 
 
@@ -48,18 +48,18 @@ class StepsTogether:
         model: its module.
     """
 
-    def __init__(self, task: Task, view: ModelView, model: nn.Module) -> None:
+    def __init__(self, task: Task, view: FlatModel, model: nn.Module) -> None:
         self._task = task
         self._segments = [f"model.{segment.name}" for segment in view.layout.parameters]
         self._shapes = [segment.shape for segment in view.layout.parameters]
-        self._dimension = view.layout.dimension
-        self._starts = [start for _, start in view.places]
+        self._dimension = view.layout.num_parameters
+        self._starts = [start for _, start in view.storage_offsets]
         loss = _Loss(task, model)
         self._velocities: WeakKeyDictionary[Trainer, Tensor] = WeakKeyDictionary()  # with momentum, like the storage
         self._losses = vmap(lambda parameters, *batch: functional_call(loss, parameters, batch))
 
     @classmethod
-    def of(cls, task: Task, view: ModelView, model: nn.Module, trainer: Trainer) -> StepsTogether | None:
+    def of(cls, task: Task, view: FlatModel, model: nn.Module, trainer: Trainer) -> StepsTogether | None:
         """None if this task's steps have to be taken one by one: its samples or its model are random, the model has
         buffers or several dtypes, or the optimizer is not SGD, perhaps with momentum."""
         optimizer = trainer.optimizer
@@ -67,7 +67,7 @@ class StepsTogether:
             return None
         if any(optimizer.param_groups[0][option] for option in ("dampening", "nesterov", "maximize")):
             return None
-        if task.train.random or len(view.storages) > 1 or any(True for _ in model.buffers()):
+        if task.train.has_random_transform or len(view.storages) > 1 or any(True for _ in model.buffers()):
             return None
         made = cls(task, view, model)
         try:
@@ -81,7 +81,7 @@ class StepsTogether:
         """Take the steps that are due; returns each worker's losses."""
         alike: dict[object, list[int]] = defaultdict(list)
         for i, (_, trainer, _) in enumerate(due):
-            alike[trainer.batches.rhythm].append(i)
+            alike[trainer.batches.batch_size_key].append(i)
         losses: list[list[float]] = [[] for _ in due]
         size = max(1, BLOCK // self._dimension)
         for group in alike.values():
@@ -96,7 +96,7 @@ class StepsTogether:
         """The same for workers whose batches have equal sizes, those with the most steps first."""
         models = torch.stack([view.storages[0] for view, _, _ in due])
         batches = [trainer.batches for _, trainer, _ in due]
-        whole = [share for each in batches if (share := each.whole) is not None]
+        whole = [share for each in batches if (share := each.full_batch_indices) is not None]
         group = due[0][1].optimizer.param_groups[0]
         velocities = models  # without momentum nobody reads them
         if group["momentum"]:
@@ -111,7 +111,7 @@ class StepsTogether:
             while due[active - 1][2] <= step:
                 active -= 1
             if same is None:
-                batch = self._take([each.draw() for each in batches[:active]])
+                batch = self._take([each.next_indices() for each in batches[:active]])
             else:
                 batch = same[0][:active], same[1][:active]
             losses[step, :active] = self._step(models[:active], velocities[:active], batch, group)

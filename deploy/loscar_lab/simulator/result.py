@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task
 from loscar_cli.run_dir.writer import method_options, settings_of, valley_width
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import final_rounds
+from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.aggregation.autotune import Tuning
+from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
 from loscar_netem.link_spec import LinkSpec
 
@@ -133,7 +133,7 @@ class SimulationResult:
     consensus: Floats | None = None
     statistics: Floats | None = None
     layout: Layout | None = None
-    tuning: Tuning | None = None
+    tuning: AutoTuner | None = None
     stopped: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
     together: bool = False
@@ -143,14 +143,14 @@ class SimulationResult:
 def summary_of(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]:
     """The summary in the form of a real run's, with `virtual_seconds` and the evaluations."""
     config, task = plan.config, plan.task
-    last = 0 if result.layout is None else final_rounds(config, result.layout.dimension, plan.sizes)
+    last = 0 if result.layout is None else num_final_rounds(config, result.layout.num_parameters, plan.sizes)
     loss: float | None = None
     accuracy: float | None = None
     if result.consensus is not None and result.statistics is not None:
         model = task.make_model(config.seed)
-        view = ModelView(model)
-        view.load_vector(result.consensus[: view.layout.dimension])
-        view.load_statistics(result.statistics)
+        view = FlatModel(model)
+        view.load_parameters(result.consensus[: view.layout.num_parameters])
+        view.load_buffers(result.statistics)
         found = task.evaluate(model)
         loss, accuracy = found.loss, found.accuracy
     return {

@@ -31,11 +31,11 @@ from torch import Tensor
 from loscar._runner.process import choose_device
 from loscar._runner.trainer import Trainer
 from loscar._sync.connection import may_retry
-from loscar._sync.model_sync import Hooks
-from loscar._torch.flat_model import ModelView
+from loscar._sync.model_sync import SessionHooks
+from loscar._torch.flat_model import FlatModel
 from loscar.optim.mixvr import AVERAGE_S
 from loscar.round_record import RoundRecord
-from loscar.tasks.partition import Batches, shares
+from loscar.tasks.partition import BatchIterator, split_indices
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.allreduce import AllReduceChunk
@@ -46,7 +46,7 @@ from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
-from loscar_core.server.status import RunStatus, status_of
+from loscar_core.server.status import RunStatus, build_status
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.batched_steps import StepsTogether
 from loscar_lab.simulator.recorder import Recorder
@@ -81,7 +81,7 @@ class _Worker:
     down: DirectionModel
     session: SimulatedSession
     trainer: Trainer
-    view: ModelView
+    view: FlatModel
     peer: int | None = None
     up_order_s: float = 0.0
     down_order_s: float = 0.0
@@ -134,11 +134,11 @@ class Simulation:
         self._result = SimulationResult()
         self._collected: dict[int, dict[int, Floats]] = {}
         self._evaluation_model = plan.task.make_model(plan.config.seed)
-        self._evaluation_view = ModelView(self._evaluation_model)
+        self._evaluation_view = FlatModel(self._evaluation_model)
         self._tick_at: float | None = None
         self._all_reducer = AllReducer(self._server, sys.maxsize)
         self._offers: list[tuple[_Worker, int, float]] = []  # with the stream, and the start of the wait
-        self._shares = shares(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
+        self._shares = split_indices(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
         self._method = load_method(plan.config.method)
         self._workers: list[_Worker] = []
         for i in range(plan.workers):
@@ -159,17 +159,17 @@ class Simulation:
         model = task.make_model(seed)
         if plan.devices is not None:
             model = model.to(choose_device(plan.devices[index]))
-        view = ModelView(model, sizes=plan.sizes)
+        view = FlatModel(model, sizes=plan.sizes)
         identity = f"{index}-{incarnation}".encode().ljust(16, b".")
-        state = view.layout, view.vector(), view.statistics()
+        state = view.layout, view.read_parameters(), view.read_buffers()
         engine = WorkerEngine(f"w{index}", identity, *state, run_id=RUN_ID, slot=index, sizes=plan.sizes)
         session = SimulatedSession(
             view,
             engine,
             lambda message: self._send_up(self._workers[index], message),
             clock=lambda: self._now,
-            later=lambda seconds, what: self._at(self._now + seconds, partial(self._later, index, what)),
-            hooks=Hooks(partial(self._note_round, index), partial(self._collect, index)),
+            call_later=lambda seconds, what: self._at(self._now + seconds, partial(self._later, index, what)),
+            hooks=SessionHooks(partial(self._note_round, index), partial(self._collect, index)),
         )
         trainer = Trainer(task, model, self._method, self._make_batches(index, incarnation))
         model.train()
@@ -188,11 +188,13 @@ class Simulation:
             wire_down=old.wire_down if old else 0,
         )
 
-    def _make_batches(self, index: int, incarnation: int) -> Batches:
+    def _make_batches(self, index: int, incarnation: int) -> BatchIterator:
         plan = self._plan
         task, seed = plan.task, plan.config.seed
         batch_size = task.batch_size if plan.batch_sizes is None else plan.batch_sizes[index]
-        return Batches(task.train, self._shares[index], batch_size, seed=seed, slot=index, incarnation=incarnation)
+        return BatchIterator(
+            task.train, self._shares[index], batch_size, seed=seed, slot=index, incarnation=incarnation
+        )
 
     def _note_round(self, index: int, record: RoundRecord) -> None:
         if record.distance is not None:
@@ -253,7 +255,7 @@ class Simulation:
 
     def _status(self) -> RunStatus:
         up, down = (sum(counts) for counts in zip(*((w.wire_up, w.wire_down) for w in self._workers), strict=True))
-        return status_of(self._server, self._now, bytes_in=up, bytes_out=down, first_round=1)
+        return build_status(self._server, self._now, bytes_in=up, bytes_out=down, first_round=1)
 
     def _schedule_tick(self) -> None:
         due = self._server.next_wakeup()
@@ -272,7 +274,7 @@ class Simulation:
         worker.peer = self._peers
         worker.down_pending = 0
         self._streams[self._peers] = worker
-        self._send_up(worker, worker.session.engine.hello())
+        self._send_up(worker, worker.session.engine.make_hello())
 
     def _send_up(self, worker: _Worker, message: WorkerMessage) -> None:
         peer = worker.peer
@@ -290,7 +292,7 @@ class Simulation:
 
     def _deliver_up(self, peer: int, message: WorkerMessage) -> None:
         if peer in self._streams:
-            self._carry_out(self._server.received(peer, message, self._now))
+            self._carry_out(self._server.on_message(peer, message, self._now))
 
     def _carry_out(self, effects: Sequence[fx.ServerEffect]) -> None:
         for effect in effects:
@@ -330,13 +332,13 @@ class Simulation:
         if not isinstance(message, HeartbeatReply):
             worker.down_pending -= 1
             if worker.down_pending == 0 and peer in self._streams:
-                self._carry_out(self._server.drained(peer, self._now))
+                self._carry_out(self._server.on_drained(peer, self._now))
         self._wake(worker)
 
     def _closed(self, worker: _Worker, peer: int) -> None:
         if worker.peer == peer and worker.alive and not worker.session.finished:
             worker.peer = None
-            worker.session.engine.disconnected()
+            worker.session.engine.on_disconnect()
             self._at(self._now + RECONNECT_S, lambda: self._connect(worker))
 
     def _beat(self, worker: _Worker) -> None:
@@ -344,7 +346,7 @@ class Simulation:
             return
         self._count(worker)
         link = self._plan.links[worker.index]
-        self._send_up(worker, worker.session.heartbeat(int(self._now * 1e9), link.up.delay_s + link.down.delay_s))
+        self._send_up(worker, worker.session.make_heartbeat(int(self._now * 1e9), link.up.delay_s + link.down.delay_s))
         self._at(self._now + self._limits.heartbeat_s, lambda: self._beat(worker))
 
     # --- training -------------------------------------------------------------------------------------------
@@ -352,7 +354,7 @@ class Simulation:
     def _wake(self, worker: _Worker) -> None:
         """Let a waiting worker check whether it can go on, since something has arrived."""
         session = worker.session
-        if not session.started:
+        if not session.has_joined:
             if session.try_join():
                 worker.waiting_since_s = None
                 self._boundary(worker)
@@ -364,8 +366,8 @@ class Simulation:
     def _step(self, worker: _Worker) -> None:
         if worker.alive and not worker.session.finished:
             if self._together is None:
-                worker.session.note_loss(worker.trainer.step())
-                worker.session.note_step()
+                worker.session.report_loss(worker.trainer.step())
+                worker.session.record_step()
             else:
                 self._count(worker)
                 worker.step = None
@@ -376,7 +378,7 @@ class Simulation:
         ends_s = self._now + worker.step_s
         if self._together is not None:
             worker.step = self._now, ends_s
-            worker.rests = self._plan.config.max_steps is None and worker.session.halves[0].undisturbed
+            worker.rests = self._plan.config.max_steps is None and worker.session.model_syncs[0].is_idle
         if not worker.rests:
             self._at(ends_s, lambda: self._step(worker))
 
@@ -392,7 +394,7 @@ class Simulation:
 
     def _end_rest(self, worker: _Worker) -> None:
         """Queue the end of a resting worker's step if there will be something to do."""
-        if worker.step is None or not worker.rests or worker.session.halves[0].undisturbed:
+        if worker.step is None or not worker.rests or worker.session.model_syncs[0].is_idle:
             return
         worker.rests = False
         began_s, ends_s = worker.step
@@ -405,8 +407,8 @@ class Simulation:
         while worker.step is not None and self._is_over(*worker.step):
             if not worker.losses:
                 self._compute()
-            worker.session.note_loss(worker.losses.popleft())
-            worker.session.note_step()
+            worker.session.report_loss(worker.losses.popleft())
+            worker.session.record_step()
             worker.step = worker.step[1], worker.step[1] + worker.step_s
 
     def _compute(self) -> None:
@@ -429,13 +431,13 @@ class Simulation:
         """Between two steps: merge, take a snapshot if one is due, then train on or wait."""
         session = worker.session
         if worker.waiting_since_s is not None:
-            session.note_wait(self._now - worker.waiting_since_s)
+            session.record_wait(self._now - worker.waiting_since_s)
         worker.waiting_since_s = None
         if session.finished:
             return
-        if session.may_train():
+        if session.advance_until_trainable():
             mixvr = worker.trainer.mixvr
-            vector = None if mixvr is None else mixvr.offer(session)
+            vector = None if mixvr is None else mixvr.prepare_sync(session)
             if vector is None:
                 self._train(worker)
             else:
@@ -482,25 +484,25 @@ class Simulation:
 
     def _averaged(self, worker: _Worker, mean: Tensor | None, since_s: float) -> None:
         if worker.trainer.mixvr is not None and mean is not None:
-            worker.trainer.mixvr.take(mean)
-        worker.session.note_wait(self._now - since_s)
+            worker.trainer.mixvr.load_average(mean)
+        worker.session.record_wait(self._now - since_s)
         self._train(worker)
 
     # --- evaluation -----------------------------------------------------------------------------------------
 
     def _collect(self, index: int, round_: int) -> None:
         vectors = self._collected.setdefault(round_, {})
-        vectors[index] = self._workers[index].session.live_values()
-        aside = {m.slot for m in self._server.members.workers() if m.lane is not None}
-        if len(vectors) < sum(w.alive and w.session.started and w.index not in aside for w in self._workers):
+        vectors[index] = self._workers[index].session.copy_local_values()
+        aside = {m.slot for m in self._server.members.workers() if m.straggler_aggregator is not None}
+        if len(vectors) < sum(w.alive and w.session.has_joined and w.index not in aside for w in self._workers):
             return
         for stale in [r for r in self._collected if r < round_]:
             del self._collected[stale]
         del self._collected[round_]
         mean = np.mean([v.astype(np.float64) for v in vectors.values()], axis=0).astype(np.float32)
-        dimension = self._evaluation_view.layout.dimension
-        self._evaluation_view.load_vector(mean[:dimension])
-        self._evaluation_view.load_statistics(mean[dimension:])
+        dimension = self._evaluation_view.layout.num_parameters
+        self._evaluation_view.load_parameters(mean[:dimension])
+        self._evaluation_view.load_buffers(mean[dimension:])
         found = self._plan.task.evaluate(self._evaluation_model)
         elapsed = self._server.elapsed_s(self._now)
         for worker in self._workers:
@@ -522,14 +524,14 @@ class Simulation:
         if self._server.stop_reason is not None:
             return
         for worker in self._workers:
-            if worker.alive and worker.session.started and self._rng.random() < self._plan.churn:
+            if worker.alive and worker.session.has_joined and self._rng.random() < self._plan.churn:
                 self._count(worker)
                 worker.step = None  # its model may already have the step that it never ends
-                worker.alive, worker.died_s = False, worker.session.run_s
+                worker.alive, worker.died_s = False, worker.session.elapsed_s
                 self._result.deaths += 1
                 peer, worker.peer = worker.peer, None
                 if peer is not None and self._streams.pop(peer, None) is not None:
-                    self._carry_out(self._server.disconnected(peer, self._now))
+                    self._carry_out(self._server.on_disconnect(peer, self._now))
                 self._at(self._now + self._plan.downtime_s, lambda w=worker: self._reborn(w))  # type: ignore[misc]
         self._at(self._now + self._plan.churn_every_s, self._churn)
 
@@ -551,18 +553,18 @@ class Simulation:
             result.steps.append(w.session.steps)
             result.idle_fraction.append(w.session.idle_fraction)
             result.finished.append(w.session.finished)
-            result.run_seconds.append(w.session.run_s if w.alive else w.died_s)
+            result.run_seconds.append(w.session.elapsed_s if w.alive else w.died_s)
             result.bytes_up.append(w.session.engine.bytes_up)
             result.bytes_down.append(w.session.engine.bytes_down)
             result.wire_up.append(w.wire_up)
             result.wire_down.append(w.wire_down)
-            result.vectors.append(w.session.live_values())
+            result.vectors.append(w.session.copy_local_values())
             result.ledgers.append(w.session.contributions)
             for key, count in result.ledgers[-1].items():
                 result.contributions[key] = result.contributions.get(key, 0) + count
-        if state is not None and self._server.rounds is not None:
-            result.tuning = self._server.rounds.tuning
-            result.consensus, result.statistics = state.vector, state.statistics
+        if state is not None and self._server.aggregator is not None:
+            result.tuning = self._server.aggregator.tuner
+            result.consensus, result.statistics = state.vector, state.buffers
             result.layout = self._server.layout
         return result
 

@@ -146,26 +146,31 @@ class DivergenceGuard:
         self.quarantined = {name: state for name, state in self.quarantined.items() if name in self._histories}
 
     def check_bucket(
-        self, sizes: Mapping[str, float], workers: Collection[str], num_values: int, fraction: float, coverage: float
+        self,
+        rms_by_worker: Mapping[str, float],
+        workers: Collection[str],
+        num_values: int,
+        fraction: float,
+        coverage: float,
     ) -> None:
         """Examine the updates of one bucket, and start or end quarantines.
 
         Args:
-            sizes: Root mean square of each update that is not zero, by worker name.
+            rms_by_worker: Root mean square of each update that is not zero, by worker name.
             workers: Names of all workers that take part in the run.
             num_values: Number of values in the bucket.
             fraction: Fraction of the model that the bucket covers.
             coverage: Fraction of the model's tensors of which the bucket contains values.
         """
-        new_steps = {name: self._advance(name, fraction) for name in sizes}
+        new_steps = {name: self._advance(name, fraction) for name in rms_by_worker}
         trusted = {name for name in workers if name not in self.quarantined}
         peers = sorted(
-            (max(history.expected_size, sizes.get(name, 0.0)), name)
+            (max(history.expected_size, rms_by_worker.get(name, 0.0)), name)
             for name in trusted
-            if (history := self._histories.get(name)) is not None and (history.is_established or name in sizes)
+            if (history := self._histories.get(name)) is not None and (history.is_established or name in rms_by_worker)
         )
         ranks = {name: rank for rank, (_, name) in enumerate(peers)}
-        for name, size in sizes.items():
+        for name, size in rms_by_worker.items():
             history = self._histories[name]
             own_size = history.expected_size if history.is_established else math.inf
             peer_size, max_explained = self._compare(name, _median_without(peers, ranks.get(name)), num_values)

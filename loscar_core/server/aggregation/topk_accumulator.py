@@ -14,14 +14,14 @@ import numpy as np
 
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import decode, value_count
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buffers import MAX_MAGNITUDE
-from loscar_core.protocol.messages import Answer, Contribution
+from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import Part, RoundPlan
-from loscar_core.protocol.topk_chunks import SparsePart, sparse_slices
+from loscar_core.protocol.round_plan import Bucket, RoundPlan
+from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
 from loscar_core.selection.selectors import Indices
-from loscar_core.server.aggregation.accumulator import PartSum, ServerRound
+from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.update_rule import aggregate
 
 
@@ -29,7 +29,7 @@ from loscar_core.server.aggregation.update_rule import aggregate
 class _Arriving:
     """A member's part whose messages are arriving, for the first time or again."""
 
-    sparse: SparsePart | None
+    sparse: SparseBucket | None
     filled: int = 0
     crc: int = 0
 
@@ -47,8 +47,8 @@ class _Answered:
     remainder: Floats | None
 
 
-class ExplicitRound(ServerRound):
-    """The sums of a round with an explicit selection; arguments as for `ServerRound`. The changed coordinates are known
+class TopKAccumulator(RoundAccumulator):
+    """The sums of a round with an explicit selection; arguments as for `RoundAccumulator`. The changed coordinates are known
     once the round is complete."""
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
@@ -60,31 +60,31 @@ class ExplicitRound(ServerRound):
         self._closed: dict[int, _Answered] = {}
 
     @property
-    def untouched(self) -> bool:
-        return super().untouched and not self._arriving
+    def is_empty(self) -> bool:
+        return super().is_empty and not self._arriving
 
-    def forget_unfinished(self, slot: int) -> None:
-        super().forget_unfinished(slot)
+    def drop_incomplete(self, slot: int) -> None:
+        super().drop_incomplete(slot)
         for part, other in list(self._arriving):
             if other == slot:
                 del self._arriving[part, slot]
         known = self._totals.get(slot, {})
-        self._totals[slot] = {part: total for part, total in known.items() if self.has(slot, part)}
+        self._totals[slot] = {part: total for part, total in known.items() if self.has_bucket(slot, part)}
 
-    def _take(self, state: PartSum, slot: int, message: Contribution) -> bool:
-        part = state.part
+    def _take(self, state: BucketSum, slot: int, message: Contribution) -> bool:
+        part = state.bucket
         key = part.index, slot
         if slot in state.received:
             self._check_repeated(state, slot, message)
             return False
-        if state.answer is not None:
+        if state.aggregate_chunks is not None:
             return False  # closed without this member: its progress stays with it and goes out later
         arriving = self._arriving.get(key)
         if arriving is None:
             if self.reopened and message.offset > 0:
                 return False  # the rest of a part whose beginning did not count: all of it is on its way again
             self._check_total(slot, part, message.total)
-            arriving = _Arriving(SparsePart(part, self.plan.value_type, message.total, MAX_MAGNITUDE))
+            arriving = _Arriving(SparseBucket(part, self.plan.wire_dtype, message.total, MAX_MAGNITUDE))
         sparse = arriving.sparse
         assert sparse is not None
         before = sparse.filled
@@ -92,59 +92,59 @@ class ExplicitRound(ServerRound):
         arriving.note(message, sparse.filled - before)
         self._arriving[key] = arriving
         self._totals.setdefault(slot, {})[part.index] = message.total
-        if not sparse.whole:
+        if not sparse.is_complete:
             return False
-        indices, values = sparse.joined()
+        indices, values = sparse.concatenate()
         del self._arriving[key]
         self._indices[key] = indices
         self._received(state, slot, arriving.crc, values)
         return True
 
-    def _check_total(self, slot: int, part: Part, total: int) -> None:
+    def _check_total(self, slot: int, part: Bucket, total: int) -> None:
         """Check a part's announced number of values: all parts together must be able to have exactly K."""
         known = self._totals.get(slot, {})
         left = self._expected - sum(known.values()) - total
-        room = sum(p.size for p in self.value_parts if p.index != part.index and p.index not in known)
+        room = sum(p.size for p in self.parameter_buckets if p.index != part.index and p.index not in known)
         if not 0 <= left <= room:
             said = self._expected - left
-            raise MalformedError(
+            raise MalformedMessageError(
                 f"part {part.index}: {said} values with {room} coordinates to come, of a selection of {self._expected}"
             )
 
-    def _check_repeated(self, state: PartSum, slot: int, message: Contribution) -> None:
+    def _check_repeated(self, state: BucketSum, slot: int, message: Contribution) -> None:
         """As `_check_replay`, with coordinates."""
-        part = state.part
+        part = state.bucket
         key = part.index, slot
         total = self._totals[slot][part.index]
         replay = self._arriving.get(key)
         if replay is None or message.offset == 0:
             replay = self._arriving[key] = _Arriving(None)
-        count = value_count(self.plan.value_type, len(message.values), total - replay.filled)
+        count = value_count(self.plan.wire_dtype, len(message.values), total - replay.filled)
         replay.note(message, count)
         if message.total != total or replay.filled > total or (total > 0 and not count):
-            raise MalformedError(f"part {part.index}: sent again with another number of values")
+            raise MalformedMessageError(f"part {part.index}: sent again with another number of values")
         if replay.filled == total:
             del self._arriving[key]
             if replay.crc != state.received[slot]:
-                raise MalformedError(f"part {part.index}: sent again with other bytes")
+                raise MalformedMessageError(f"part {part.index}: sent again with other bytes")
 
-    def _on_union(self, state: PartSum, union: Indices) -> Iterator[Floats]:
+    def _on_union(self, state: BucketSum, union: Indices) -> Iterator[Floats]:
         """Yield each contribution to a part in slot order, with zeros where only other workers have sent a value."""
         for slot in sorted(state.received):
             update = np.zeros(union.size, np.float32)
-            update[np.searchsorted(union, self._indices.pop((state.part.index, slot)))] = state.waiting[slot]
+            update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.decoded[slot]
             yield update
 
-    def close(self, index: int, message_bytes: int) -> list[Answer]:
-        answer = super().close(index, message_bytes)
+    def close_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
+        answer = super().close_bucket(index, message_bytes)
         for key in [key for key in self._arriving if key[0] == index]:
             del self._arriving[key]
-        if self.complete:
+        if self.is_complete:
             self._finish()
         return answer
 
-    def _close_values(self, state: PartSum, message_bytes: int, included: bytes) -> list[Answer]:
-        part, kind = state.part, self.plan.value_type
+    def _close_values(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
+        part, kind = state.bucket, self.plan.wire_dtype
         assert state.weights is not None
         touched = np.zeros(part.size, np.bool_)
         for slot in state.received:
@@ -155,10 +155,10 @@ class ExplicitRound(ServerRound):
             mean += self._remainder[union]
         sent = np.empty_like(mean)
         answers = []
-        for piece in sparse_slices(part, union, mean, kind, message_bytes):
+        for piece in encode_sparse_chunks(part, union, mean, kind, message_bytes):
             sent[piece.offset : piece.offset + piece.count] = decode(piece.values, kind, piece.count)
             answers.append(
-                Answer(
+                AggregateChunk(
                     self.plan.round,
                     part.index,
                     piece.offset,
@@ -175,9 +175,9 @@ class ExplicitRound(ServerRound):
 
     def _finish(self) -> None:
         """Every part is answered: join their changes in the order of the coordinates."""
-        closed = [self._closed[part.index] for part in self.value_parts]
-        self.where = np.concatenate([c.indices for c in closed])
+        closed = [self._closed[part.index] for part in self.parameter_buckets]
+        self.indexer = np.concatenate([c.indices for c in closed])
         self.new_values = np.concatenate([c.values for c in closed])
         if self._remainder is not None:
-            self.new_remainder = np.concatenate([c.remainder for c in closed if c.remainder is not None])
+            self.new_residual = np.concatenate([c.remainder for c in closed if c.remainder is not None])
         self._closed.clear()

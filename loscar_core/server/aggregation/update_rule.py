@@ -29,7 +29,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import RUN
+from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.protocol.replica import Floats
 
 LENGTH_EXPONENT = 4
@@ -76,7 +76,9 @@ def block_norms(values: Floats) -> Floats:
 
 
 def _block_norms(values: np.ndarray) -> Floats:
-    blocks = values[: values.size // RUN * RUN].reshape(-1, RUN)
+    blocks = values[: values.size // QUANTIZATION_BLOCK_SIZE * QUANTIZATION_BLOCK_SIZE].reshape(
+        -1, QUANTIZATION_BLOCK_SIZE
+    )
     rest = values[blocks.size :]
     with np.errstate(over="ignore"):
         squares = np.einsum("ij,ij->i", blocks, blocks)
@@ -125,7 +127,7 @@ def aggregate(weights: BucketWeights, updates: Iterable[Floats], size: int) -> F
         disagreement = _ratio(summed_length, block_norms(total))
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
         factors *= np.minimum(disagreement**EXTRAPOLATION_EXPONENT, np.maximum(disagreement, MAX_EXTRAPOLATION))
-    total *= np.repeat(factors.astype(np.float32), RUN)[:size]
+    total *= np.repeat(factors.astype(np.float32), QUANTIZATION_BLOCK_SIZE)[:size]
     return total
 
 

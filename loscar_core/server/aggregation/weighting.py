@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from loscar_core.protocol.config import Aggregation
-from loscar_core.protocol.round_plan import Part, RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import Bucket, RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
 from loscar_core.server.aggregation.update_rule import LENGTH_EXPONENT, BucketWeights
@@ -24,24 +24,24 @@ class Weighting:
     Args:
         aggregation: The run's aggregation rule.
         divergence_factor: Factor of the divergence guard.
-        dimension: Number of parameters of the model.
+        num_parameters: Number of parameters of the model.
         merge_precision: Relative error with which workers merge an average.
     """
 
     def __init__(
-        self, aggregation: Aggregation, divergence_factor: float, dimension: int, merge_precision: float
+        self, aggregation: Aggregation, divergence_factor: float, num_parameters: int, merge_precision: float
     ) -> None:
         self.aggregation = aggregation
         self.work = WorkTracker()
         self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
-        self._dimension = dimension
+        self._dimension = num_parameters
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._dimension, names)
         self.guard.retain(names)
 
-    def work_shares(self, workers: Sequence[str]) -> dict[str, float]:
+    def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent steps. Quarantined workers are left out."""
         steps = {name: self.work.recent_steps(name) or 0.0 for name in workers if name not in self.guard.quarantined}
         total = sum(steps.values())
@@ -52,8 +52,8 @@ class Weighting:
         plan: RoundPlan,
         workers: Sequence[str],
         stragglers: Collection[str],
-        bucket: Part,
-        sizes: Mapping[str, float],
+        bucket: Bucket,
+        rms_by_worker: Mapping[str, float],
     ) -> BucketWeights:
         """Run the divergence guard on a bucket that is being closed, and return the weights of its contributions.
 
@@ -63,11 +63,11 @@ class Weighting:
                 A worker that only the previous server knew has an empty name.
             stragglers: Names of the workers that have asynchronous rounds.
             bucket: The bucket.
-            sizes: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
+            rms_by_worker: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
         """
-        if not bucket.statistics:
-            selected = bucket.size * plan.count / self._dimension if plan.explicit else bucket.size
-            updates = {name: size * self.work.late_scale(name) for name, size in sizes.items() if size > 0}
+        if not bucket.is_buffer:
+            selected = bucket.size * plan.count / self._dimension if plan.is_top_k else bucket.size
+            updates = {name: size * self.work.late_scale(name) for name, size in rms_by_worker.items() if size > 0}
             fraction = selected / self._dimension
             # A scattered selection samples all tensors in every round.
             coverage = fraction if plan.selection is SelectionKind.RANGE else selected / plan.count
@@ -75,24 +75,24 @@ class Weighting:
         quarantined = self.guard.quarantined
         trusted = [name for name in workers if name not in quarantined]
         if self.aggregation is Aggregation.MEAN:
-            return BucketWeights(tuple(float(name not in quarantined) for name in sizes), max(1, len(trusted)))
+            return BucketWeights(tuple(float(name not in quarantined) for name in rms_by_worker), max(1, len(trusted)))
 
         speeds = self._relative_speeds(trusted)
-        for name, size in sizes.items():
+        for name, size in rms_by_worker.items():
             if size > 0 and name in speeds:
                 speeds[name] = max(speeds[name], MIN_SPEED)
         sharing = trusted
-        if self.aggregation is Aggregation.ADAPTIVE and not plan.kind.aside:
+        if self.aggregation is Aggregation.ADAPTIVE and not plan.kind.is_async:
             # Stale updates are worth less than fresh ones, so reserving weight for stragglers would slow down learning.
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
         return BucketWeights(
-            scales=tuple(0.0 if name in quarantined else self.work.late_scale(name) for name in sizes),
+            scales=tuple(0.0 if name in quarantined else self.work.late_scale(name) for name in rms_by_worker),
             total_weight=max(1.0, sum(speeds[name] ** LENGTH_EXPONENT for name in sharing)),
-            speeds=tuple(speeds.get(name, 0.0) for name in sizes),
-            min_weight=0.0 if plan.kind.aside else 1 / max(1, num_working),
+            speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
+            min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
             # Other kinds of rounds only collect what is left, and top-k updates disagree by construction.
-            extrapolates=plan.kind is RoundKind.TRAIN and not plan.explicit,
+            extrapolates=plan.kind is RoundKind.TRAIN and not plan.is_top_k,
         )
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:

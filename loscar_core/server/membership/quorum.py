@@ -16,118 +16,121 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from loscar_core.errors import RefusedError
-from loscar_core.protocol.history import Position, worker_of
+from loscar_core.errors import RejectedError
+from loscar_core.protocol.history import Position, worker_id_of
 from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.members import Member
-from loscar_core.server.membership.terms import Terms
+from loscar_core.server.membership.terms import TermTracker
 
-TOLD_REMEMBERED = 4096
+MAX_REMEMBERED_REDIRECTS = 4096
 
 
 @dataclass(slots=True)
-class Electorate:
+class Voters:
     """The members of one round: their number, and the processes that are known, by name."""
 
-    processes: dict[str, bytes]
+    incarnations: dict[str, bytes]
     size: int
 
-    def votes(self, members: Collection[Member], limit: Position) -> int:
+    def count_votes(self, members: Collection[Member], limit: Position) -> int:
         """How many of them these members speak for.
 
         Args:
             limit: what a restarted process may not have found at another address.
         """
-        former = [(self.processes.get(m.name), m) for m in members]
-        return sum(process is not None and speaks_for(process, m, limit) for process, m in former)
+        former = [(self.incarnations.get(m.name), m) for m in members]
+        return sum(process is not None and can_vote_for(process, m, limit) for process, m in former)
 
 
-def speaks_for(process: bytes, member: Member, limit: Position) -> bool:
+def can_vote_for(incarnation: bytes, member: Member, limit: Position) -> bool:
     """Whether a member is this process, or a later one of its worker that has looked elsewhere and found no run from
     `limit` on."""
-    looked = member.hello.looked
-    return process == member.incarnation or (looked is not None and looked < limit)
+    looked = member.hello.probed_position
+    return incarnation == member.incarnation or (looked is not None and looked < limit)
 
 
-class Attendance:
+class Quorum:
     """The members that decide whether the run goes on here, and the time since when too few of them are present.
 
     Args:
         limits: of this server.
         terms: this server's.
-        elsewhere: workers know other addresses, where the run may be going on. If not, any members suffice.
+        has_other_servers: workers know other addresses, where the run may be going on. If not, any members suffice.
     """
 
-    def __init__(self, limits: ServerLimits, terms: Terms, *, elsewhere: bool = False) -> None:
-        self.elsewhere = elsewhere
+    def __init__(self, limits: ServerLimits, terms: TermTracker, *, has_other_servers: bool = False) -> None:
+        self.has_other_servers = has_other_servers
         self._limits = limits
         self._terms = terms
-        self._electorates: list[Electorate] = []
+        self._electorates: list[Voters] = []
         self._open: dict[int, Member] = {}  # the open round's members, by slot
         self._short_since: float | None = None
         self._told_to_look: set[bytes] = set()  # incarnations sent to their other addresses before the run
 
-    def may_be_elsewhere(self, position: Position) -> bool:
+    def requires_majority(self, position: Position) -> bool:
         """Whether the run may be going on elsewhere from this state. Then only a majority may resume it here, unless
         the operator has allowed a minority to."""
-        return self.elsewhere and self._limits.minority != position
+        return self.has_other_servers and self._limits.minority != position
 
-    def take_over(self, state: Replica, members: Collection[Member]) -> bool:
+    def try_take_over(self, state: Replica, members: Collection[Member]) -> bool:
         """Whether these members suffice to go on from a recovered state; if so, they decide about the next round."""
         position = state.position
-        last, after = state.inclusion.last_in(position.round), replace(position, round=position.round + 1)
-        former = [(last.get(worker_of(m.incarnation)), m) for m in members]
-        voters = {m.name: m.incarnation for process, m in former if process and speaks_for(process, m, after)}
-        needed = max(1, len(last)) if self.may_be_elsewhere(position) else 0
+        last, after = (
+            state.inclusion.workers_last_included_in(position.round),
+            replace(position, round=position.round + 1),
+        )
+        former = [(last.get(worker_id_of(m.incarnation)), m) for m in members]
+        voters = {m.name: m.incarnation for process, m in former if process and can_vote_for(process, m, after)}
+        needed = max(1, len(last)) if self.requires_majority(position) else 0
         if needed and 2 * len(voters) <= needed:
             return False
-        self._electorates = [Electorate(voters, needed)]
+        self._electorates = [Voters(voters, needed)]
         return True
 
-    def opened(self, members: Mapping[int, Member]) -> None:
+    def on_round_opened(self, members: Mapping[int, Member]) -> None:
         """A round was opened for these members, by slot."""
         self._open = dict(members)
         self._short_since = None
 
-    def came_back(self, member: Member) -> None:
+    def on_member_returned(self, member: Member) -> None:
         """A member of the open round is here again, and may have looked elsewhere meanwhile."""
         self._open[member.slot] = member
 
-    def committed(self, slots: Iterable[int]) -> None:
+    def on_commit(self, slots: Iterable[int]) -> None:
         """The open round was committed with contributions from these slots."""
         processes = {self._open[slot].name: self._open[slot].incarnation for slot in slots}
-        self._electorates = [*self._electorates[-1:], Electorate(processes, len(processes))]
+        self._electorates = [*self._electorates[-1:], Voters(processes, len(processes))]
 
-    def left(self, member: Member) -> None:
+    def on_member_left(self, member: Member) -> None:
         """A member has left the run for good."""
         for electorate in self._electorates:
-            if electorate.votes([member], self._limit):
-                del electorate.processes[member.name]
+            if electorate.count_votes([member], self._limit):
+                del electorate.incarnations[member.name]
                 electorate.size -= 1
 
-    def check_start(self, hello: Hello, *, first: bool) -> None:
+    def check_start(self, hello: Hello, *, is_first: bool) -> None:
         """Check that a run may begin here: only at the first of the workers' addresses, and if none runs at the others.
 
         Args:
-            first: whether no other worker is here.
+            is_first: whether no other worker is here.
 
         Raises:
-            RefusedError: the worker has to try its other addresses first.
+            RejectedError: the worker has to try its other addresses first.
         """
         if hello.position.round > 0:
             return
         if hello.further_address:
-            raise RefusedError("no run is here, and none begins here: this is not the first of your addresses")
-        if hello.looked is not None and hello.looked.term > 0:
-            raise RefusedError("no run is here: it is at another one of your addresses")
-        has_to_look = hello.other_servers and hello.looked is None
-        if has_to_look and first and hello.incarnation not in self._told_to_look:
-            if len(self._told_to_look) >= TOLD_REMEMBERED:
+            raise RejectedError("no run is here, and none begins here: this is not the first of your addresses")
+        if hello.probed_position is not None and hello.probed_position.term > 0:
+            raise RejectedError("no run is here: it is at another one of your addresses")
+        has_to_look = hello.other_servers and hello.probed_position is None
+        if has_to_look and is_first and hello.incarnation not in self._told_to_look:
+            if len(self._told_to_look) >= MAX_REMEMBERED_REDIRECTS:
                 self._told_to_look.clear()
             self._told_to_look.add(hello.incarnation)
-            raise RefusedError("no run is here yet: look at your other addresses first")
+            raise RejectedError("no run is here yet: look at your other addresses first")
 
     # --- whether the run may go on --------------------------------------------------------------------------
 
@@ -135,41 +138,41 @@ class Attendance:
     def _limit(self) -> Position:
         """No restarted process may have found the run in a later term. In this one it is here, since two addresses may
         lead to this server."""
-        return Position(self._terms.own + 1)
+        return Position(self._terms.current + 1)
 
-    def suffices(self, members: Collection[Member]) -> bool:
+    def has_quorum(self, members: Collection[Member]) -> bool:
         """Whether these members are enough to close a round, if workers know other addresses."""
-        return all(2 * e.votes(members, self._limit) >= e.size for e in self._electorates)
+        return all(2 * e.count_votes(members, self._limit) >= e.size for e in self._electorates)
 
-    def may_go_on(self, members: Collection[Member]) -> bool:
+    def may_continue(self, members: Collection[Member]) -> bool:
         """Whether these members may close a round, or none of them end the run."""
-        return not self.elsewhere or self.suffices(members)
+        return not self.has_other_servers or self.has_quorum(members)
 
     def may_close(self, slots: Collection[int]) -> bool:
         """Whether the open round may be closed with contributions from these slots. Without any it would be unknown who
         decides about the next one."""
-        return not self.elsewhere or (len(slots) > 0 and self.suffices([self._open[slot] for slot in slots]))
+        return not self.has_other_servers or (len(slots) > 0 and self.has_quorum([self._open[slot] for slot in slots]))
 
     # --- waiting for more of them ---------------------------------------------------------------------------
 
-    def wait(self, now: float) -> bool:
+    def mark_lost(self, now: float) -> bool:
         """Note that too few members are here; True if there were enough before."""
         was_enough = self._short_since is None
         if was_enough:
             self._short_since = now
         return was_enough
 
-    def complete(self) -> None:
+    def mark_reached(self) -> None:
         """Note that enough members are here."""
         self._short_since = None
 
-    def look_elsewhere_at(self) -> float | None:
+    def redirect_deadline(self) -> float | None:
         """When to send the present members to their other addresses, to find the others; None if enough are here."""
         if self._short_since is None:
             return None
         limits = self._limits
         return self._short_since + min(max(limits.recovery_timeout_s, limits.heartbeat_s), limits.worker_timeout_s)
 
-    def looked_elsewhere(self, now: float) -> None:
+    def on_redirected(self, now: float) -> None:
         """Note that they were sent there; those that find no server come back."""
         self._short_since = now

@@ -8,21 +8,21 @@ import numpy as np
 
 from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
-from loscar_core.errors import MalformedError, RefusedError
-from loscar_core.protocol.messages import Purpose, StateOffer, VectorChunk
+from loscar_core.errors import MalformedMessageError, RejectedError
+from loscar_core.protocol.messages import SnapshotChunk, SnapshotHeader, SnapshotKind
 from loscar_core.protocol.replica import Floats, Replica, as_bytes
 from loscar_core.protocol.sizes import Sizes
 
 
-class StateTransfer:
+class DonorTransfer:
     """A vector that is arriving from a worker: the initial model, or the anchor of a recovery.
 
     Args:
         peer: the donor's stream.
-        dimension: number of parameters.
-        statistics: number of statistics values.
+        num_parameters: number of parameters.
+        buffer_size: number of statistics values.
         sizes: of messages.
-        purpose: the kind of vector.
+        kind: the kind of vector.
         now: server clock.
         checksum: of an anchor, as its worker claimed it.
     """
@@ -30,67 +30,67 @@ class StateTransfer:
     def __init__(
         self,
         peer: int,
-        dimension: int,
-        statistics: int,
+        num_parameters: int,
+        buffer_size: int,
         sizes: Sizes,
-        purpose: Purpose,
+        kind: SnapshotKind,
         now: float,
         checksum: int | None = None,
     ) -> None:
         self.peer = peer
         self._asked_s = now
-        self._stream = sizes.stream
-        self.purpose = purpose
-        self.offer: StateOffer | None = None
-        self._dimension = dimension
-        self._size = dimension + statistics
+        self._stream = sizes.snapshot_chunk_size
+        self.kind = kind
+        self.header: SnapshotHeader | None = None
+        self._dimension = num_parameters
+        self._size = num_parameters + buffer_size
         self._values: Floats | None = None
         self._filled = 0
         self._expected = checksum
         self._checksum = 0
 
-    def add(self, chunk: VectorChunk) -> bool:
+    def add(self, chunk: SnapshotChunk) -> bool:
         """Receive a slice; True if the vector is complete now.
 
         Raises:
-            MalformedError, NonFiniteError: nothing was changed.
-            RefusedError: the server has no memory for it.
+            MalformedMessageError, NonFiniteError: nothing was changed.
+            RejectedError: the server has no memory for it.
         """
-        if chunk.purpose is not self.purpose or (self.purpose is Purpose.ANCHOR and self.offer is None):
-            raise MalformedError(f"a chunk of {chunk.purpose.name} where {self.purpose.name} was asked for")
+        if chunk.kind is not self.kind or (self.kind is SnapshotKind.ANCHOR and self.header is None):
+            raise MalformedMessageError(f"a chunk of {chunk.kind.name} where {self.kind.name} was asked for")
         if chunk.total != self._size or chunk.offset != self._filled:
-            raise MalformedError(
+            raise MalformedMessageError(
                 f"a vector chunk at {chunk.offset} of {chunk.total}; {self._filled} of {self._size} was next"
             )
-        values = chunk.floats
+        values = chunk.decoded_values
         if values.size > self._size - self._filled:
-            raise MalformedError(f"a vector chunk of {values.size} values at {chunk.offset} of {self._size}")
+            raise MalformedMessageError(f"a vector chunk of {values.size} values at {chunk.offset} of {self._size}")
         require_finite(values[: max(0, self._dimension - self._filled)], "the model")
         if self._values is None:
             try:
                 self._values = np.empty(self._size, np.float32)
             except MemoryError:
-                raise RefusedError(f"a model of {self._size} coordinates does not fit into this server") from None
+                raise RejectedError(f"a model of {self._size} coordinates does not fit into this server") from None
         self._values[self._filled : self._filled + values.size] = values
         self._filled += values.size
         self._checksum = crc32(as_bytes(values), self._checksum)
-        if self.whole and self._expected is not None and self._checksum != self._expected:
-            raise MalformedError("not the state that the worker said it has")
-        return self.whole
+        if self.is_complete and self._expected is not None and self._checksum != self._expected:
+            raise MalformedMessageError("not the state that the worker said it has")
+        return self.is_complete
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self._filled == self._size
 
-    def overdue_at(self, patience_s: float) -> float:
+    def deadline(self, timeout_s: float) -> float:
         """When the donor counts as too slow (R12); its time is per message, not for the whole vector."""
-        return math.inf if self.whole else self._asked_s + patience_s * (1 + self._filled // self._stream)
+        return math.inf if self.is_complete else self._asked_s + timeout_s * (1 + self._filled // self._stream)
 
-    def replica(self) -> Replica:
+    def to_replica(self) -> Replica:
         """The state, once it is complete."""
         assert self._values is not None
         vector = self._values[: self._dimension]
         statistics = self._values[self._dimension :].copy()
-        if self.offer is None:
+        if self.header is None:
             return Replica.initial(vector, statistics)
-        return Replica.offered(self.offer, vector, statistics)
+        return Replica.from_snapshot(self.header, vector, statistics)

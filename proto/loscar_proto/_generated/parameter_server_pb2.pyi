@@ -10,108 +10,108 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class RoundKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ROUND_KIND_TRAIN: _ClassVar[RoundKind]
-    ROUND_KIND_CONSOLIDATION: _ClassVar[RoundKind]
+    ROUND_KIND_FULL_SYNC: _ClassVar[RoundKind]
     ROUND_KIND_FINAL: _ClassVar[RoundKind]
     ROUND_KIND_END: _ClassVar[RoundKind]
-    ROUND_KIND_ASIDE: _ClassVar[RoundKind]
-    ROUND_KIND_LAST_ASIDE: _ClassVar[RoundKind]
+    ROUND_KIND_ASYNC: _ClassVar[RoundKind]
+    ROUND_KIND_ASYNC_FINAL: _ClassVar[RoundKind]
 
-class Purpose(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class SnapshotKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    PURPOSE_INITIAL_MODEL: _ClassVar[Purpose]
-    PURPOSE_CATCH_UP: _ClassVar[Purpose]
-    PURPOSE_ANCHOR: _ClassVar[Purpose]
+    SNAPSHOT_KIND_INITIAL_MODEL: _ClassVar[SnapshotKind]
+    SNAPSHOT_KIND_CATCH_UP: _ClassVar[SnapshotKind]
+    SNAPSHOT_KIND_ANCHOR: _ClassVar[SnapshotKind]
 ROUND_KIND_TRAIN: RoundKind
-ROUND_KIND_CONSOLIDATION: RoundKind
+ROUND_KIND_FULL_SYNC: RoundKind
 ROUND_KIND_FINAL: RoundKind
 ROUND_KIND_END: RoundKind
-ROUND_KIND_ASIDE: RoundKind
-ROUND_KIND_LAST_ASIDE: RoundKind
-PURPOSE_INITIAL_MODEL: Purpose
-PURPOSE_CATCH_UP: Purpose
-PURPOSE_ANCHOR: Purpose
+ROUND_KIND_ASYNC: RoundKind
+ROUND_KIND_ASYNC_FINAL: RoundKind
+SNAPSHOT_KIND_INITIAL_MODEL: SnapshotKind
+SNAPSHOT_KIND_CATCH_UP: SnapshotKind
+SNAPSHOT_KIND_ANCHOR: SnapshotKind
 
 class WorkerMessage(_message.Message):
-    __slots__ = ("contribution", "heartbeat", "hello", "vector", "ready", "refresh", "stop_run", "leave", "state_offer", "all_reduce")
+    __slots__ = ("contribution", "heartbeat", "hello", "snapshot_chunk", "ready", "resync_request", "stop_run", "leave", "snapshot_header", "all_reduce")
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
-    VECTOR_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
-    REFRESH_FIELD_NUMBER: _ClassVar[int]
+    RESYNC_REQUEST_FIELD_NUMBER: _ClassVar[int]
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
-    STATE_OFFER_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_HEADER_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     contribution: Contribution
     heartbeat: Heartbeat
     hello: Hello
-    vector: VectorChunk
+    snapshot_chunk: SnapshotChunk
     ready: Ready
-    refresh: Refresh
+    resync_request: ResyncRequest
     stop_run: StopRun
     leave: Leave
-    state_offer: StateOffer
+    snapshot_header: SnapshotHeader
     all_reduce: AllReduceChunk
-    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., state_offer: _Optional[_Union[StateOffer, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ...) -> None: ...
+    def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceChunk, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("answer", "commit", "heartbeat_reply", "welcome", "vector", "catch_up", "open_round", "roster_change", "send_state", "goodbye", "stop_run", "log_message", "all_reduce", "more")
-    ANSWER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "all_reduce", "batched")
+    AGGREGATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
-    VECTOR_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_FIELD_NUMBER: _ClassVar[int]
     OPEN_ROUND_FIELD_NUMBER: _ClassVar[int]
     ROSTER_CHANGE_FIELD_NUMBER: _ClassVar[int]
-    SEND_STATE_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
-    MORE_FIELD_NUMBER: _ClassVar[int]
-    answer: Answer
+    BATCHED_FIELD_NUMBER: _ClassVar[int]
+    aggregate_chunk: AggregateChunk
     commit: Commit
     heartbeat_reply: HeartbeatReply
     welcome: Welcome
-    vector: VectorChunk
+    snapshot_chunk: SnapshotChunk
     catch_up: CatchUp
     open_round: OpenRound
     roster_change: RosterChange
-    send_state: SendState
+    snapshot_request: SnapshotRequest
     goodbye: Goodbye
     stop_run: StopRun
     log_message: LogMessage
     all_reduce: AllReduceResult
-    more: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, answer: _Optional[_Union[Answer, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., vector: _Optional[_Union[VectorChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., send_state: _Optional[_Union[SendState, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., more: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    batched: _containers.RepeatedCompositeFieldContainer[ServerMessage]
+    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., all_reduce: _Optional[_Union[AllReduceResult, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
-class Segment(_message.Message):
-    __slots__ = ("name", "shape", "dtype", "unsaved", "sketch")
+class TensorSpec(_message.Message):
+    __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SHAPE_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
-    UNSAVED_FIELD_NUMBER: _ClassVar[int]
-    SKETCH_FIELD_NUMBER: _ClassVar[int]
+    NON_PERSISTENT_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     name: str
     shape: _containers.RepeatedScalarFieldContainer[int]
     dtype: str
-    unsaved: bool
-    sketch: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., dtype: _Optional[str] = ..., unsaved: bool = ..., sketch: _Optional[_Iterable[float]] = ...) -> None: ...
+    non_persistent: bool
+    fingerprint: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., dtype: _Optional[str] = ..., non_persistent: bool = ..., fingerprint: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Layout(_message.Message):
-    __slots__ = ("parameters", "statistics", "frozen", "metadata")
+    __slots__ = ("parameters", "buffers", "frozen", "metadata")
     PARAMETERS_FIELD_NUMBER: _ClassVar[int]
-    STATISTICS_FIELD_NUMBER: _ClassVar[int]
+    BUFFERS_FIELD_NUMBER: _ClassVar[int]
     FROZEN_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
-    parameters: _containers.RepeatedCompositeFieldContainer[Segment]
-    statistics: _containers.RepeatedCompositeFieldContainer[Segment]
-    frozen: _containers.RepeatedCompositeFieldContainer[Segment]
+    parameters: _containers.RepeatedCompositeFieldContainer[TensorSpec]
+    buffers: _containers.RepeatedCompositeFieldContainer[TensorSpec]
+    frozen: _containers.RepeatedCompositeFieldContainer[TensorSpec]
     metadata: _containers.RepeatedCompositeFieldContainer[MetadataEntry]
-    def __init__(self, parameters: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., statistics: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., frozen: _Optional[_Iterable[_Union[Segment, _Mapping]]] = ..., metadata: _Optional[_Iterable[_Union[MetadataEntry, _Mapping]]] = ...) -> None: ...
+    def __init__(self, parameters: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., buffers: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., frozen: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., metadata: _Optional[_Iterable[_Union[MetadataEntry, _Mapping]]] = ...) -> None: ...
 
 class MetadataEntry(_message.Message):
     __slots__ = ("key", "value")
@@ -129,7 +129,7 @@ class Position(_message.Message):
     round: int
     def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
-class Span(_message.Message):
+class TermStart(_message.Message):
     __slots__ = ("term", "first_round")
     TERM_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -138,18 +138,18 @@ class Span(_message.Message):
     def __init__(self, term: _Optional[int] = ..., first_round: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("round", "kind", "selection", "count", "value_type")
+    __slots__ = ("round", "kind", "selection", "count", "wire_dtype")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
-    VALUE_TYPE_FIELD_NUMBER: _ClassVar[int]
+    WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
     round: int
     kind: RoundKind
     selection: int
     count: int
-    value_type: str
-    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., value_type: _Optional[str] = ...) -> None: ...
+    wire_dtype: str
+    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ...) -> None: ...
 
 class CommittedRound(_message.Message):
     __slots__ = ("position", "plan", "digest")
@@ -162,18 +162,18 @@ class CommittedRound(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., digest: _Optional[int] = ...) -> None: ...
 
 class InclusionTable(_message.Message):
-    __slots__ = ("incarnations", "rounds", "mask_of", "masks", "asides")
+    __slots__ = ("incarnations", "rounds", "mask_indices", "masks", "async_rounds")
     INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    MASK_OF_FIELD_NUMBER: _ClassVar[int]
+    MASK_INDICES_FIELD_NUMBER: _ClassVar[int]
     MASKS_FIELD_NUMBER: _ClassVar[int]
-    ASIDES_FIELD_NUMBER: _ClassVar[int]
+    ASYNC_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     incarnations: bytes
     rounds: _containers.RepeatedScalarFieldContainer[int]
-    mask_of: _containers.RepeatedScalarFieldContainer[int]
+    mask_indices: _containers.RepeatedScalarFieldContainer[int]
     masks: _containers.RepeatedScalarFieldContainer[bytes]
-    asides: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, incarnations: _Optional[bytes] = ..., rounds: _Optional[_Iterable[int]] = ..., mask_of: _Optional[_Iterable[int]] = ..., masks: _Optional[_Iterable[bytes]] = ..., asides: _Optional[_Iterable[int]] = ...) -> None: ...
+    async_rounds: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, incarnations: _Optional[bytes] = ..., rounds: _Optional[_Iterable[int]] = ..., mask_indices: _Optional[_Iterable[int]] = ..., masks: _Optional[_Iterable[bytes]] = ..., async_rounds: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Shard(_message.Message):
     __slots__ = ("index", "count")
@@ -184,12 +184,12 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "coordinates", "selection", "value_type", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "evaluate_every", "method", "shard", "name", "aggregation", "generation", "generation_round")
+    __slots__ = ("seed", "density", "coordinates", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "eval_every", "method", "shard", "name", "aggregation", "generation", "generation_round")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     COORDINATES_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
-    VALUE_TYPE_FIELD_NUMBER: _ClassVar[int]
+    WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
     MERGE_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     SYNC_INTERVAL_S_FIELD_NUMBER: _ClassVar[int]
@@ -198,7 +198,7 @@ class RunConfig(_message.Message):
     DURATION_S_FIELD_NUMBER: _ClassVar[int]
     MAX_STEPS_FIELD_NUMBER: _ClassVar[int]
     FINAL_ROUND_FIELD_NUMBER: _ClassVar[int]
-    EVALUATE_EVERY_FIELD_NUMBER: _ClassVar[int]
+    EVAL_EVERY_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -209,7 +209,7 @@ class RunConfig(_message.Message):
     density: float
     coordinates: int
     selection: int
-    value_type: str
+    wire_dtype: str
     merge: str
     local_steps: int
     sync_interval_s: float
@@ -218,17 +218,17 @@ class RunConfig(_message.Message):
     duration_s: float
     max_steps: int
     final_round: str
-    evaluate_every: int
+    eval_every: int
     method: str
     shard: Shard
     name: str
     aggregation: str
     generation: int
     generation_round: int
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., value_type: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., evaluate_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ...) -> None: ...
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., coordinates: _Optional[int] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., eval_every: _Optional[int] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "lineage", "recent", "other_servers", "further_address", "any_run", "partial", "shard", "secret", "previous_checksum", "config", "elapsed_s", "included", "looked")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "other_servers", "further_address", "any_run", "partial_snapshot", "shard", "secret", "previous_checksum", "config", "elapsed_s", "inclusion", "probed_position")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -240,19 +240,19 @@ class Hello(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    LINEAGE_FIELD_NUMBER: _ClassVar[int]
-    RECENT_FIELD_NUMBER: _ClassVar[int]
+    TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
+    RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     OTHER_SERVERS_FIELD_NUMBER: _ClassVar[int]
     FURTHER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ANY_RUN_FIELD_NUMBER: _ClassVar[int]
-    PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SECRET_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
-    INCLUDED_FIELD_NUMBER: _ClassVar[int]
-    LOOKED_FIELD_NUMBER: _ClassVar[int]
+    INCLUSION_FIELD_NUMBER: _ClassVar[int]
+    PROBED_POSITION_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -264,22 +264,22 @@ class Hello(_message.Message):
     members: int
     position: Position
     digest: int
-    lineage: _containers.RepeatedCompositeFieldContainer[Span]
-    recent: _containers.RepeatedCompositeFieldContainer[CommittedRound]
+    term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
+    recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     other_servers: bool
     further_address: bool
     any_run: bool
-    partial: Partial
+    partial_snapshot: PartialSnapshot
     shard: Shard
     secret: bytes
     previous_checksum: int
     config: RunConfig
     elapsed_s: float
-    included: InclusionTable
-    looked: Position
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., lineage: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., recent: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial: _Optional[_Union[Partial, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., included: _Optional[_Union[InclusionTable, _Mapping]] = ..., looked: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    inclusion: InclusionTable
+    probed_position: Position
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., other_servers: bool = ..., further_address: bool = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., secret: _Optional[bytes] = ..., previous_checksum: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., probed_position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
-class Partial(_message.Message):
+class PartialSnapshot(_message.Message):
     __slots__ = ("position", "digest", "filled")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -290,10 +290,10 @@ class Partial(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "part", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps")
+    __slots__ = ("term", "round", "bucket", "offset", "values", "checksum", "local_steps", "overlap_steps", "indices", "base", "total", "total_steps", "update_steps")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    PART_FIELD_NUMBER: _ClassVar[int]
+    BUCKET_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
@@ -306,7 +306,7 @@ class Contribution(_message.Message):
     UPDATE_STEPS_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
-    part: int
+    bucket: int
     offset: int
     values: bytes
     checksum: int
@@ -317,14 +317,14 @@ class Contribution(_message.Message):
     total: int
     total_steps: int
     update_steps: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., part: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "run_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
-    RUN_S_FIELD_NUMBER: _ClassVar[int]
+    ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
     DEFERRED_FIELD_NUMBER: _ClassVar[int]
@@ -336,7 +336,7 @@ class WorkerReport(_message.Message):
     steps: int
     loss: float
     idle_s: float
-    run_s: float
+    elapsed_s: float
     sent: int
     included: int
     deferred: int
@@ -345,53 +345,53 @@ class WorkerReport(_message.Message):
     rtt_s: float
     done: bool
     overhead_s: float
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., run_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ...) -> None: ...
 
-class DataShare(_message.Message):
-    __slots__ = ("name", "length", "seed", "units", "below", "trained", "held", "wanted")
+class DataAssignment(_message.Message):
+    __slots__ = ("name", "length", "seed", "is_itemized", "low_watermark", "trained", "assigned", "requested")
     NAME_FIELD_NUMBER: _ClassVar[int]
     LENGTH_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
-    UNITS_FIELD_NUMBER: _ClassVar[int]
-    BELOW_FIELD_NUMBER: _ClassVar[int]
+    IS_ITEMIZED_FIELD_NUMBER: _ClassVar[int]
+    LOW_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     TRAINED_FIELD_NUMBER: _ClassVar[int]
-    HELD_FIELD_NUMBER: _ClassVar[int]
-    WANTED_FIELD_NUMBER: _ClassVar[int]
+    ASSIGNED_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     length: int
     seed: int
-    units: bool
-    below: int
+    is_itemized: bool
+    low_watermark: int
     trained: _containers.RepeatedScalarFieldContainer[int]
-    held: _containers.RepeatedScalarFieldContainer[int]
-    wanted: int
-    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., units: bool = ..., below: _Optional[int] = ..., trained: _Optional[_Iterable[int]] = ..., held: _Optional[_Iterable[int]] = ..., wanted: _Optional[int] = ...) -> None: ...
+    assigned: _containers.RepeatedScalarFieldContainer[int]
+    requested: int
+    def __init__(self, name: _Optional[str] = ..., length: _Optional[int] = ..., seed: _Optional[int] = ..., is_itemized: bool = ..., low_watermark: _Optional[int] = ..., trained: _Optional[_Iterable[int]] = ..., assigned: _Optional[_Iterable[int]] = ..., requested: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("stamp_ns", "round", "report", "data")
-    STAMP_NS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("timestamp_ns", "round", "report", "data")
+    TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
-    stamp_ns: int
+    timestamp_ns: int
     round: int
     report: WorkerReport
-    data: _containers.RepeatedCompositeFieldContainer[DataShare]
-    def __init__(self, stamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., data: _Optional[_Iterable[_Union[DataShare, _Mapping]]] = ...) -> None: ...
+    data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
+    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ...) -> None: ...
 
-class VectorChunk(_message.Message):
-    __slots__ = ("purpose", "offset", "total", "values", "deflated")
-    PURPOSE_FIELD_NUMBER: _ClassVar[int]
+class SnapshotChunk(_message.Message):
+    __slots__ = ("kind", "offset", "total", "values", "deflated_size")
+    KIND_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
-    DEFLATED_FIELD_NUMBER: _ClassVar[int]
-    purpose: Purpose
+    DEFLATED_SIZE_FIELD_NUMBER: _ClassVar[int]
+    kind: SnapshotKind
     offset: int
     total: int
     values: bytes
-    deflated: int
-    def __init__(self, purpose: _Optional[_Union[Purpose, str]] = ..., offset: _Optional[int] = ..., total: _Optional[int] = ..., values: _Optional[bytes] = ..., deflated: _Optional[int] = ...) -> None: ...
+    deflated_size: int
+    def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ..., offset: _Optional[int] = ..., total: _Optional[int] = ..., values: _Optional[bytes] = ..., deflated_size: _Optional[int] = ...) -> None: ...
 
 class Ready(_message.Message):
     __slots__ = ("position",)
@@ -399,19 +399,19 @@ class Ready(_message.Message):
     position: Position
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
-class Refresh(_message.Message):
+class ResyncRequest(_message.Message):
     __slots__ = ("round",)
     ROUND_FIELD_NUMBER: _ClassVar[int]
     round: int
     def __init__(self, round: _Optional[int] = ...) -> None: ...
 
 class StopRun(_message.Message):
-    __slots__ = ("why", "relayed")
-    WHY_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("reason", "relayed")
+    REASON_FIELD_NUMBER: _ClassVar[int]
     RELAYED_FIELD_NUMBER: _ClassVar[int]
-    why: str
+    reason: str
     relayed: bool
-    def __init__(self, why: _Optional[str] = ..., relayed: bool = ...) -> None: ...
+    def __init__(self, reason: _Optional[str] = ..., relayed: bool = ...) -> None: ...
 
 class Leave(_message.Message):
     __slots__ = ("reason", "detail")
@@ -421,28 +421,28 @@ class Leave(_message.Message):
     detail: str
     def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
-class StateOffer(_message.Message):
-    __slots__ = ("position", "digest", "lineage", "inclusion", "recent", "members", "config", "elapsed_s")
+class SnapshotHeader(_message.Message):
+    __slots__ = ("position", "digest", "term_history", "inclusion", "recent_rounds", "members", "config", "elapsed_s")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
-    RECENT_FIELD_NUMBER: _ClassVar[int]
+    RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
-    lineage: _containers.RepeatedCompositeFieldContainer[Span]
+    term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
     inclusion: InclusionTable
-    recent: _containers.RepeatedCompositeFieldContainer[CommittedRound]
+    recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     members: int
     config: RunConfig
     elapsed_s: float
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., lineage: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "roster", "elapsed_s", "waiting_for", "recovering", "steps", "stop_denied")
+    __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "roster", "elapsed_s", "pending_workers", "recovering", "steps", "stop_denied")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
@@ -451,7 +451,7 @@ class Welcome(_message.Message):
     LEASE_S_FIELD_NUMBER: _ClassVar[int]
     ROSTER_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
-    WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
+    PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     STOP_DENIED_FIELD_NUMBER: _ClassVar[int]
@@ -463,45 +463,45 @@ class Welcome(_message.Message):
     lease_s: float
     roster: _containers.RepeatedScalarFieldContainer[bytes]
     elapsed_s: float
-    waiting_for: int
+    pending_workers: int
     recovering: bool
     steps: int
     stop_denied: bool
-    def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., waiting_for: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., pending_workers: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ...) -> None: ...
 
-class SendState(_message.Message):
-    __slots__ = ("purpose",)
-    PURPOSE_FIELD_NUMBER: _ClassVar[int]
-    purpose: Purpose
-    def __init__(self, purpose: _Optional[_Union[Purpose, str]] = ...) -> None: ...
+class SnapshotRequest(_message.Message):
+    __slots__ = ("kind",)
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    kind: SnapshotKind
+    def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("position", "digest", "lineage", "base_round", "plans", "full", "inclusion", "recent", "members", "resume", "statistics", "remainder_lost")
+    __slots__ = ("position", "digest", "term_history", "base_round", "plans", "full", "inclusion", "recent_rounds", "members", "resume_offset", "buffers", "residual_lost_round")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
     BASE_ROUND_FIELD_NUMBER: _ClassVar[int]
     PLANS_FIELD_NUMBER: _ClassVar[int]
     FULL_FIELD_NUMBER: _ClassVar[int]
     INCLUSION_FIELD_NUMBER: _ClassVar[int]
-    RECENT_FIELD_NUMBER: _ClassVar[int]
+    RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    RESUME_FIELD_NUMBER: _ClassVar[int]
-    STATISTICS_FIELD_NUMBER: _ClassVar[int]
-    REMAINDER_LOST_FIELD_NUMBER: _ClassVar[int]
+    RESUME_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    BUFFERS_FIELD_NUMBER: _ClassVar[int]
+    RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
-    lineage: _containers.RepeatedCompositeFieldContainer[Span]
+    term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
     base_round: int
     plans: _containers.RepeatedCompositeFieldContainer[Plan]
     full: bool
     inclusion: InclusionTable
-    recent: _containers.RepeatedCompositeFieldContainer[CommittedRound]
+    recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     members: int
-    resume: int
-    statistics: int
-    remainder_lost: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., lineage: _Optional[_Iterable[_Union[Span, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume: _Optional[int] = ..., statistics: _Optional[int] = ..., remainder_lost: _Optional[int] = ...) -> None: ...
+    resume_offset: int
+    buffers: int
+    residual_lost_round: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., full: bool = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., resume_offset: _Optional[int] = ..., buffers: _Optional[int] = ..., residual_lost_round: _Optional[int] = ...) -> None: ...
 
 class OpenRound(_message.Message):
     __slots__ = ("plan", "elapsed_s", "pause_ms")
@@ -513,7 +513,7 @@ class OpenRound(_message.Message):
     pause_ms: int
     def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
-class SlotTaken(_message.Message):
+class SlotAssignment(_message.Message):
     __slots__ = ("slot", "incarnation")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -524,13 +524,13 @@ class SlotTaken(_message.Message):
 class RosterChange(_message.Message):
     __slots__ = ("slots",)
     SLOTS_FIELD_NUMBER: _ClassVar[int]
-    slots: _containers.RepeatedCompositeFieldContainer[SlotTaken]
-    def __init__(self, slots: _Optional[_Iterable[_Union[SlotTaken, _Mapping]]] = ...) -> None: ...
+    slots: _containers.RepeatedCompositeFieldContainer[SlotAssignment]
+    def __init__(self, slots: _Optional[_Iterable[_Union[SlotAssignment, _Mapping]]] = ...) -> None: ...
 
-class Answer(_message.Message):
-    __slots__ = ("round", "part", "offset", "values", "included", "indices", "base", "total")
+class AggregateChunk(_message.Message):
+    __slots__ = ("round", "bucket", "offset", "values", "included", "indices", "base", "total")
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    PART_FIELD_NUMBER: _ClassVar[int]
+    BUCKET_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
@@ -538,46 +538,46 @@ class Answer(_message.Message):
     BASE_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     round: int
-    part: int
+    bucket: int
     offset: int
     values: bytes
     included: bytes
     indices: bytes
     base: int
     total: int
-    def __init__(self, round: _Optional[int] = ..., part: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ..., indices: _Optional[bytes] = ..., base: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "taken_in")
+    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "async_applied")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_IN_FIELD_NUMBER: _ClassVar[int]
+    ASYNC_APPLIED_FIELD_NUMBER: _ClassVar[int]
     round: int
     members: int
     digest: int
     plan: Plan
     elapsed_ms: int
     pause_ms: int
-    taken_in: InclusionTable
-    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., taken_in: _Optional[_Union[InclusionTable, _Mapping]] = ...) -> None: ...
+    async_applied: InclusionTable
+    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("stamp_ns", "awaited", "steps", "round", "data")
-    STAMP_NS_FIELD_NUMBER: _ClassVar[int]
-    AWAITED_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "data")
+    TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
+    PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
-    stamp_ns: int
-    awaited: int
+    timestamp_ns: int
+    pending_workers: int
     steps: int
     round: int
-    data: _containers.RepeatedCompositeFieldContainer[DataShare]
-    def __init__(self, stamp_ns: _Optional[int] = ..., awaited: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataShare, _Mapping]]] = ...) -> None: ...
+    data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ...) -> None: ...
 
 class LogMessage(_message.Message):
     __slots__ = ("text",)
@@ -626,10 +626,10 @@ class ModelChunk(_message.Message):
     def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., total: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ...) -> None: ...
 
 class StopRequest(_message.Message):
-    __slots__ = ("why",)
-    WHY_FIELD_NUMBER: _ClassVar[int]
-    why: str
-    def __init__(self, why: _Optional[str] = ...) -> None: ...
+    __slots__ = ("reason",)
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    reason: str
+    def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class StopReply(_message.Message):
     __slots__ = ()
@@ -672,7 +672,7 @@ class AllReduceResult(_message.Message):
     def __init__(self, call_id: _Optional[int] = ..., offset: _Optional[int] = ..., values: _Optional[bytes] = ..., num_workers: _Optional[int] = ..., included: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "remainder_lost", "data", "lost_progress", "stop_requested")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "data", "lost_progress", "pending_stop_reason")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -685,23 +685,23 @@ class SavedState(_message.Message):
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    REMAINDER_LOST_FIELD_NUMBER: _ClassVar[int]
+    RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
-    STOP_REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
     format: int
     run_id: bytes
     term: int
     layout: Layout
-    state: StateOffer
-    remainder_lost: int
-    data: _containers.RepeatedCompositeFieldContainer[DataShare]
+    state: SnapshotHeader
+    residual_lost_round: int
+    data: _containers.RepeatedCompositeFieldContainer[DataAssignment]
     lost_progress: _containers.ScalarMap[str, str]
-    stop_requested: str
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[StateOffer, _Mapping]] = ..., remainder_lost: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataShare, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., stop_requested: _Optional[str] = ...) -> None: ...
+    pending_stop_reason: str
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., data: _Optional[_Iterable[_Union[DataAssignment, _Mapping]]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ...) -> None: ...
 
 class SavedWorker(_message.Message):
-    __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "returned", "early", "term_began_s", "bytes_up", "bytes_down")
+    __slots__ = ("format", "run", "name", "secret", "slot", "contributions", "sent", "included", "deferred", "unconfirmed_sums", "term_start_s", "bytes_up", "bytes_down")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -710,9 +710,9 @@ class SavedWorker(_message.Message):
     CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
-    RETURNED_FIELD_NUMBER: _ClassVar[int]
-    EARLY_FIELD_NUMBER: _ClassVar[int]
-    TERM_BEGAN_S_FIELD_NUMBER: _ClassVar[int]
+    DEFERRED_FIELD_NUMBER: _ClassVar[int]
+    UNCONFIRMED_SUMS_FIELD_NUMBER: _ClassVar[int]
+    TERM_START_S_FIELD_NUMBER: _ClassVar[int]
     BYTES_UP_FIELD_NUMBER: _ClassVar[int]
     BYTES_DOWN_FIELD_NUMBER: _ClassVar[int]
     format: int
@@ -723,15 +723,15 @@ class SavedWorker(_message.Message):
     contributions: _containers.RepeatedCompositeFieldContainer[SavedContribution]
     sent: int
     included: int
-    returned: int
-    early: _containers.RepeatedCompositeFieldContainer[SavedEarly]
-    term_began_s: float
+    deferred: int
+    unconfirmed_sums: _containers.RepeatedCompositeFieldContainer[SavedUnconfirmedSum]
+    term_start_s: float
     bytes_up: int
     bytes_down: int
-    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., secret: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., returned: _Optional[int] = ..., early: _Optional[_Iterable[_Union[SavedEarly, _Mapping]]] = ..., term_began_s: _Optional[float] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ...) -> None: ...
+    def __init__(self, format: _Optional[int] = ..., run: _Optional[_Union[SavedState, _Mapping]] = ..., name: _Optional[str] = ..., secret: _Optional[bytes] = ..., slot: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[SavedContribution, _Mapping]]] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., unconfirmed_sums: _Optional[_Iterable[_Union[SavedUnconfirmedSum, _Mapping]]] = ..., term_start_s: _Optional[float] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ...) -> None: ...
 
 class SavedContribution(_message.Message):
-    __slots__ = ("plan", "message_sizes", "subtracted", "decided", "exhausted", "terms", "outcomes", "taken_in")
+    __slots__ = ("plan", "message_sizes", "subtracted_mask", "decided", "sent_all_progress", "terms", "outcomes", "async_applied")
     class OutcomesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -741,30 +741,30 @@ class SavedContribution(_message.Message):
         def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
     PLAN_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_SIZES_FIELD_NUMBER: _ClassVar[int]
-    SUBTRACTED_FIELD_NUMBER: _ClassVar[int]
+    SUBTRACTED_MASK_FIELD_NUMBER: _ClassVar[int]
     DECIDED_FIELD_NUMBER: _ClassVar[int]
-    EXHAUSTED_FIELD_NUMBER: _ClassVar[int]
+    SENT_ALL_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_IN_FIELD_NUMBER: _ClassVar[int]
+    ASYNC_APPLIED_FIELD_NUMBER: _ClassVar[int]
     plan: Plan
     message_sizes: _containers.RepeatedScalarFieldContainer[int]
-    subtracted: bytes
+    subtracted_mask: bytes
     decided: bool
-    exhausted: bool
+    sent_all_progress: bool
     terms: _containers.RepeatedScalarFieldContainer[int]
     outcomes: _containers.ScalarMap[int, bytes]
-    taken_in: int
-    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., message_sizes: _Optional[_Iterable[int]] = ..., subtracted: _Optional[bytes] = ..., decided: bool = ..., exhausted: bool = ..., terms: _Optional[_Iterable[int]] = ..., outcomes: _Optional[_Mapping[int, bytes]] = ..., taken_in: _Optional[int] = ...) -> None: ...
+    async_applied: int
+    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., message_sizes: _Optional[_Iterable[int]] = ..., subtracted_mask: _Optional[bytes] = ..., decided: bool = ..., sent_all_progress: bool = ..., terms: _Optional[_Iterable[int]] = ..., outcomes: _Optional[_Mapping[int, bytes]] = ..., async_applied: _Optional[int] = ...) -> None: ...
 
-class SavedEarly(_message.Message):
-    __slots__ = ("term", "began_s", "first", "count")
+class SavedUnconfirmedSum(_message.Message):
+    __slots__ = ("term", "term_start_s", "first_round", "count")
     TERM_FIELD_NUMBER: _ClassVar[int]
-    BEGAN_S_FIELD_NUMBER: _ClassVar[int]
-    FIRST_FIELD_NUMBER: _ClassVar[int]
+    TERM_START_S_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     term: int
-    began_s: float
-    first: int
+    term_start_s: float
+    first_round: int
     count: int
-    def __init__(self, term: _Optional[int] = ..., began_s: _Optional[float] = ..., first: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., term_start_s: _Optional[float] = ..., first_round: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...

@@ -13,46 +13,49 @@ from functools import partial
 from types import NoneType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 T = TypeVar("T")
-Convert = Callable[[Any], Any]
-_Field = tuple[str, Convert | None, Convert | None, Callable[[], Any] | None]
+Converter = Callable[[Any], Any]
+_Field = tuple[str, Converter | None, Converter | None, Callable[[], Any] | None]
 """Its name, how it is written and read, and what it is where a message lacks it."""
 
-MAX_NUMBER = 1 << 62
+MAX_COUNTER = 1 << 62
 """Limit of terms, rounds and counts: there is room to count further from any accepted number."""
 MAX_ELAPSED_S = 1e10
 
 
-def at_most(number: int, what: str, limit: int = MAX_NUMBER) -> int:
+def check_at_most(number: int, description: str, limit: int = MAX_COUNTER) -> int:
     if number > limit:
-        raise MalformedError(f"{what} {number} is beyond {limit}")
+        raise MalformedMessageError(f"{description} {number} is beyond {limit}")
     return number
 
 
-def time_of(seconds: float, what: str) -> float:
+def check_duration(seconds: float, description: str) -> float:
     if not 0 <= seconds <= MAX_ELAPSED_S:
-        raise MalformedError(f"{what} of {seconds:g} s")
+        raise MalformedMessageError(f"{description} of {seconds:g} s")
     return seconds
 
 
-class ByFields:
+class DataclassConverter:
     """The mapping.
 
     Args:
-        types: for the types that protobuf has in another form: how they are written, and read.
-        reads: for fields with limits of their own how they are read: by name, or by class and name.
-        messages: the protobuf messages that are not called like their dataclasses.
+        type_converters: for the types that protobuf has in another form: how they are written, and read.
+        field_readers: for fields with limits of their own how they are read: by name, or by class and name.
+        message_types: the protobuf messages that are not called like their dataclasses.
     """
 
     def __init__(
-        self, types: Mapping[Any, tuple[Convert, Convert]], reads: Mapping[Any, Convert], messages: Mapping[type, Any]
+        self,
+        type_converters: Mapping[Any, tuple[Converter, Converter]],
+        field_readers: Mapping[Any, Converter],
+        message_types: Mapping[type, Any],
     ) -> None:
-        self._types = types
-        self._reads = reads
-        self._messages = messages
+        self._types = type_converters
+        self._reads = field_readers
+        self._messages = message_types
         self._known: dict[type, tuple[Any, list[_Field]]] = {}
 
     def to_pb(self, value: Any) -> Any:
@@ -63,16 +66,16 @@ class ByFields:
             found[name] = getattr(value, name) if write is None else write(getattr(value, name))
         return message(**found)
 
-    def from_pb(self, kind: type[T], message: Any) -> T:
+    def from_pb(self, dataclass_type: type[T], message: Any) -> T:
         """The dataclass of a protobuf message. Raises LoscarError or ValueError for what makes no sense."""
         found = []
-        for name, _, read, absent in self._fields_of(kind)[1]:
+        for name, _, read, absent in self._fields_of(dataclass_type)[1]:
             if absent is not None and not message.HasField(name):
                 found.append(absent())
             else:
                 value = getattr(message, name)
                 found.append(value if read is None else read(value))
-        return kind(*found)
+        return dataclass_type(*found)
 
     def _fields_of(self, kind: type) -> tuple[Any, list[_Field]]:
         """The protobuf message of a dataclass, and its fields."""
@@ -88,7 +91,7 @@ class ByFields:
                 known.append((name, write, read, _default_of(field, hint) if optional else None))
         return self._known[kind]
 
-    def _convert(self, hint: Any, name: str, *, optional: bool = False) -> tuple[Convert | None, Convert | None]:
+    def _convert(self, hint: Any, name: str, *, optional: bool = False) -> tuple[Converter | None, Converter | None]:
         """How values of a type are written and read; None for those that are the same in protobuf."""
         if hint in self._types:
             return self._types[hint]
@@ -101,7 +104,7 @@ class ByFields:
             write, read = self._convert(get_args(hint)[0], name)
             return write and partial(map, write), (lambda values: tuple(map(read, values))) if read else tuple
         if hint is float and name.endswith("_s"):
-            return None, lambda seconds: time_of(seconds, name)
+            return None, lambda seconds: check_duration(seconds, name)
         if hint in (int, float, bool, str, bytes):
             return None, None
         if issubclass(hint, Enum):
@@ -109,7 +112,7 @@ class ByFields:
         return self.to_pb, partial(self.from_pb, hint)
 
 
-def _unless_none(write: Convert | None) -> Convert | None:
+def _unless_none(write: Converter | None) -> Converter | None:
     return write and (lambda value: None if value is None else write(value))
 
 

@@ -7,31 +7,31 @@ from typing import Any
 
 import msgspec
 
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.server import status
 from loscar_core.server.status import RunStatus
 
-_PARTS = (RunStatus, status.MemberStatus, status.DepartureStatus, status.RefusalStatus, status.AverageStatus)
+_PARTS = (RunStatus, status.MemberStatus, status.DepartureStatus, status.RejectionStatus, status.AllReduceStatus)
 
 
-def to_json(found: RunStatus) -> str:
+def to_json(run_status: RunStatus) -> str:
     """One line; numbers that are not finite are null, since JSON does not have them."""
-    return msgspec.json.encode(found).decode()
+    return msgspec.json.encode(run_status).decode()
 
 
 def from_json(text: str | bytes) -> RunStatus:
     """Fields that are missing have their defaults, and unknown ones are left out: the server may be of another release.
 
     Raises:
-        MalformedError: it is no status.
+        MalformedMessageError: it is no status.
     """
     try:
         return msgspec.json.decode(text, type=RunStatus)
     except msgspec.DecodeError as error:
-        raise MalformedError(f"a status cannot be read: {error}") from None
+        raise MalformedMessageError(f"a status cannot be read: {error}") from None
 
 
-def schema() -> dict[str, Any]:
+def build_json_schema() -> dict[str, Any]:
     """A JSON Schema, draft 2020-12, of what `to_json` writes."""
     found = msgspec.json.schema(RunStatus)
     for part in _PARTS:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from google.protobuf.message import Message
 
-LEAST_BYTES = 1 << 17
+MIN_ZERO_COPY_BYTES = 1 << 17
 """In smaller messages two copies cost less than the search for the values."""
 
 _LENGTH = 2  # wire type of bytes and messages
@@ -26,39 +26,41 @@ def _varint(number: int) -> bytes:
     return bytes(encoded)
 
 
-def message_of(body: Message, number: int, values_number: int, values: bytes | memoryview) -> bytes:
-    """A message whose field `number` is `body`, with `values` as that one's field `values_number`."""
+def encode_with_values(body: Message, body_field: int, values_field: int, values: bytes | memoryview) -> bytes:
+    """A message whose field `number` is `body`, with `values` as that one's field `values_field`."""
     inner = body.SerializeToString()
-    head = b"" if not values else _varint(values_number << 3 | _LENGTH) + _varint(len(values))
+    head = b"" if not values else _varint(values_field << 3 | _LENGTH) + _varint(len(values))
     size = _varint(len(inner) + len(head) + len(values))
-    return b"".join((_varint(number << 3 | _LENGTH), size, inner, head, values))
+    return b"".join((_varint(body_field << 3 | _LENGTH), size, inner, head, values))
 
 
-def append(data: bytes, number: int, messages: Iterable[bytes]) -> bytes:
+def append_repeated_field(data: bytes, field_number: int, messages: Iterable[bytes]) -> bytes:
     """A message with others in its repeated field `number`."""
-    tag = _varint(number << 3 | _LENGTH)
+    tag = _varint(field_number << 3 | _LENGTH)
     return b"".join((data, *(piece for message in messages for piece in (tag, _varint(len(message)), message))))
 
 
-def cut(data: bytes, values_numbers: Mapping[int, int], after: int | None = None) -> tuple[bytes, memoryview] | None:
+def split_values(
+    data: bytes, values_fields: Mapping[int, int], trailing_field: int | None = None
+) -> tuple[bytes, memoryview] | None:
     """A message without its values, and these as a view of it.
 
     Args:
-        values_numbers: for those bodies that have values, by the number of the body's field.
-        after: number of a field that may follow the body.
+        values_fields: for those bodies that have values, by the number of the body's field.
+        trailing_field: number of a field that may follow the body.
 
     Returns:
         None if protobuf should read the whole message: if it is small, has another body, or has an unusual order of
         fields.
     """
-    if len(data) < LEAST_BYTES:
+    if len(data) < MIN_ZERO_COPY_BYTES:
         return None
     try:
         data_tag, at = _read(data, 0)
-        values_number = values_numbers.get(data_tag >> 3)
+        values_number = values_fields.get(data_tag >> 3)
         size, start = _read(data, at)
         end = start + size
-        if data_tag & 7 != _LENGTH or values_number is None or not _only(data, end, after):
+        if data_tag & 7 != _LENGTH or values_number is None or not _only(data, end, trailing_field):
             return None
         at = start
         while at < end:

@@ -16,27 +16,27 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.compression.dtypes import ValueType, decode, encode
-from loscar_core.compression.integers import DIGITS, numbers_of
-from loscar_core.protocol.layout import Layout, Segment, offsets
+from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.integers import DIGITS_PER_DTYPE, join_digits
+from loscar_core.protocol.layout import Layout, TensorSpec, tensor_offsets
 from loscar_core.protocol.replica import Floats, as_bytes
-from loscar_proto.system.atomic_files import replacing
+from loscar_proto.system.atomic_files import open_atomic
 
 _FINAL_OF = "final_of"
-_HALVES = {kind.value: kind for kind in (ValueType.BFLOAT16, ValueType.FLOAT16)}
+_HALVES = {kind.value: kind for kind in (WireDtype.BFLOAT16, WireDtype.FLOAT16)}
 _PIECE = 1 << 20
 """Values that are rounded and written at a time."""
 
 
-def header_of(
-    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str], least: int = 0
+def encode_safetensors_header(
+    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str], min_bytes: int = 0
 ) -> bytes:
     """The part of a safetensors file before its values. The library's own writer would copy them all, and block every
     thread of the process meanwhile.
 
     Args:
         tensors: name, NumPy's dtype and shape of each, in the order of their values.
-        least: its smallest length in bytes.
+        min_bytes: its smallest length in bytes.
     """
     header: dict[str, object] = {"__metadata__": metadata}
     start = 0
@@ -47,34 +47,36 @@ def header_of(
         header[name] = {"dtype": code, "shape": shape, "data_offsets": [start, stop]}
         start = stop
     text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * max(least - 8 - len(text), -len(text) % 8)
+    text += b" " * max(min_bytes - 8 - len(text), -len(text) % 8)
     return len(text).to_bytes(8, "little") + text
 
 
-def save_model(path: Path, layout: Layout, vector: Floats, statistics: Floats, final_of: str = "") -> None:
+def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, end_marker: str = "") -> None:
     """Write the model completely or not at all. Equal models give equal files.
 
     Args:
         vector: the parameters in logical order.
-        final_of: the `RunConfig.end_marker` of the run that has ended with this model, in hexadecimal digits.
+        end_marker: the `RunConfig.end_marker` of the run that has ended with this model, in hexadecimal digits.
     """
     # The widest types first, so that all values are aligned.
-    saved = sorted(_saved(layout, vector, statistics), key=lambda s: (-np.dtype(_dtype(s[0])).itemsize, s[0].name))
-    metadata = {"format": "pt"} | ({_FINAL_OF: final_of} if final_of else {})  # `from_pretrained` refuses other formats
-    with replacing(path) as file:
-        file.write(header_of(((s.name, _dtype(s), s.shape) for s, _ in saved), metadata))
+    saved = sorted(_saved(layout, vector, buffers), key=lambda s: (-np.dtype(_dtype(s[0])).itemsize, s[0].name))
+    metadata = {"format": "pt"} | (
+        {_FINAL_OF: end_marker} if end_marker else {}
+    )  # `from_pretrained` refuses other formats
+    with open_atomic(path) as file:
+        file.write(encode_safetensors_header(((s.name, _dtype(s), s.shape) for s, _ in saved), metadata))
         for s, values in saved:
-            pieces = [values] if s.dtype in DIGITS else np.split(values, range(_PIECE, values.size, _PIECE))
+            pieces = [values] if s.dtype in DIGITS_PER_DTYPE else np.split(values, range(_PIECE, values.size, _PIECE))
             file.writelines(as_bytes(_stored(s, piece)) for piece in pieces)
 
 
-def saved_bytes(layout: Layout) -> int:
+def model_file_bytes(layout: Layout) -> int:
     """The size of the saved model's tensors."""
-    segments = (*layout.parameters, *layout.statistics)
-    return sum(np.dtype(_dtype(s)).itemsize * math.prod(s.shape) for s in segments if s.saved)
+    segments = (*layout.parameters, *layout.buffers)
+    return sum(np.dtype(_dtype(s)).itemsize * math.prod(s.shape) for s in segments if s.persistent)
 
 
-def run_ended_with(path: Path) -> str:
+def read_end_marker(path: Path) -> str:
     """The run that has ended with the model in this file, as for `save_model`; empty if there is none."""
     try:
         with safe_open(path, framework="numpy") as file:
@@ -83,26 +85,26 @@ def run_ended_with(path: Path) -> str:
         return ""
 
 
-def tensors_of(layout: Layout, vector: Floats, statistics: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
+def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
     """The saved model's tensors with their names, as for `save_model`; some are views of the arguments."""
-    return ((s.name, _stored(s, values).reshape(s.shape)) for s, values in _saved(layout, vector, statistics))
+    return ((s.name, _stored(s, values).reshape(s.shape)) for s, values in _saved(layout, vector, buffers))
 
 
-def _saved(layout: Layout, vector: Floats, statistics: Floats) -> Iterator[tuple[Segment, Floats]]:
-    for segments, values in ((layout.parameters, vector), (layout.statistics, statistics)):
-        for s, start in zip(segments, offsets(segments), strict=False):
-            if s.saved:
+def _saved(layout: Layout, vector: Floats, statistics: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
+    for segments, values in ((layout.parameters, vector), (layout.buffers, statistics)):
+        for s, start in zip(segments, tensor_offsets(segments), strict=False):
+            if s.persistent:
                 yield s, values[start : start + s.size]
 
 
-def _dtype(segment: Segment) -> str:
-    return segment.dtype if segment.dtype in (*DIGITS, "bool") else "float32"
+def _dtype(segment: TensorSpec) -> str:
+    return segment.dtype if segment.dtype in (*DIGITS_PER_DTYPE, "bool") else "float32"
 
 
-def _stored(segment: Segment, values: Floats) -> NDArray[Any]:
+def _stored(segment: TensorSpec, values: Floats) -> NDArray[Any]:
     """A tensor's values as the file has them."""
-    if segment.dtype in DIGITS:
-        return numbers_of(values, DIGITS[segment.dtype]).astype(segment.dtype)
+    if segment.dtype in DIGITS_PER_DTYPE:
+        return join_digits(values, DIGITS_PER_DTYPE[segment.dtype]).astype(segment.dtype)
     if (kind := _HALVES.get(segment.dtype)) is not None:  # the server's values are more precise than the workers' model
         return decode(encode(values, kind), kind, values.size)
     return values.astype(_dtype(segment), copy=False)

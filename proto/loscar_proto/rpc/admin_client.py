@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import grpc
 import numpy as np
 
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
@@ -15,7 +15,7 @@ from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_from_pb
 from loscar_proto.convert.status_json import from_json
-from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, ClientSecurity, connect
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, ClientSecurity, connect
 from loscar_proto.rpc.errors import from_status
 
 CALL_TIMEOUT_S = 10.0
@@ -54,7 +54,7 @@ class Client:
 
     async def status(self) -> RunStatus:
         call = (await self._connected()).unary_unary(
-            STATUS, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString
+            STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString
         )
         try:
             reply: pb.StatusReply = await call(pb.StatusRequest(), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
@@ -64,16 +64,18 @@ class Client:
 
     async def stop(self, why: str) -> None:
         """End the run after the open round."""
-        call = (await self._connected()).unary_unary(STOP, pb.StopRequest.SerializeToString, pb.StopReply.FromString)
+        call = (await self._connected()).unary_unary(
+            STOP_METHOD, pb.StopRequest.SerializeToString, pb.StopReply.FromString
+        )
         try:
-            await call(pb.StopRequest(why=why), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
+            await call(pb.StopRequest(reason=why), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
             raise from_status(error.code(), error.details()) from None
 
     async def fetch_model(self) -> FetchedModel:
-        """Fetch the consensus. Raises MalformedError if the stream is incomplete."""
+        """Fetch the consensus. Raises MalformedMessageError if the stream is incomplete."""
         call = (await self._connected()).unary_stream(
-            FETCH_MODEL, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
+            FETCH_MODEL_METHOD, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
         )
         layout: Layout | None = None
         position = Position()
@@ -84,19 +86,21 @@ class Client:
                 if layout is None:
                     layout = layout_from_pb(chunk.layout)
                     position = Position(chunk.position.term, chunk.position.round)
-                    if chunk.total != layout.dimension + layout.statistics_size:
-                        raise MalformedError(f"the model has {chunk.total} values where its layout says otherwise")
+                    if chunk.total != layout.num_parameters + layout.buffer_size:
+                        raise MalformedMessageError(
+                            f"the model has {chunk.total} values where its layout says otherwise"
+                        )
                     values = np.empty(chunk.total, np.float32)
                 piece = np.frombuffer(chunk.values, "<f4")
                 if chunk.offset != filled or piece.size > values.size - filled:
-                    raise MalformedError(f"a model chunk at {chunk.offset}; {filled} was next")
+                    raise MalformedMessageError(f"a model chunk at {chunk.offset}; {filled} was next")
                 values[filled : filled + piece.size] = piece
                 filled += piece.size
         except grpc.RpcError as error:
             raise from_status(error.code(), error.details()) from None
         if layout is None or filled != values.size:
-            raise MalformedError(f"the model ended after {filled} of {values.size} values")
-        return FetchedModel(layout, position, values[: layout.dimension], values[layout.dimension :])
+            raise MalformedMessageError(f"the model ended after {filled} of {values.size} values")
+        return FetchedModel(layout, position, values[: layout.num_parameters], values[layout.num_parameters :])
 
     async def close(self) -> None:
         if self._channel is not None:

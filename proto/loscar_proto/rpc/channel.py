@@ -22,27 +22,34 @@ from typing import Any
 import grpc
 
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, PortInUseError, TicketError
-from loscar_proto.rpc.join_url import CERTIFIED, Issuer, Ticket, fingerprint_of, is_ticket, read_from
+from loscar_proto.rpc.join_url import (
+    CERTIFICATE_HOSTNAME,
+    JoinUrl,
+    JoinUrlIssuer,
+    compute_fingerprint,
+    is_join_url,
+    read_join_url,
+)
 
-SERVICE = "loscar.v1.ParameterServer"
-TRAIN = f"/{SERVICE}/Train"
-STATUS = f"/{SERVICE}/Status"
-FETCH_MODEL = f"/{SERVICE}/FetchModel"
-STOP = f"/{SERVICE}/Stop"
+SERVICE_NAME = "loscar.v1.ParameterServer"
+TRAIN_METHOD = f"/{SERVICE_NAME}/Train"
+STATUS_METHOD = f"/{SERVICE_NAME}/Status"
+FETCH_MODEL_METHOD = f"/{SERVICE_NAME}/FetchModel"
+STOP_METHOD = f"/{SERVICE_NAME}/Stop"
 
 DEFAULT_SERVER = "127.0.0.1:50051"
-HANDSHAKE_S = 10.0
+HANDSHAKE_TIMEOUT_S = 10.0
 """How long a ticket's server may take to show its certificate."""
 
 MAX_MESSAGE_BYTES = 4 << 20
 """Largest accepted message. Ours have at most 1 MiB of values."""
 
-Options = list[tuple[str, int | str]]
+GrpcOptions = list[tuple[str, int | str]]
 
-NO_PROXY = ("grpc.enable_http_proxy", 0)
+NO_PROXY_OPTION = ("grpc.enable_http_proxy", 0)
 """See `uses_proxy`."""
 
-_BOTH: Options = [
+_BOTH: GrpcOptions = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -51,7 +58,7 @@ _BOTH: Options = [
     ("grpc.http2.lookahead_bytes", 16 << 20),
 ]
 
-CLIENT_OPTIONS: Options = [
+CLIENT_OPTIONS: GrpcOptions = [
     *_BOTH,
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
@@ -62,10 +69,10 @@ CLIENT_OPTIONS: Options = [
     ("grpc.enable_retries", 0),
     # Otherwise all channels of a process to one address share one connection, and one link's back-pressure.
     ("grpc.use_local_subchannel_pool", 1),
-    NO_PROXY,
+    NO_PROXY_OPTION,
 ]
 
-SERVER_OPTIONS: Options = [
+SERVER_OPTIONS: GrpcOptions = [
     *_BOTH,
     ("grpc.keepalive_time_ms", 60_000),
     ("grpc.http2.ping_timeout_ms", 20_000),
@@ -114,7 +121,7 @@ class ServerSecurity:
         insecure: allow a public address without TLS and token.
     """
 
-    token: str | Issuer | None = None
+    token: str | JoinUrlIssuer | None = None
     certificate: Path | None = None
     key: Path | None = None
     client_ca: Path | None = None
@@ -148,7 +155,7 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
 
 
 def parse_servers(servers: str | Sequence[str] | None, option: str = "server") -> tuple[tuple[str, ...], ...]:
-    """For each shard its servers, which are tried in turn: HOST:PORT or a `Ticket`.
+    """For each shard its servers, which are tried in turn: HOST:PORT or a `JoinUrl`.
 
     Args:
         servers: None stands for the environment's LOSCAR_JOIN, else for `DEFAULT_SERVER`; @FILE has a ticket in a file.
@@ -162,7 +169,7 @@ def parse_servers(servers: str | Sequence[str] | None, option: str = "server") -
         raise ConfigError("no server given")
     text = servers if isinstance(servers, str) else ",".join(servers)
     if text.startswith("@"):
-        text = read_from(Path(text[1:]))
+        text = read_join_url(Path(text[1:]))
     # A comma before a single slash stands between the addresses of one ticket.
     shards = [re.split(r",(?![^/]*/(?!/))", shard) for shard in text.split(";")]
     return tuple(tuple(_parse_server(server.strip(), option) for server in shard) for shard in shards)
@@ -177,11 +184,11 @@ def parse_server(server: str | None, option: str) -> str:
 
 
 def _parse_server(text: str, option: str) -> str:
-    if not is_ticket(text):
+    if not is_join_url(text):
         parse_address(text, option)
         return text
     try:
-        ticket = Ticket.read(text)
+        ticket = JoinUrl.parse(text)
     except ConfigError as error:
         raise ConfigError(f"{option}: {error}") from None
     for address in ticket.split(","):
@@ -194,7 +201,7 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def check_free(host: str, port: int) -> None:
+def check_port_free(host: str, port: int) -> None:
     """Raises PortInUseError with the reason, which gRPC only logs, if nothing can listen there."""
     found, errors = [], []
     try:
@@ -212,10 +219,10 @@ def check_free(host: str, port: int) -> None:
     # A name may have an address that this machine does not have, such as an IPv6 one. But none may be taken.
     taken = [error for error in errors if error.errno == errno.EADDRINUSE]
     if taken or len(errors) >= max(1, len(found)):
-        raise cannot_listen("", host, port, (taken or errors)[0])
+        raise make_listen_error("", host, port, (taken or errors)[0])
 
 
-def cannot_listen(option: str, host: str, port: int, error: OSError) -> PortInUseError:
+def make_listen_error(option: str, host: str, port: int, error: OSError) -> PortInUseError:
     """The error to raise when nothing can listen there.
 
     Args:
@@ -245,7 +252,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def check_exposure(host: str, security: ServerSecurity) -> str | None:
+def check_server_security(host: str, security: ServerSecurity) -> str | None:
     """Refuse to serve other machines without TLS and a token, unless `insecure` allows it.
 
     Returns:
@@ -268,9 +275,9 @@ def check_exposure(host: str, security: ServerSecurity) -> str | None:
     return missing or None
 
 
-def check_secrecy(target: str, security: ClientSecurity) -> None:
+def check_client_security(target: str, security: ClientSecurity) -> None:
     """Raises ConfigError if the token would travel to another machine in plain text, unless `insecure` allows it."""
-    if isinstance(target, Ticket):
+    if isinstance(target, JoinUrl):
         return
     host, _ = parse_address(target, "server")
     if security.token and security.ca is None and not security.insecure and not is_loopback(host):
@@ -279,11 +286,11 @@ def check_secrecy(target: str, security: ClientSecurity) -> None:
         )
 
 
-Opened = tuple[grpc.aio.Channel, list[tuple[str, str]]]
+ChannelAndMetadata = tuple[grpc.aio.Channel, list[tuple[str, str]]]
 """A channel to a server, and the metadata of every call."""
 
 
-async def connect(target: str, security: ClientSecurity) -> Opened:
+async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
     """A channel to a server, and what to send with every call.
 
     The server of a ticket first has to show its certificate, before anything is sent to it. Then the channel trusts
@@ -294,21 +301,21 @@ async def connect(target: str, security: ClientSecurity) -> Opened:
         ConnectError: no address of a ticket can be reached.
         TicketError: there is another server than the ticket's.
     """
-    if not isinstance(target, Ticket):
+    if not isinstance(target, JoinUrl):
         return _channel(target, security), call_metadata(security)
     address, certificate = await _find(target)
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
-    options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", CERTIFIED)]
+    options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME)]
     return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
 
 
-async def _find(ticket: Ticket) -> tuple[str, bytes]:
+async def _find(ticket: JoinUrl) -> tuple[str, bytes]:
     """The first address of a ticket at which its server answers, and the server's certificate in DER."""
     errors: list[ConnectError | TicketError] = []
     for address in ticket.split(","):
         try:
             certificate = await _shown_at(address)
-            if fingerprint_of(certificate) == ticket.fingerprint:
+            if compute_fingerprint(certificate) == ticket.fingerprint:
                 return address, certificate
             errors.append(
                 TicketError(
@@ -331,7 +338,7 @@ async def _shown_at(address: str) -> bytes:
     context.set_alpn_protocols(["h2"])
     host, port = parse_address(address, "server")
     try:
-        async with asyncio.timeout(HANDSHAKE_S):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(host, port, ssl=context)
     except ssl.SSLError as error:
         raise TicketError(
@@ -356,8 +363,8 @@ def uses_proxy(target: str) -> bool:
 
 
 def _channel(target: str, security: ClientSecurity) -> grpc.aio.Channel:
-    check_secrecy(target, security)
-    options = [option for option in CLIENT_OPTIONS if option != NO_PROXY or not uses_proxy(target)]
+    check_client_security(target, security)
+    options = [option for option in CLIENT_OPTIONS if option != NO_PROXY_OPTION or not uses_proxy(target)]
     if security.ca is None:
         return grpc.aio.insecure_channel(target, options=options)
     key = certificate = None
@@ -420,7 +427,7 @@ def _check_token_text(token: str) -> None:
         raise ConfigError("the token must be printable ASCII without spaces at its ends")
 
 
-async def check_token(metadata: Sequence[Any] | None, token: str | Issuer | None) -> None:
+async def check_token(metadata: Sequence[Any] | None, token: str | JoinUrlIssuer | None) -> None:
     """Compare a call's token with the run's, or with what its issuer makes, in constant time.
 
     Raises:
@@ -432,8 +439,8 @@ async def check_token(metadata: Sequence[Any] | None, token: str | Issuer | None
     if given is None:
         raise AuthenticationError("this run wants a token")
     text = given if isinstance(given, str) else given.decode("latin-1")
-    if isinstance(token, Issuer):
-        right = text.startswith("Bearer ") and await token.check(text.removeprefix("Bearer "))
+    if isinstance(token, JoinUrlIssuer):
+        right = text.startswith("Bearer ") and await token.verify_token(text.removeprefix("Bearer "))
     else:
         right = hmac.compare_digest(text.encode(), f"Bearer {token}".encode())
     if not right:

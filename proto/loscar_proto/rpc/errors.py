@@ -1,6 +1,6 @@
 """Errors on the wire: each travels as one gRPC status whose details name its class.
 
-    INVALID_ARGUMENT  "MalformedError: part 3: a message at 512 where 0 was next"
+    INVALID_ARGUMENT  "MalformedMessageError: part 3: a message at 512 where 0 was next"
 
 The other side raises the same class with the same text.
 """
@@ -31,25 +31,27 @@ _TLS_FAILURES = {
     "WRONG_VERSION_NUMBER": "the server does not speak TLS: leave --tls-ca out, or start it with --tls-cert",
 }
 """What the details of a failed handshake name, and what it means to a client; trying again would not help."""
-HANGS_UP = "a server that wants TLS, or a client's certificate, hangs up like this"
-ADD_TLS = "if the server has TLS, give its ticket with --join, or add --tls-ca, and --tls-cert and --tls-key if it asks"
+CONNECTION_CLOSED_MESSAGE = "a server that wants TLS, or a client's certificate, hangs up like this"
+TLS_HINT = (
+    "if the server has TLS, give its ticket with --join, or add --tls-ca, and --tls-cert and --tls-key if it asks"
+)
 _UNREACHED = {
     "Connection refused": "nothing listens there",
     "Domain name not found": "the name is not known here",
     "Failed parsing HTTP/2": "what listens there does not speak gRPC: is it another program's port?",
-    "Socket closed": HANGS_UP,
-    "Connection reset": HANGS_UP,
-    "Broken pipe": HANGS_UP,
+    "Socket closed": CONNECTION_CLOSED_MESSAGE,
+    "Connection reset": CONNECTION_CLOSED_MESSAGE,
+    "Broken pipe": CONNECTION_CLOSED_MESSAGE,
     "Deadline Exceeded": "no answer in time: a firewall may be in between, or it is another program's port",
 }
 """What the details of a failed connection name, and what it means to a client."""
 _PEER = re.compile(r"ipv[46]:(\S+?:\d+): |errors resolving (\S+?:\d+): ")
-MAX_DETAILS = 2000
+MAX_DETAILS_LENGTH = 2000
 
 
 def to_status(error: LoscarError) -> tuple[grpc.StatusCode, str]:
     """The code and details under which an error travels; details stay printable and short."""
-    text = f"{type(error).__name__}: {error}".replace("\n", " ")[:MAX_DETAILS]
+    text = f"{type(error).__name__}: {error}".replace("\n", " ")[:MAX_DETAILS_LENGTH]
     return grpc.StatusCode[error.grpc_status], text
 
 
@@ -66,7 +68,7 @@ def from_status(code: grpc.StatusCode, details: str | None) -> LoscarError:
             return AuthenticationError(f"{reason} ({shown:.120})")
     if code in _TRANSIENT:
         unreached = ConnectError(_unreached(details or code.name.lower()))
-        return unreached.with_hint(ADD_TLS) if HANGS_UP in str(unreached) else unreached
+        return unreached.with_hint(TLS_HINT) if CONNECTION_CLOSED_MESSAGE in str(unreached) else unreached
     return ProtocolError(f"{code.name}: {details}")
 
 

@@ -17,18 +17,18 @@ from loscar_core.errors import LoscarError
 
 MIN_MESSAGE_BYTES = 16 << 10
 MAX_MESSAGE_BYTES = 1 << 20
-MESSAGE_S = 0.25
+MAX_MESSAGE_DURATION_S = 0.25
 """Longest time of a message at the measured rate, so that a heartbeat does not wait longer."""
 
-MAX_URGENT = 64
+MAX_URGENT_MESSAGES = 64
 """Most heartbeats, or replies to them, in the queue; older ones are dropped."""
 
-SMALL_BYTES = 4 << 10
-JOINED_BYTES = 128 << 10
+MAX_BATCHED_MESSAGE_BYTES = 4 << 10
+MAX_BATCH_BYTES = 128 << 10
 """The server joins messages up to SMALL_BYTES to the one before, up to JOINED_BYTES in all: the copy costs less than
 another message."""
 
-PACK_BELOW = 60e6
+COMPRESS_BELOW_BYTES_PER_S = 60e6
 """Bytes per second: packing takes a third of a core then."""
 
 _RATE_WINDOW_S = 0.05
@@ -46,7 +46,7 @@ class RateMeter:
         self._bytes = 0
         self._seconds = 0.0
 
-    def note(self, size: int, seconds: float) -> None:
+    def record(self, size: int, seconds: float) -> None:
         """Note how long a message of `size` bytes took."""
         self._bytes += size
         self._seconds += seconds
@@ -59,16 +59,16 @@ class RateMeter:
     @property
     def is_slow(self) -> bool:
         """Whether a message of a model is worth packing, which takes a processor's time."""
-        return self.bytes_per_s is not None and self.bytes_per_s < PACK_BELOW
+        return self.bytes_per_s is not None and self.bytes_per_s < COMPRESS_BELOW_BYTES_PER_S
 
-    def message_bytes(self, default: int) -> int:
+    def max_message_bytes(self, default: int) -> int:
         """Largest useful message; `default` as long as no rate is known."""
         if self.bytes_per_s is None:
             return default
-        return max(MIN_MESSAGE_BYTES, min(MAX_MESSAGE_BYTES, int(self.bytes_per_s * MESSAGE_S)))
+        return max(MIN_MESSAGE_BYTES, min(MAX_MESSAGE_BYTES, int(self.bytes_per_s * MAX_MESSAGE_DURATION_S)))
 
 
-class Later:
+class LazyMessage:
     """A message that is encoded when it is sent, to save memory until then.
 
     Args:
@@ -96,24 +96,24 @@ class Outbox:
         clock: returns seconds.
 
     Attributes:
-        join: joins several messages into one; None on a worker, which sends each message separately.
+        batch_messages: joins several messages into one; None on a worker, which sends each message separately.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._urgent: deque[bytes] = deque()
-        self._data: deque[tuple[int | None, bytes | Later]] = deque()
+        self._data: deque[tuple[int | None, bytes | LazyMessage]] = deque()
         self._wake = asyncio.Event()
         self.queued_bytes = 0
         self._writing = 0  # of them, in the message that is being written
-        self.busy_since: float | None = None
+        self.write_started_s: float | None = None
         """When the write that is under way began."""
-        self.rate = RateMeter()
+        self.rate_meter = RateMeter()
         self.closing = False
         self.error: LoscarError | None = None
-        self.join: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
+        self.batch_messages: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
 
-    def put(self, payload: bytes | Later, *, urgent: bool = False, round_: int | None = None) -> None:
+    def put(self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None) -> None:
         """Queue a message.
 
         Args:
@@ -123,7 +123,7 @@ class Outbox:
         if self.closing:
             return
         if urgent and isinstance(payload, bytes):
-            if len(self._urgent) == MAX_URGENT:
+            if len(self._urgent) == MAX_URGENT_MESSAGES:
                 self.queued_bytes -= len(self._urgent.popleft())
             self._urgent.append(payload)
         else:
@@ -131,7 +131,7 @@ class Outbox:
         self.queued_bytes += len(payload)
         self._wake.set()
 
-    def discard(self, round_: int) -> None:
+    def discard_through_round(self, round_: int) -> None:
         """Drop queued messages up to this round, which is over: on a slow link they would delay the next one."""
         kept = deque(item for item in self._data if item[0] is None or item[0] > round_)
         dropped = len(self._data) - len(kept)
@@ -155,44 +155,47 @@ class Outbox:
         queued = self._pop()
         self._writing = len(queued)
         payload = queued if isinstance(queued, bytes) else queued.encode()
-        if self.join is None:
+        if self.batch_messages is None:
             return payload
         others = []
-        while self._data and isinstance(small := self._data[0][1], bytes) and len(small) <= SMALL_BYTES:
-            if self._writing + len(small) > JOINED_BYTES:
+        while self._data and isinstance(small := self._data[0][1], bytes) and len(small) <= MAX_BATCHED_MESSAGE_BYTES:
+            if self._writing + len(small) > MAX_BATCH_BYTES:
                 break
             others.append(small)
             self._data.popleft()
             self._writing += len(small)
-        return self.join(payload, tuple(others)) if others else payload
+        return self.batch_messages(payload, tuple(others)) if others else payload
 
-    def _pop(self) -> bytes | Later:
+    def _pop(self) -> bytes | LazyMessage:
         if self._urgent:
             return self._urgent.popleft()
         return self._data.popleft()[1]
 
     async def write_all(
-        self, write: Callable[[bytes], Awaitable[Any]], written: Callable[[int], None], drained: Callable[[], None]
+        self,
+        write: Callable[[bytes], Awaitable[Any]],
+        on_written: Callable[[int], None],
+        on_drained: Callable[[], None],
     ) -> None:
         """Write until the outbox is closed and empty.
 
         Args:
             write: hands one message to gRPC; awaiting it is the back-pressure.
-            written: called with the size of each message after it was written.
-            drained: called whenever the outbox becomes empty.
+            on_written: called with the size of each message after it was written.
+            on_drained: called whenever the outbox becomes empty.
         """
         while True:
             if self._urgent or self._data:
                 payload = self._next()
-                started = self.busy_since = self._clock()
+                started = self.write_started_s = self._clock()
                 await write(payload)
-                self.busy_since = None
-                self.rate.note(len(payload), self._clock() - started)
+                self.write_started_s = None
+                self.rate_meter.record(len(payload), self._clock() - started)
                 self.queued_bytes -= self._writing
-                written(len(payload))
+                on_written(len(payload))
                 del payload  # else it stays in memory until the next message
                 if not self._urgent and not self._data and not self.closing:
-                    drained()
+                    on_drained()
             elif self.closing:
                 return
             else:

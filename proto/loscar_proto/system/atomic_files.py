@@ -12,20 +12,22 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
-from loscar_core.errors import SystemRefusedError
+from loscar_core.errors import ResourceError
 
 log = logging.getLogger("loscar")
 
 
 @contextlib.contextmanager
-def replacing(path: Path, *, mode: int = 0o666, part: Path | None = None, begun: bool = False) -> Iterator[BinaryIO]:
+def open_atomic(
+    path: Path, *, mode: int = 0o666, temp_path: Path | None = None, keep_existing: bool = False
+) -> Iterator[BinaryIO]:
     """Open a file that becomes `path` once the block has ended and the disk has all of it. If anything fails before
     that, it is removed, and what was at `path` is untouched. A device, such as /dev/null, is written to as it is.
 
     Args:
         mode: permissions, before the user's umask.
-        part: where it is until then, on the same disk; PATH.part if only one process writes there at a time.
-        begun: whether to keep what is there already.
+        temp_path: where it is until then, on the same disk; PATH.part if only one process writes there at a time.
+        keep_existing: whether to keep what is there already.
 
     Raises:
         OSError: it cannot be written.
@@ -34,28 +36,30 @@ def replacing(path: Path, *, mode: int = 0o666, part: Path | None = None, begun:
         with path.open("wb", buffering=0) as device:
             yield cast(BinaryIO, device)
         return
-    part = part or path.with_name(path.name + ".part")
+    temp_path = temp_path or path.with_name(path.name + ".part")
     try:
-        with open(os.open(part, os.O_WRONLY | os.O_CREAT | (0 if begun else os.O_TRUNC), mode), "wb") as file:
+        with open(
+            os.open(temp_path, os.O_WRONLY | os.O_CREAT | (0 if keep_existing else os.O_TRUNC), mode), "wb"
+        ) as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
-        part.replace(path)
+        temp_path.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):
-            part.unlink()
+            temp_path.unlink()
         raise
 
 
-def write_whole(path: Path, content: bytes | str) -> None:
+def write_atomic(path: Path, content: bytes | str) -> None:
     """Write a file completely or not at all; text as UTF-8. Raises OSError."""
-    with replacing(path) as file:
+    with open_atomic(path) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
 def write_json(path: Path, value: object) -> None:
     """The same with a value as indented JSON."""
-    write_whole(path, json.dumps(value, indent=2) + "\n")
+    write_atomic(path, json.dumps(value, indent=2) + "\n")
 
 
 def open_to_append(path: Path) -> FileIO:
@@ -63,7 +67,7 @@ def open_to_append(path: Path) -> FileIO:
     return FileIO(path, "ab")
 
 
-def append(file: FileIO, lines: str) -> None:
+def append_lines(file: FileIO, lines: str) -> None:
     """Append lines completely or not at all, so that those after them are whole.
 
     Args:
@@ -82,23 +86,23 @@ def append(file: FileIO, lines: str) -> None:
         raise
 
 
-class Expendable:
+class BestEffortWrites:
     """Writes that nothing waits for: in `with expendable:` a disk's errors are logged, the first one only, and the
     process goes on without what was to be written.
 
     Args:
-        what: what is written, as the log names it.
+        description: what is written, as the log names it.
     """
 
-    def __init__(self, what: str) -> None:
-        self._what = what
+    def __init__(self, description: str) -> None:
+        self._what = description
         self._failed = False
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> bool:
-        if not isinstance(error, (OSError, SystemRefusedError)):
+        if not isinstance(error, (OSError, ResourceError)):
             return False
         if not self._failed:
             said = f"{self._what} cannot be written: {error.strerror}" if isinstance(error, OSError) else error

@@ -8,18 +8,18 @@ import re
 import shutil
 from pathlib import Path
 
-from loscar_proto.system.atomic_files import append, open_to_append, write_whole
+from loscar_proto.system.atomic_files import append_lines, open_to_append, write_atomic
 
 MAX_FILE_BYTES = 16 << 20
 
 
-def previous_log(path: Path) -> Path:
+def rotated_log_path(path: Path) -> Path:
     """Return the file that holds a rotated log's older lines."""
     return path.with_name(f"{path.name}.1")
 
 
 def rotate_if_large(path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
-    """Move a log's lines to `previous_log` if it has grown beyond `max_bytes`.
+    """Move a log's lines to `rotated_log_path` if it has grown beyond `max_bytes`.
 
     The file is copied and truncated, so processes that have opened it for appending need not open it again.
 
@@ -27,7 +27,7 @@ def rotate_if_large(path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
         OSError: The file cannot be read, or its copy cannot be written.
     """
     if path.stat().st_size > max_bytes:
-        shutil.copyfile(path, previous_log(path))
+        shutil.copyfile(path, rotated_log_path(path))
         os.truncate(path, 0)
 
 
@@ -45,13 +45,13 @@ def append_to_series(path: Path, lines: str, time_field: str, max_bytes: int = M
         OSError: The file cannot be written.
     """
     with open_to_append(path) as file:
-        append(file, lines)
+        append_lines(file, lines)
         size = os.fstat(file.fileno()).st_size
     if size > max_bytes:
         content = path.read_bytes()
         recent_start = content.rfind(b"\n", 0, len(content) - max_bytes // 4) + 1
         older = _downsampled(content[:recent_start].splitlines(keepends=True), time_field, max_bytes // 4)
-        write_whole(path, older + content[recent_start:])
+        write_atomic(path, older + content[recent_start:])
 
 
 def _downsampled(lines: list[bytes], time_field: str, budget_bytes: int) -> bytes:

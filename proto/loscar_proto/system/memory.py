@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # in malloc.h
 
 
-def in_file(size: int, folder: Path | str) -> NDArray[np.float32] | None:
+def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32] | None:
     """An array of so many float32 in a file without a name, which is gone with its last view. The system keeps it in
     memory as long as nobody needs that.
 
@@ -28,8 +28,8 @@ def in_file(size: int, folder: Path | str) -> NDArray[np.float32] | None:
     """
     needed = 4 * size
     with contextlib.suppress(OSError, AttributeError):
-        if shutil.disk_usage(folder).free > 3 * needed:
-            with tempfile.TemporaryFile(dir=folder) as file:
+        if shutil.disk_usage(directory).free > 3 * needed:
+            with tempfile.TemporaryFile(dir=directory) as file:
                 os.posix_fallocate(file.fileno(), 0, needed)  # writing to a hole on a full disk would end the process
                 return np.asarray(np.memmap(file, np.float32, "r+", shape=size))
     return None
@@ -40,14 +40,14 @@ def _temporary_directory() -> str:
     return os.environ.get("TMPDIR") or os.environ.get("LOSCAR_WORKER_CHECKPOINT_DIR") or "/var/tmp"
 
 
-def in_temporary_file(size: int) -> NDArray[np.float32] | None:
+def allocate_in_temp_file(size: int) -> NDArray[np.float32] | None:
     """Allocate an array as `in_file` does, in the directory for large temporary files."""
-    return in_file(size, _temporary_directory())
+    return allocate_file_backed(size, _temporary_directory())
 
 
-def in_workers_file(size: int) -> NDArray[np.float32] | None:
-    """Allocate an array as `in_temporary_file` does, and warn once if there is no space."""
-    found = in_temporary_file(size)
+def allocate_in_temp_file_or_warn(size: int) -> NDArray[np.float32] | None:
+    """Allocate an array as `allocate_in_temp_file` does, and warn once if there is no space."""
+    found = allocate_in_temp_file(size)
     if found is None and hasattr(os, "posix_fallocate"):
         _say_once(_temporary_directory())
     return found
@@ -67,7 +67,7 @@ def _call(name: str, *arguments: Any) -> None:
             getattr(ctypes.CDLL(None), name)(*arguments)
 
 
-def return_freed_memory() -> None:
+def release_freed_memory() -> None:
     """Return freed memory to the operating system.
 
     Joining frees several times the model's size in pieces that are too small to be returned automatically.
@@ -75,7 +75,7 @@ def return_freed_memory() -> None:
     _call("malloc_trim", ctypes.c_size_t(0))
 
 
-def return_large_arrays() -> None:
+def tune_malloc_for_server() -> None:
     """For a server: from now on return arrays of 4 MiB and more when they are freed. Smaller ones stay on the heap.
 
     By itself glibc keeps arrays of up to 32 MiB on its heap, which then has gaps: with a model of 60 million parameters
@@ -86,7 +86,7 @@ def return_large_arrays() -> None:
     _call("mallopt", M_TRIM_THRESHOLD, 1 << 22)
 
 
-def keep_freed_memory() -> None:
+def tune_malloc_for_training() -> None:
     """For a worker: from now on keep what is freed in blocks of less than 32 MiB, up to 256 MiB.
 
     A training step frees its gradients and the next one needs as much again. By default glibc may return that memory

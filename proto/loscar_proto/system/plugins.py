@@ -11,15 +11,15 @@ from itertools import accumulate
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, Method, parse_method, parse_options
 
-MARK = "loscar_core.methods"
+METHOD_MODULE_MARKER = "loscar_core.methods"
 """The source of a module with a method names it. A worker learns the method from its server, and imports no other."""
 
 
-def look_up(text: str, mark: str = "") -> object:
+def import_object(text: str, required_marker: str = "") -> object:
     """The object that `package.module:name` names.
 
     Args:
-        mark: the module is imported only if its source has this text.
+        required_marker: the module is imported only if its source has this text.
 
     Raises:
         ConfigError: the text is not of this form.
@@ -32,8 +32,8 @@ def look_up(text: str, mark: str = "") -> object:
     if os.getcwd() not in sys.path and "" not in sys.path:
         sys.path.insert(0, os.getcwd())
     importlib.invalidate_caches()
-    if mark and module not in sys.modules and mark not in _source(module):
-        raise ImportError(f"{module} does not import {mark}, so it was not written for this")
+    if required_marker and module not in sys.modules and required_marker not in _source(module):
+        raise ImportError(f"{module} does not import {required_marker}, so it was not written for this")
     found: object = importlib.import_module(module)
     for piece in name.split("."):
         found = getattr(found, piece)
@@ -64,7 +64,7 @@ def load_method(text: str) -> Method:
         return parse_method(text)
     spec = f"{module}:{name}"
     try:
-        found = look_up(spec, MARK)
+        found = import_object(spec, METHOD_MODULE_MARKER)
     except Exception as error:
         if built_in and isinstance(error, ModuleNotFoundError) and error.name == module:
             return parse_method(text)  # which says what is wrong with its options
@@ -72,5 +72,5 @@ def load_method(text: str) -> Method:
         hint = "every machine of the run needs its file, in the folder where the command starts or installed"
         raise ConfigError(f"method {spec} cannot be loaded: {reason}").with_hint(hint) from error
     if not (isinstance(found, type) and issubclass(found, Method)):
-        raise ConfigError(f"method {spec} is no subclass of {MARK}.Method")
+        raise ConfigError(f"method {spec} is no subclass of {METHOD_MODULE_MARKER}.Method")
     return parse_options(found, options)

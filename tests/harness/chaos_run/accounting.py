@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import ValueType, decode, encode_view
-from loscar_core.protocol.history import worker_of
+from loscar_core.compression.dtypes import WireDtype, decode, encode_view
+from loscar_core.protocol.history import worker_id_of
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import Part, RoundPlan, slices
+from loscar_core.protocol.round_plan import Bucket, RoundPlan, chunk_ranges
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import Indices, as_indices
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
@@ -162,17 +162,17 @@ class Account:
 
     def take(self, taken: Taken) -> None:
         """A worker has taken a contribution; tell them in order."""
-        for whose in {taken.incarnation, worker_of(taken.incarnation)}:
+        for whose in {taken.incarnation, worker_id_of(taken.incarnation)}:
             self._taken[whose, taken.plan].append(taken)
 
     def where(self, taken: Taken) -> Indices:
         """A contribution's coordinates."""
-        return as_indices(taken.plan.where(self._seed, self._dimension)) if taken.chosen is None else taken.chosen
+        return as_indices(taken.plan.indexer(self._seed, self._dimension)) if taken.chosen is None else taken.chosen
 
     def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[Taken]:
         """What a member contributed to a round: usually the last of these. One that was resumed from a saved state may
         have sent again what its former process took. Raises UnaccountedError if there is nothing."""
-        for whose in (incarnation, worker_of(incarnation)):
+        for whose in (incarnation, worker_id_of(incarnation)):
             found = [taken for taken in self._taken.get((whose, plan), ()) if taken.term <= term]
             if found:
                 return found
@@ -195,7 +195,7 @@ class Account:
         where = self.where(taken)
         content.count(taken, -1)
         content.add(content.waiting, taken, where, taken.sent)
-        parts = aside.plan.parts(self._seed, self._dimension, sizes=self._sizes)
+        parts = aside.plan.buckets(self._seed, self._dimension, sizes=self._sizes)
         for part, weights in zip(parts, aside.weights, strict=False):  # The last weights are those of the buffers.
             positions = slice(part.start, part.stop)
             content.remainder[where[positions]] += aggregate(weights, [taken.sent[positions]], part.size)
@@ -213,8 +213,8 @@ class Account:
         for aside in closed.aside:
             self.take_in(content, aside)
         plan, changed = closed.plan, [np.empty(0, np.int64)]
-        selected = as_indices(plan.where(self._seed, self._dimension))
-        parts = plan.parts(self._seed, self._dimension, sizes=self._sizes)
+        selected = as_indices(plan.indexer(self._seed, self._dimension))
+        parts = plan.buckets(self._seed, self._dimension, sizes=self._sizes)
         for index, members in enumerate(closed.parts):
             taken = [self.find(incarnation, plan, closed.term)[-1] for incarnation in members]
             for each in taken:
@@ -224,30 +224,30 @@ class Account:
             part = parts[index]
             pieces = [_piece(each, part) for each in taken]
             where = selected[part.start : part.stop]
-            if plan.explicit:
+            if plan.is_top_k:
                 where = np.unique(np.concatenate([changed[0], *(chosen for chosen, _ in pieces if chosen is not None)]))
             updates = np.zeros((len(taken), where.size), np.float32)
             for each, update, (chosen, values) in zip(taken, updates, pieces, strict=True):
                 update[slice(None) if chosen is None else np.searchsorted(where, chosen)] = values
                 content.add(content.carried, each, where if chosen is None else chosen, values)
             mean = aggregate(closed.weights[index], updates, where.size) + content.remainder[where]
-            answer = self._rounded(mean, part, plan.value_type)
+            answer = self._rounded(mean, part, plan.wire_dtype)
             content.vector[where] += answer
             content.remainder[where] = mean - answer if content.keeps else 0
             content.carry(where)
             changed.append(where)
         return np.concatenate(changed)
 
-    def _rounded(self, mean: Floats, part: Part, kind: ValueType) -> Floats:
+    def _rounded(self, mean: Floats, part: Bucket, kind: WireDtype) -> Floats:
         """What of a part's mean is in its answer, each message of which is encoded by itself."""
-        answer, whole = np.empty_like(mean), Part(part.index, 0, mean.size, unit=part.unit)
-        for offset, length in slices(whole, int(self._sizes.message_bytes / kind.itemsize)):
+        answer, whole = np.empty_like(mean), Bucket(part.index, 0, mean.size, alignment=part.alignment)
+        for offset, length in chunk_ranges(whole, int(self._sizes.message_bytes / kind.itemsize)):
             piece = slice(offset, offset + length)
             answer[piece] = decode(encode_view(mean[piece], kind), kind, length)
         return answer
 
 
-def _piece(taken: Taken, part: Part) -> tuple[Indices | None, Floats]:
+def _piece(taken: Taken, part: Bucket) -> tuple[Indices | None, Floats]:
     """A contribution's values in a part, and their coordinates if it has chosen them."""
     if taken.chosen is None:
         return None, taken.sent[part.start : part.stop]

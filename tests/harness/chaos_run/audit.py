@@ -28,17 +28,17 @@ import numpy as np
 
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
 from chaos_run.audit_log import read_sent
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.sizes import Sizes
-from loscar_server.event_log import read_events, read_plan, read_weights
+from loscar_server.event_log import plan_from_fields, read_events, weights_from_fields
 
 Event = dict[str, Any]
 
 ROUNDING = 2e-5
 """Largest rounding error per coordinate after thousands of merges in float32; contributions are about 1e-2."""
 
-LAST_ROUNDING = {ValueType.FLOAT32: 0.0, ValueType.INT4: 1 / 13}
+LAST_ROUNDING = {WireDtype.FLOAT32: 0.0, WireDtype.INT4: 1 / 13}
 """Nobody sends what the last contribution rounds off: at most this share of its largest value, by type; int8 and others
 have `OTHERS`."""
 OTHERS = 1 / 250
@@ -141,12 +141,14 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
                 before = taken_in[tuple(e["position"])] if e["has_residual"] else []
                 aside = [each for each in before if each.plan.round <= known.get(each.incarnation.hex(), 0)]
             case "async-update":
-                weights = read_weights(e)
-                aside.append(FromAside(bytes.fromhex(e["member"]), read_plan(e), e["term"], weights, e["previous"]))
+                weights = weights_from_fields(e)
+                aside.append(
+                    FromAside(bytes.fromhex(e["member"]), plan_from_fields(e), e["term"], weights, e["previous"])
+                )
                 taken_in[tuple(e["position"])].append(aside[-1])
             case "round":
                 parts = tuple(tuple(map(bytes.fromhex, part)) for part in e["buckets"])
-                closed = Closed(read_plan(e), e["term"], read_weights(e), parts, tuple(aside), lost)
+                closed = Closed(plan_from_fields(e), e["term"], weights_from_fields(e), parts, tuple(aside), lost)
                 committed[e["round"], e["digest"]] = e, closed
                 aside, lost = [], False
     found: list[tuple[Event, Closed]] = []
@@ -180,7 +182,7 @@ def balance(ending: Ending, own: Sequence[Taken], account: Account, content: Con
     """
     kept = ending.live - ending.anchor.astype(np.float64)
     error = ending.learned - kept - content.of(ending.name)
-    rounded = (LAST_ROUNDING.get(t.plan.value_type, OTHERS) * _largest(t) for t in own if t.plan.kind.ends)
+    rounded = (LAST_ROUNDING.get(t.plan.wire_dtype, OTHERS) * _largest(t) for t in own if t.plan.kind.ends_training)
     allowed = ROUNDING + max(rounded, default=0.0)
     worst = float(np.abs(error).max())
     lost = doubled = 0
@@ -252,9 +254,9 @@ def audit(evidence: Evidence, names: Sequence[str], seed: int, initial: Floats, 
     if content.vector.tobytes() != first.anchor.tobytes():
         say("the replayed consensus is not the one that the workers hold")
     result.included = len(content.inside)
-    result.aside = sum(taken.plan.kind.aside for taken in content.inside)
+    result.aside = sum(taken.plan.kind.is_async for taken in content.inside)
     for e in endings:
-        if rounds[-1][1].plan.kind.ends and e.live.astype(np.float32).tobytes() != e.anchor.tobytes():
+        if rounds[-1][1].plan.kind.ends_training and e.live.astype(np.float32).tobytes() != e.anchor.tobytes():
             say(f"{e.name}: its model is not the run's")
         ledger = balance(e, own[e.name], account, content)
         result.ledgers.append(ledger)

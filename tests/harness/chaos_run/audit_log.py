@@ -28,12 +28,12 @@ from torch.nn.utils import parameters_to_vector
 
 from chaos_run.accounting import Taken
 from loscar.session import Session
-from loscar_core.worker.contribution_log import Record
-from loscar_core.worker.effects import Moved, Reset, Update
+from loscar_core.worker.contribution_log import ContributionRecord
+from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
 from loscar_core.worker.machine import WorkerEngine
-from loscar_proto.formats.checkpoint import decode_worker
+from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.atomic_files import write_json
-from loscar_server.event_log import read_plan, written_plan
+from loscar_server.event_log import plan_from_fields, plan_to_fields
 
 Lives = list[tuple[str, int, int]]
 """Files of contributions, and which records of each count: from the first number up to, without, the second."""
@@ -52,13 +52,13 @@ def read_sent(path: Path) -> Iterator[Taken]:
         if line["chosen"]:
             chosen = np.frombuffer(data, "<i8", size, start + 4 * size).astype(np.int64)
         sent = np.frombuffer(data, "<f4", size, start).astype(np.float32)
-        yield Taken(incarnation, read_plan(line), line["term"], line["base"], sent, chosen)
+        yield Taken(incarnation, plan_from_fields(line), line["term"], line["base"], sent, chosen)
 
 
-def write_sent(file: int, record: Record, base: int) -> None:
+def write_sent(file: int, record: ContributionRecord, base: int) -> None:
     """Append a contribution that was just taken to an open file; `base` as for `Taken`."""
-    (term,), explicit = record.terms, record.plan.explicit
-    line = {**written_plan(record.plan), "term": term, "base": base, "size": record.sent.size, "chosen": explicit}
+    (term,), explicit = record.terms, record.plan.is_top_k
+    line = {**plan_to_fields(record.plan), "term": term, "base": base, "size": record.sent.size, "chosen": explicit}
     chosen = record.indices.astype("<i8").tobytes() if explicit else b""
     os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes() + chosen)
 
@@ -70,7 +70,7 @@ class AuditLog:
         folder: for the files.
         name: of the last two.
         model: all its parameters are trainable.
-        saved: from `saved`, for a resumed worker.
+        export_state: from `saved`, for a resumed worker.
 
     Attributes:
         learned: the sum of its steps, d float64, without what it dropped after long absences.
@@ -106,25 +106,25 @@ class AuditLog:
 
     # --- events of the session ------------------------------------------------------------------------------
 
-    def contributing(self, engine: WorkerEngine, record: Record) -> None:
+    def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
         if self._file < 0:  # a resumed worker gets its name only when it joins
             self._file_name = f"{engine.name}.{engine.incarnation.hex()}.{os.getpid()}.sent"
             self._file = os.open(self._folder / self._file_name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         write_sent(self._file, record, engine.anchor.digest)
         self._taken += 1
 
-    def merging(self, update: Update) -> None:
-        if isinstance(update, Moved | Reset):
+    def before_merge(self, update: ModelUpdate) -> None:
+        if isinstance(update, CatchUpUpdate | ResetUpdate):
             self._beside_merge = self.live() - self.learned
 
-    def merged(self, update: Update) -> None:
+    def after_merge(self, update: ModelUpdate) -> None:
         match update:
-            case Reset(indices=None):
+            case ResetUpdate(indices=None):
                 self.learned[:] = 0
                 self.lives, self._first = [], self._taken
-            case Reset():
+            case ResetUpdate():
                 self.learned = self.live() - self._beside_merge
-            case Moved(indices, anchor, new_anchor, long_absence=True):
+            case CatchUpUpdate(indices, anchor, new_anchor, long_absence=True):
                 self.learned = self.live() - self._beside_merge
                 self.learned[slice(None) if indices is None else indices] -= new_anchor.astype(np.float64) - anchor
 
@@ -134,15 +134,15 @@ class AuditLog:
         """What counts of all processes; `sent` is the number of contributions in the worker's ledger."""
         return [*self.lives, (self._file_name, self._first, sent - self._sent_before)]
 
-    def saved(self, session: Mapping[str, Any]) -> dict[str, Any]:
+    def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
         """What belongs into a worker's saved state, beside the session's that was just made."""
-        (shard,) = session["shards"]
-        sent = decode_worker({name: tensor.numpy() for name, tensor in shard.items()}).ledger.sent
+        (shard,) = session_state["shards"]
+        sent = decode_worker_state({name: tensor.numpy() for name, tensor in shard.items()}).contribution_log.sent
         return {"learned": torch.from_numpy(self.learned.copy()), "lives": self._all_lives(sent), "sent": sent}
 
     def close(self, session: Session) -> None:
         """Write the worker's final record; see the module."""
-        anchor, sent = session.engine.anchor, session.engine.ledger.sent
+        anchor, sent = session.engine.anchor, session.engine.contribution_log.sent
         live = self.live()
         known = anchor.vector if anchor.vector.size else live.astype(np.float32)  # at the run's end they are the same
         np.savez(self._folder / f"{self._name}.npz", live=live, anchor=known, learned=self.learned)

@@ -46,14 +46,14 @@ class ChaosOptions:
         config: the run's; the seed is the one above.
     """
 
-    faulty_s: float = option(60.0, "how long faults are injected", "TIME", name="seconds", above=0)
-    workers: int = option(8, "how many workers", "N", least=2)
+    faulty_s: float = option(60.0, "how long faults are injected", "TIME", name="seconds", exclusive_minimum=0)
+    workers: int = option(8, "how many workers", "N", minimum=2)
     seed: int = option(0, "seeds the faults, the run and the models", "N")
-    fault_rate: float = option(0.8, "faults a second", "F", name="faults", above=0)
+    fault_rate: float = option(0.8, "faults a second", "F", name="faults", exclusive_minimum=0)
     kinds: tuple[str, ...] | None = option(
         None, "only these, such as 'server killed,worker killed'", "KIND[,KIND…]", parse=parse_kinds
     )
-    patience_s: float = option(3.0, "a server is killed once rounds go on, or after this time", "TIME", least=0)
+    patience_s: float = option(3.0, "a server is killed once rounds go on, or after this time", "TIME", minimum=0)
     no_baseline: bool = option(False, "leave out the undisturbed run to compare with")
     output: Path | None = option(None, "keep logs and books here", "DIR")
     step_time_s: float = 0.02

@@ -40,14 +40,14 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     import torch
 
     from chaos_run.audit import Audit, Evidence, audit
-    from loscar._torch.flat_model import ModelView
+    from loscar._torch.flat_model import FlatModel
     from loscar.tasks import load_task
 
     torch.set_num_threads(1)
     task = load_task("digits", None)
     model = task.make_model(options.seed)
-    view = ModelView(model)
-    initial = view.vector()
+    view = FlatModel(model)
+    initial = view.read_parameters()
     names = [f"w{i}" for i in range(options.workers)]
 
     async def attempt(name: str, attempted: ChaosOptions, disturbed: bool) -> tuple[ChaosRun, Audit, float | None]:
@@ -61,7 +61,7 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
         found = audit(Evidence.read(folder, names), names, run.config.seed, initial)
         if found.live_mean is None:
             return run, found, None
-        view.load_vector(found.live_mean.astype("float32"))
+        view.load_parameters(found.live_mean.astype("float32"))
         return run, found, task.evaluate(model).accuracy
 
     run, found, accuracy = await attempt("disturbed", options, disturbed=True)

@@ -33,7 +33,7 @@ def run(options: WorkerOptions, folder: Path) -> int:
         kept.append(books)
         return books
 
-    status = run_worker(options, on_join=joined.append, books_of=books_of)
+    status = run_worker(options, on_join=joined.append, make_audit_log=books_of)
     for books, session in zip(kept, joined, strict=False):  # none if the run was over before
         books.close(session)
     return status

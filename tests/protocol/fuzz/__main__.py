@@ -43,7 +43,7 @@ HANG_S = 20.0
 """An input that takes longer hangs; most take a millisecond."""
 
 MAX_INPUT_BYTES = 8192
-ARITHMETIC = {"values", "select", "permutation", "indices", "replica"}
+ARITHMETIC = {"dtypes", "selectors", "permutation", "rice_coding", "replica"}
 """Not instrumented: of each comparison of arrays that atheris traces, it keeps the result for good."""
 
 FLAT = 1.05
@@ -155,7 +155,7 @@ def work(args: argparse.Namespace) -> int:
     """Run inputs, and note in the shared file how that goes."""
     faulthandler.enable()
     # Choosing coordinates is most of an input's time, and has no part in what is looked for here.
-    select = round_plan._last_selection = functools.lru_cache(maxsize=4096)(round_plan.where_of)
+    select = round_plan._last_selection = functools.lru_cache(maxsize=4096)(round_plan.select_indexer)
     progress, parent = Progress(args.child), os.getppid()
     seen: set[tuple[str, str, int]] = set()
 

@@ -15,10 +15,10 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, LoscarError, NonFiniteError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import WorkerMessage, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
@@ -33,7 +33,7 @@ from loscar_proto.convert.messages import (
     encode_server_message,
     encode_worker_message,
 )
-from loscar_proto.formats.checkpoint import encode_worker
+from loscar_proto.formats.checkpoint import encode_worker_state
 
 RUN = b"r" * 16
 PEERS = 4
@@ -43,8 +43,8 @@ LISTENER = 1
 MOST_FRAMES = 200
 MESSAGE, GONE, TICK, DRAINED, STOP = range(5)
 
-PLAIN = Layout((Segment("w", (6, 5), "float32"), Segment("b", (6,), "float32")))
-NORMALISED = Layout(PLAIN.parameters, (Segment("running_mean", (4,), "float32"),))
+PLAIN = Layout((TensorSpec("w", (6, 5), "float32"), TensorSpec("b", (6,), "float32")))
+NORMALISED = Layout(PLAIN.parameters, (TensorSpec("running_mean", (4,), "float32"),))
 
 LIMITS = ServerLimits(
     min_workers=2,
@@ -59,22 +59,22 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
     (PLAIN, RunConfig(density=0.25, local_steps=1), LIMITS),
     (
         NORMALISED,
-        RunConfig(density=0.5, local_steps=1, value_type=ValueType.INT8, rounds=8, final_round=FinalRound.NONE),
+        RunConfig(density=0.5, local_steps=1, wire_dtype=WireDtype.INT8, rounds=8, final_round=FinalRound.NONE),
         ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0),
     ),
     (
         PLAIN,
-        RunConfig(coordinates=9, local_steps=1, selection=SelectionKind.RANDOM, value_type=ValueType.BFLOAT16),
+        RunConfig(coordinates=9, local_steps=1, selection=SelectionKind.RANDOM, wire_dtype=WireDtype.BFLOAT16),
         ServerLimits(start_delay_s=0.5, max_workers=3),
     ),
     (
         NORMALISED,
-        RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, value_type=ValueType.FLOAT16, rounds=6),
+        RunConfig(density=1.0, local_steps=1, selection=SelectionKind.ALL, wire_dtype=WireDtype.FLOAT16, rounds=6),
         LIMITS,
     ),
     (
         NORMALISED,
-        RunConfig(coordinates=7, local_steps=1, selection=SelectionKind.TOPK, value_type=ValueType.INT8),
+        RunConfig(coordinates=7, local_steps=1, selection=SelectionKind.TOPK, wire_dtype=WireDtype.INT8),
         ServerLimits(start_delay_s=0.5, recovery_timeout_s=5.0, divergence_factor=3.0, round_timeout_s=5.0),
     ),
 )
@@ -90,9 +90,9 @@ class WorkerTarget:
 
     def __init__(self, which: int) -> None:
         layout = SERVERS[which % len(SERVERS)][0]
-        vector, statistics = np.zeros(layout.dimension, np.float32), np.zeros(layout.statistics_size, np.float32)
+        vector, statistics = np.zeros(layout.num_parameters, np.float32), np.zeros(layout.buffer_size, np.float32)
         self.engine = WorkerEngine(f"w{LISTENER}", bytes([LISTENER + 1]) * 16, layout, vector, statistics, run_id=RUN)
-        self.opened: we.RoundOpen | None = None
+        self.opened: we.RoundOpened | None = None
         self.merged = 0
         self.ended = False
         self.connect()
@@ -101,23 +101,23 @@ class WorkerTarget:
         """Say hello to a server, which must be able to read it."""
         self.ended = False
         self.opened = None
-        decode_worker_message(encode_worker_message(self.engine.hello()))
+        decode_worker_message(encode_worker_message(self.engine.make_hello()))
 
     def message(self, data: bytes) -> None:
         if self.ended:
             return
         try:
-            self.carry_out(self.engine.received(decode_server_message(data)))
+            self.carry_out(self.engine.on_message(decode_server_message(data)))
         except LoscarError:
             self.ended = True
-            self.engine.disconnected()
+            self.engine.on_disconnect()
 
     def gone(self) -> None:
-        self.engine.disconnected()
+        self.engine.on_disconnect()
         self.connect()
 
     def beat(self) -> None:
-        encode_worker_message(self.engine.heartbeat(1, WorkerReport(steps=1)))
+        encode_worker_message(self.engine.make_heartbeat(1, WorkerReport(steps=1)))
 
     def snapshot(self) -> None:
         opened, self.opened = self.opened, None
@@ -125,9 +125,9 @@ class WorkerTarget:
             return
         engine = self.engine
         values = engine.anchor.gather(opened.plan, opened.indices, 0, opened.indices.size) + np.float32(0.25)
-        statistics = engine.anchor.statistics.copy()
+        statistics = engine.anchor.buffers.copy()
         try:
-            self.send(engine.snapshot(opened, values, statistics, 1, 0) or [])
+            self.send(engine.make_contribution(opened, values, statistics, 1, 0) or [])
         except NonFiniteError:
             self.ended = True
 
@@ -138,22 +138,22 @@ class WorkerTarget:
     def carry_out(self, effects: list[we.WorkerEffect]) -> None:
         for effect in effects:
             match effect:
-                case we.Emit(message):
+                case we.SendMessage(message):
                     self.send([message])
-                case we.RoundOpen():
+                case we.RoundOpened():
                     self.opened = effect
-                case we.Averaged() | we.Moved():
+                case we.AggregateUpdate() | we.CatchUpUpdate():
                     self.merged += 1
-                    size = self.engine.layout.dimension if effect.indices is None else effect.indices.size
+                    size = self.engine.layout.num_parameters if effect.indices is None else effect.indices.size
                     assert effect.anchor.size == effect.new_anchor.size == size
-                    assert not isinstance(effect, we.Averaged) or effect.sent is None or effect.sent.size == size
+                    assert not isinstance(effect, we.AggregateUpdate) or effect.sent is None or effect.sent.size == size
                 case _:
                     pass
 
     def finish(self) -> None:
         self.gone()
         with contextlib.suppress(ConfigError):  # it has not joined yet
-            encode_worker(export_worker(self.engine))
+            encode_worker_state(export_worker(self.engine))
 
 
 class Target:
@@ -172,15 +172,15 @@ class Target:
         try:
             message = decode_worker_message(data)
         except LoscarError as error:
-            self.carry_out(self.machine.refuse(peer, error, self.now))
+            self.carry_out(self.machine.reject(peer, error, self.now))
             return
-        self.carry_out(self.machine.received(peer, message, self.now))
+        self.carry_out(self.machine.on_message(peer, message, self.now))
 
     def gone(self, peer: int) -> None:
         """The stream breaks; the next message under this number is of a new one."""
         self.closed.discard(peer)
         self.sent[peer].clear()
-        self.carry_out(self.machine.disconnected(peer, self.now))
+        self.carry_out(self.machine.on_disconnect(peer, self.now))
 
     def tick(self, seconds: float) -> None:
         self.now += seconds
@@ -188,7 +188,7 @@ class Target:
         self.machine.next_wakeup()
 
     def drained(self, peer: int) -> None:
-        self.carry_out(self.machine.drained(peer, self.now))
+        self.carry_out(self.machine.on_drained(peer, self.now))
 
     def stop(self) -> None:
         self.carry_out(self.machine.request_stop("fuzzing", self.now))
@@ -209,7 +209,7 @@ class Target:
         """Whatever it was told, it must still work."""
         self.tick(1.0)
         self.tick(1000.0)
-        list(self.machine.saved_state())
+        list(self.machine.iter_saved_state())
         self.carry_out(self.machine.shut_down(self.now))
 
 

@@ -28,7 +28,7 @@ class Recorder:
         self.data = bytearray([which])
         self.heard = bytearray([which + len(SERVERS)])
         self.engines: dict[int, WorkerEngine] = {}
-        self.open: dict[int, we.RoundOpen] = {}
+        self.open: dict[int, we.RoundOpened] = {}
         self.rng = np.random.default_rng(which)
 
     def _frame(self, operation: int, argument: int, payload: bytes = b"") -> None:
@@ -45,11 +45,11 @@ class Recorder:
     def join(self, peer: int, engine: WorkerEngine | None = None) -> None:
         layout = self.target.layout
         if engine is None:
-            vector = self.rng.normal(size=layout.dimension).astype(np.float32)
-            statistics = np.zeros(layout.statistics_size, np.float32)
+            vector = self.rng.normal(size=layout.num_parameters).astype(np.float32)
+            statistics = np.zeros(layout.buffer_size, np.float32)
             engine = WorkerEngine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, statistics, run_id=RUN)
         self.engines[peer] = engine
-        self.up(peer, encode(engine.hello()))
+        self.up(peer, encode(engine.make_hello()))
         self.settle()
 
     def tick(self, quarters: int) -> None:
@@ -62,7 +62,7 @@ class Recorder:
         self._heard(peer, GONE)
         self.target.gone(peer)
         engine = self.engines.pop(peer)
-        engine.disconnected()
+        engine.on_disconnect()
         return engine
 
     def settle(self) -> None:
@@ -81,25 +81,25 @@ class Recorder:
                 self.target.drained(peer)
 
     def answered(self, peer: int, engine: WorkerEngine, message: ServerMessage) -> None:
-        for effect in engine.received(message):
+        for effect in engine.on_message(message):
             match effect:
-                case we.Emit(reply):
+                case we.SendMessage(reply):
                     self.up(peer, encode(reply))
-                case we.RoundOpen():
+                case we.RoundOpened():
                     self.open[peer] = effect
 
     def train(self, peer: int) -> None:
         """One contribution to the open round, if there is one."""
         engine, opened = self.engines[peer], self.open.pop(peer, None)
-        self.up(peer, encode(engine.heartbeat(1, WorkerReport(steps=1))))
+        self.up(peer, encode(engine.make_heartbeat(1, WorkerReport(steps=1))))
         self._heard(peer, TICK)
         self._heard(peer, DRAINED)
         if opened is not None and not opened.contributed:
             values = self.rng.normal(size=opened.indices.size).astype(np.float32)
             if peer == LISTENER:  # what whoever listens will say: with a selection of its own that is in the answer
                 values = engine.anchor.gather(opened.plan, opened.indices, 0, values.size) + np.float32(0.25)
-            statistics = np.ones(self.target.layout.statistics_size, np.float32)
-            for message in engine.snapshot(opened, values, statistics, 1, 0) or []:
+            statistics = np.ones(self.target.layout.buffer_size, np.float32)
+            for message in engine.make_contribution(opened, values, statistics, 1, 0) or []:
                 self.up(peer, encode(message))
         self.settle()
 
@@ -136,7 +136,7 @@ def honest_runs() -> list[bytes]:
         _write(r.heard, GONE, 0, b"")
         again.heard = r.heard
         for peer, engine in list(r.engines.items()):
-            engine.disconnected()
+            engine.on_disconnect()
             again.join(peer, engine)
         again.tick(24)
         again.tick(24)

@@ -14,7 +14,7 @@ import pytest
 from cluster import Cluster, SimWorker, Stream
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Lineage, Position, bits
+from loscar_core.protocol.history import Position, TermHistory, decode_bitmap
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
@@ -93,8 +93,8 @@ class Conversation(Cluster):
         if self.now >= self._beats.get(worker, 0.0):
             self._beats[worker] = self.now + HEARTBEAT_S
             rtt_s = 2 * (THIN_S if worker.name in self.thin else TICK_S)
-            report = WorkerReport(steps=worker.steps, run_s=self.now, rtt_s=rtt_s)
-            worker.send([worker.engine.heartbeat(0, report)])
+            report = WorkerReport(steps=worker.steps, elapsed_s=self.now, rtt_s=rtt_s)
+            worker.send([worker.engine.make_heartbeat(0, report)])
 
     # --- the record -----------------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class Conversation(Cluster):
         match effect:
             case fx.Notice(text):
                 self._note([], "server", text)
-            case fx.MemberGone(gone):
+            case fx.MemberLeft(gone):
                 self._note([], "server", f"{gone.name} is gone: {gone.detail}")
             case fx.RunFinished(why):
                 self._note([], "server", f"the run is over: {why}")
@@ -146,14 +146,14 @@ class Conversation(Cluster):
         match name, value:
             case "digest", _:  # numbered, since another processor may round otherwise
                 return f"#{self._digests.setdefault(value, len(self._digests) + 1)}"
-            case "recent", _:
+            case "recent_rounds", _:
                 return f"{len(value)} rounds"
             case "included", bytes():
-                return f"[{' '.join(map(str, bits(value)))}]"
+                return f"[{' '.join(map(str, decode_bitmap(value)))}]"
             case _, bytes() | memoryview():
                 owners = [worker.name for worker in self.workers if worker.engine.incarnation == value]
                 return owners[0] if owners else f"{len(value)} bytes"
-            case _, Lineage(spans):
+            case _, TermHistory(spans):
                 return self._words(spans)
             case _, Position():
                 return str(value)
@@ -198,7 +198,7 @@ def replayed(script: str) -> Iterator[str]:
             case [name, "gets", "a", "good", "link"]:
                 run.thin.remove(name)
             case [name, "asks", "for", "the", "end"]:
-                run.worker(name).send(run.worker(name).engine.stop_run("enough"))
+                run.worker(name).send(run.worker(name).engine.request_stop("enough"))
             case [*names, "join" | "joins"]:
                 for name in names:
                     run.connect(run.worker(name))

@@ -31,7 +31,7 @@ from loscar_cli.tls.certificates import make_identity
 from loscar_cli.tls.join_urls import how_to_reach
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_proto.rpc.channel import ServerSecurity, parse_address
-from loscar_proto.rpc.join_url import Issuer, Ticket
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.process import ServerOptions, ServerProcess
 
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
@@ -160,10 +160,10 @@ def test_the_page_s_address_is_one_that_browsers_open(host: str) -> None:
 
 def test_the_line_that_lets_others_join(tmp_path: Path) -> None:
     """No secret is in it."""
-    make_identity(tmp_path / Issuer.IDENTITY)
-    issuer = Issuer(tmp_path)
-    issuer.moved_to("a:1", "a:1")
-    options, remark = how_to_reach("0.0.0.0:1", ServerSecurity(issuer, issuer.identity, issuer.identity))
+    make_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    issuer = JoinUrlIssuer(tmp_path)
+    issuer.set_addresses("a:1", "a:1")
+    options, remark = how_to_reach("0.0.0.0:1", ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
     assert options == "--join TICKET"
     assert remark.endswith(f"loscar invite {tmp_path} does so too.")
     assert how_to_reach("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path, tmp_path)) == (
@@ -193,16 +193,16 @@ def test_a_run_s_token_protects_its_page() -> None:
 
 
 def test_a_ticket_opens_its_server_s_page(tmp_path: Path) -> None:
-    make_identity(tmp_path / Issuer.IDENTITY)
-    issuer = Issuer(tmp_path)
-    issuer.moved_to("a:1", "a:1")
-    context = ssl.create_default_context(cafile=str(issuer.identity))
+    make_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    issuer = JoinUrlIssuer(tmp_path)
+    issuer.set_addresses("a:1", "a:1")
+    context = ssl.create_default_context(cafile=str(issuer.identity_path))
     context.check_hostname = False
-    shown = {"Authorization": f"Bearer {Ticket.read(issuer.ticket('anna')).token}"}
-    with served(ServerSecurity(issuer, issuer.identity, issuer.identity)) as (url, _):
+    shown = {"Authorization": f"Bearer {JoinUrl.parse(issuer.issue('anna')).token}"}
+    with served(ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)) as (url, _):
         assert get(url, "/state.json", tls=context).status == 401
         assert get(url, "/state.json", tls=context, **shown).status == 200
-        issuer.withdraw("anna")
+        issuer.revoke("anna")
         assert get(url, "/state.json", tls=context, **shown).status == 401
 
 

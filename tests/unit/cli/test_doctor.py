@@ -21,9 +21,9 @@ from loscar_cli.commands.doctor import Doubt, certificate
 from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
-from loscar_proto.rpc.errors import ADD_TLS
+from loscar_proto.rpc.errors import TLS_HINT
 
-OWN_HINTS = ["give an address of this machine, or 0.0.0.0 for all of them", ADD_TLS]
+OWN_HINTS = ["give an address of this machine, or 0.0.0.0 for all of them", TLS_HINT]
 Examine = Callable[..., dict[str, Any]]
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from loscar._runner.eval_snapshots import EvaluationWriter, LiveVector
+from loscar._runner.eval_snapshots import EvalSnapshot, EvalSnapshotWriter
 from loscar.tasks import load_task
 from loscar_cli.launch import evaluator
 
@@ -19,11 +19,11 @@ def test_it_does_not_wait_again_for_a_worker_that_does_not_write(
     paths = [tmp_path / f"w{i}" for i in range(3)]
     live = evaluator.LiveEvaluator(paths, task)
     size = sum(p.numel() for p in task.make_model(0).parameters())
-    writers = [EvaluationWriter(path, size) for path in paths]
+    writers = [EvalSnapshotWriter(path, size) for path in paths]
 
     def written(round_: int, *workers: int) -> list[int] | None:
         for i in workers:
-            writers[i].write(LiveVector(round_, float(round_), round_ + i, np.full(size, i, np.float32)))
+            writers[i].write(EvalSnapshot(round_, float(round_), round_ + i, np.full(size, i, np.float32)))
         found = live.next()
         return None if found is None else list(found.steps)
 

@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 
 import loscar
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.rpc.channel import FETCH_MODEL, NO_PROXY
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, NO_PROXY_OPTION
 
 TASK = "tiny_task:Normalised"
 
@@ -149,9 +149,9 @@ def test_a_server_does_not_end_while_its_model_is_on_the_way(processes: Processe
     server = processes.server("--min-workers", "1", "--linger", "0s", "--final-round", "none")
     model = torch.nn.Linear(4096, 2048, bias=False)
     # The window stays small, so the server cannot send ahead.
-    with grpc.insecure_channel(server.address, [NO_PROXY, ("grpc.http2.bdp_probe", 0)]) as channel:
+    with grpc.insecure_channel(server.address, [NO_PROXY_OPTION, ("grpc.http2.bdp_probe", 0)]) as channel:
         with loscar.join(server.address, model) as session:
-            call = channel.unary_stream(FETCH_MODEL, None, pb.ModelChunk.FromString)(b"")
+            call = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)(b"")
             first = next(call)
             session.stop_run()
             session.finish()

@@ -16,10 +16,10 @@ from loscar_cli.main import build_parser, main
 from loscar_cli.options import with_file
 from loscar_cli.ray_options import ray_options
 from loscar_cli.run_dir.writer import RunFolder
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
-from loscar_core.options import check_bounds, option, options_of
+from loscar_core.options import check_bounds, iter_options, option
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Shard
@@ -31,7 +31,7 @@ CHANGED: dict[type, dict[str, Any]] = {
     RunConfig: {
         "density": 1e-5,
         "selection": SelectionKind.RANGE,
-        "value_type": ValueType.INT8,
+        "wire_dtype": WireDtype.INT8,
         "local_steps": 7,
         "sync_interval_s": 0.0125,
         "duration_s": 90.0,
@@ -44,7 +44,7 @@ CHANGED: dict[type, dict[str, Any]] = {
         "worker_timeout_s": 25.5,
         "divergence_factor": 2.5,
         "minority": Position(2, 15),
-        "max_dimension": 10**6,
+        "max_parameters": 10**6,
     },
     ServerOptions: {
         "listen": "[::1]:5",
@@ -66,9 +66,9 @@ def test_what_is_written_is_read(kind: type, tmp_path: Path) -> None:
     file.write_text(tomli_w.dumps(o.written(changed)), encoding="utf-8")
     args = build_parser(command).parse_args(with_file([command, "--config", str(file)]))
     read = o.read(kind, args)
-    assert read == {field.name: getattr(changed, field.name) for _, field, _ in options_of(kind)}
+    assert read == {field.name: getattr(changed, field.name) for _, field, _ in iter_options(kind)}
     assert o.read(kind, build_parser(command).parse_args([command])) == {
-        field.name: getattr(kind(), field.name) for _, field, _ in options_of(kind)
+        field.name: getattr(kind(), field.name) for _, field, _ in iter_options(kind)
     }, "a default that is written is the default"
 
 

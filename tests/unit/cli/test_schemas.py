@@ -20,8 +20,8 @@ from processes import Processes, descendants, wait_until
 from loscar_cli.main import main
 from loscar_cli.options import Default
 from loscar_cli.strict_json import dumps
-from loscar_core.errors import MalformedError
-from loscar_proto.convert.status_json import schema
+from loscar_core.errors import MalformedMessageError
+from loscar_proto.convert.status_json import build_json_schema
 
 PAGE = ROOT / "docs" / "run-folder.md"
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "2ms", "--seed", "4"]
@@ -123,7 +123,7 @@ def _read(kind: str, out: Path) -> Ran:
 
 def complaints(run: Ran) -> list[str]:
     """What the schemas have against a run's files."""
-    metrics, summary = Draft202012Validator(schema()), Draft202012Validator(schema_of("summary"))
+    metrics, summary = Draft202012Validator(build_json_schema()), Draft202012Validator(schema_of("summary"))
     errors = [e for line in run.metrics for e in metrics.iter_errors(line)]
     return [e.message for e in [*errors, *summary.iter_errors(run.summary)]]
 
@@ -149,7 +149,7 @@ def test_so_is_every_line_of_real_runs(more_runs: list[Ran], runs: list[Ran]) ->
     assert killed.summary["overlap_steps"] == 0
     assert killed.summary["step_seconds_median"][1] is None
     everything = [*more_runs, *runs]
-    parts = [schema()["$defs"][kind] for kind in ("RunStatus", "MemberStatus", "DepartureStatus")]
+    parts = [build_json_schema()["$defs"][kind] for kind in ("RunStatus", "MemberStatus", "DepartureStatus")]
     described = {name for part in parts for name in part["properties"]}
     assert described - set().union(*(_present(run.metrics) for run in everything)) == set()
     assert (
@@ -174,7 +174,7 @@ def test_figures_that_grow_do(runs: list[Ran]) -> None:
 
 
 def test_schemas_are_schemas_and_describe_every_field() -> None:
-    summary, status = schema_of("summary"), schema()
+    summary, status = schema_of("summary"), build_json_schema()
     for found in (summary, status):
         Draft202012Validator.check_schema(found)
     for part in (summary, *status["$defs"].values()):
@@ -188,7 +188,7 @@ def test_schemas_are_schemas_and_describe_every_field() -> None:
 def test_what_is_not_in_a_schema_is_refused(runs: list[Ran]) -> None:
     line = runs[0].metrics[-1]
     for wrong in ({**line, "round": "7"}, {k: v for k, v in line.items() if k != "term"}):
-        assert not Draft202012Validator(schema()).is_valid(wrong)
+        assert not Draft202012Validator(build_json_schema()).is_valid(wrong)
     summary = {**runs[0].summary, "wall_seconds": 1.0}
     assert not Draft202012Validator(schema_of("summary")).is_valid(summary), "of a real run and of a simulation"
 
@@ -214,7 +214,7 @@ def test_the_page_s_example_reads_a_file(
     exec(compile(example, str(PAGE), "exec"), {})
     assert len(capsys.readouterr().out.splitlines()) == len(runs[0].metrics)
     Path("metrics.jsonl").write_text('{"round": "one"}\n')
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         exec(compile(example, str(PAGE), "exec"), {})
 
 

@@ -63,7 +63,7 @@ def drawn(history: History, width: int = 160, height: int | None = None) -> str:
 def test_shares_of_the_time_between_two_reports() -> None:
     kept = History()
     for second, run_s, idle_s, merged in ((0, 0, 0, 0), (1, 1, 0.5, 2), (2, 1, 0.5, 2), (3, 3, 1, 5)):
-        kept.add(at(second, replace(MEMBER, run_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second)
+        kept.add(at(second, replace(MEMBER, elapsed_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second)
     assert kept.since(0)["traces"]["w0"]["segments"] == [[4, 1.0, 3.0, 0.25, 3]]
     assert kept.since(4)["traces"]["w0"]["segments"] == []
     assert kept.since(10**9)["traces"] == kept.since(0)["traces"], "a page of another process starts afresh"
@@ -87,7 +87,7 @@ def test_memory_is_bounded_whatever_comes_and_goes() -> None:
     gone: list[DepartureStatus] = []
     for second in range(3 * MOST_POINTS):
         passer_by = replace(MEMBER, stream=second + 2, name=f"passer-by {second}", slot=1)
-        steady = replace(MEMBER, run_s=second + 1.0, idle_s=0.5, loss=1.0)
+        steady = replace(MEMBER, elapsed_s=second + 1.0, idle_s=0.5, loss=1.0)
         kept.add(at(second, steady, passer_by, gone=tuple(gone[-256:]), departed=len(gone)), float(second))
         gone.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
     found = kept.since(0)
@@ -145,7 +145,7 @@ def history() -> History:
     kept = History(clock=lambda: 0.0)
     for second in range(10):
         w0 = replace(
-            MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, run_s=second + 1.0,
+            MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, elapsed_s=second + 1.0,
             idle_fraction=0.225, rtt_s=0.0123, merged_round=second, upload_state=UPLOAD_STATES[second % 4],
         )  # fmt: skip
         w1 = replace(w0, stream=2, name="[w1]", slot=1)

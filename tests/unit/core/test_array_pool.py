@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from random_schedules import Chaos
 
-from loscar_core.array_pool import Buffers
-from loscar_core.compression.dtypes import ValueType, encode_view
+from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.dtypes import WireDtype, encode_view
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker import machine as worker_engine
 
@@ -24,55 +24,55 @@ HOLDERS: dict[str, Callable[[np.ndarray], Any]] = {
     "broadcast": lambda a: np.broadcast_to(a, (2, a.size)),
     "transposed": lambda a: a.reshape(2, -1).T,
     "memoryview": lambda a: memoryview(a)[8:16],
-    "payload": lambda a: encode_view(a[3:7], ValueType.FLOAT32),
-    "array of a payload": lambda a: np.frombuffer(encode_view(a[3:7], ValueType.FLOAT32), "<f4"),
+    "payload": lambda a: encode_view(a[3:7], WireDtype.FLOAT32),
+    "array of a payload": lambda a: np.frombuffer(encode_view(a[3:7], WireDtype.FLOAT32), "<f4"),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HOLDERS)
 def test_memory_comes_back_when_the_last_view_of_it_goes(name: str) -> None:
-    pool = Buffers()
-    array = pool.take(Buffers.least)
+    pool = ArrayPool()
+    array = pool.allocate(ArrayPool.min_pooled_size)
     array[:] = 1.0
     address = array.ctypes.data
     holder = HOLDERS[name](array)
     del array
     gc.collect()
-    other = pool.take(Buffers.least)
+    other = pool.allocate(ArrayPool.min_pooled_size)
     assert other.ctypes.data != address, "somebody can still see it"
     other[:] = 2.0
     assert 2.0 not in np.asarray(holder).reshape(-1)
     del holder
     gc.collect()
-    assert pool.take(Buffers.least).ctypes.data == address
+    assert pool.allocate(ArrayPool.min_pooled_size).ctypes.data == address
 
 
 def test_memory_of_another_size_is_let_go() -> None:
-    pool = Buffers()
-    pool.take(Buffers.least)
+    pool = ArrayPool()
+    pool.allocate(ArrayPool.min_pooled_size)
     assert len(pool._spare) == 1
-    again = pool.take(2 * Buffers.least)
+    again = pool.allocate(2 * ArrayPool.min_pooled_size)
     assert not pool._spare
     del again
     pool.clear()
     assert not pool._spare
-    assert pool.take(7).size == 7
-    assert pool.take(0).size == 0
+    assert pool.allocate(7).size == 7
+    assert pool.allocate(0).size == 0
 
 
-class Poisoned(Buffers):
+class Poisoned(ArrayPool):
     """Whoever looks at what it has given up, or not yet written, sees NaN."""
 
-    least = 1
+    min_pooled_size = 1
     taken = 0
     reused = 0
 
-    def take(self, size: int) -> np.ndarray:
+    def allocate(self, size: int) -> np.ndarray:
         for spare in self._spare:
             spare.fill(np.nan)
         before = len(self._spare)
-        array = super().take(size)
+        array = super().allocate(size)
         Poisoned.taken += 1
         Poisoned.reused += before > len(self._spare)
         array.fill(np.nan)
@@ -80,12 +80,12 @@ class Poisoned(Buffers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ValueType)
-def test_nobody_reads_memory_that_is_given_up(kind: ValueType, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", WireDtype)
+def test_nobody_reads_memory_that_is_given_up(kind: WireDtype, monkeypatch: pytest.MonkeyPatch) -> None:
     """Random schedules of crashes and returns add up although every array is full of NaN at first and at last."""
-    monkeypatch.setattr(worker_engine, "Buffers", Poisoned)
+    monkeypatch.setattr(worker_engine, "ArrayPool", Poisoned)
     Poisoned.taken = Poisoned.reused = 0
     dense = (SelectionKind.ALL, SelectionKind.SWEEP)
     for seed in range(6):
-        Chaos(cut=0.004, crash=0.002, joiners=1, value_type=kind, selections=dense).run(seed)
+        Chaos(cut=0.004, crash=0.002, joiners=1, wire_dtype=kind, selections=dense).run(seed)
     assert Poisoned.reused > Poisoned.taken // 4 > 50

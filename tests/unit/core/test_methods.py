@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods import METHODS, Arrival, parse_method, settle
-from loscar_core.methods.dppf import Dppf, Schedule
+from loscar_core.methods import METHODS, MergeInput, apply_method_config, parse_method
+from loscar_core.methods.dppf import Dppf, PushSchedule
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import RunConfig
-from loscar_core.selection.selectors import SelectionKind, count_for
+from loscar_core.selection.selectors import SelectionKind, count_for_density
 
 Vector = NDArray[np.float32]
 
@@ -25,15 +25,15 @@ Vector = NDArray[np.float32]
 def test_a_method_is_its_text(name: str) -> None:
     method = parse_method(name)
     assert method.name == name
-    assert parse_method(method.text()) == method
+    assert parse_method(method.to_spec()) == method
     assert method.summary
     assert method.source
 
 
-@given(st.floats(1e-6, 1.0), st.floats(0, 1.0), st.sampled_from(Schedule))
-def test_every_option_survives_its_text(alpha: float, push: float, schedule: Schedule) -> None:
+@given(st.floats(1e-6, 1.0), st.floats(0, 1.0), st.sampled_from(PushSchedule))
+def test_every_option_survives_its_text(alpha: float, push: float, schedule: PushSchedule) -> None:
     method = Dppf(alpha, push, schedule)
-    assert parse_method(method.text()) == method
+    assert parse_method(method.to_spec()) == method
     assert method.settings() == {"alpha": alpha, "lambda": push, "schedule": schedule}
 
 
@@ -69,9 +69,9 @@ def test_bad_options_are_refused(text: str, says: str) -> None:
 def settled(text: str, *given: str, **values: object) -> RunConfig:
     method = parse_method(text)
     return RunConfig(
-        **settle(
+        **apply_method_config(
             method,
-            {f.name: getattr(RunConfig(), f.name) for f in fields(RunConfig)} | values | {"method": method.text()},
+            {f.name: getattr(RunConfig(), f.name) for f in fields(RunConfig)} | values | {"method": method.to_spec()},
             given,
         )
     )
@@ -125,7 +125,7 @@ def step_of_all(method: Dppf, places: Vector, moved: Vector, selection: NDArray[
     after = (places + moved).copy()
     for i, place in enumerate(places):
         sent = place[selection] - anchor[selection]
-        got = Arrival(anchor[selection], average[selection], sent, fraction=selection.size / anchor.size)
+        got = MergeInput(anchor[selection], average[selection], sent, fraction=selection.size / anchor.size)
         merge = method.merge(got)
         assert merge is not None
         after[i, selection] = merge(after[i, selection])
@@ -162,7 +162,7 @@ def test_the_width_is_lambda_over_alpha(width: float, density: float) -> None:
     places = rng.normal(size=(4, d)).astype(np.float32)
     anchor = np.zeros(d, np.float32)
     for _ in range(int(60 / density)):
-        selection = np.sort(rng.choice(d, count_for(density, d), replace=False))
+        selection = np.sort(rng.choice(d, count_for_density(density, d), replace=False))
         places = step_of_all(method, places, np.zeros_like(places), selection, anchor)
     distances = np.linalg.norm(places - places.mean(0), axis=1)
     np.testing.assert_allclose(distances.mean(), width, rtol=0.001 if density == 1 else 0.06)
@@ -170,27 +170,30 @@ def test_the_width_is_lambda_over_alpha(width: float, density: float) -> None:
 
 def test_who_is_not_wholly_in_the_average_stays() -> None:
     anchor, average, sent = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
-    assert Dppf(0.3, 0.7).merge(Arrival(anchor, average, None)) is None
-    assert Dppf(0.3, 0.7).merge(Arrival(anchor, average, sent, whole=False)) is None
+    assert Dppf(0.3, 0.7).merge(MergeInput(anchor, average, None)) is None
+    assert Dppf(0.3, 0.7).merge(MergeInput(anchor, average, sent, fully_included=False)) is None
 
 
 def test_workers_in_one_place_are_not_torn_apart() -> None:
     """There is no direction to push in."""
     anchor, sent = np.random.default_rng(2).normal(size=(2, 1000)).astype(np.float32)
-    merge = Dppf(0.1, 5.0).merge(Arrival(anchor, anchor + sent, sent))
+    merge = Dppf(0.1, 5.0).merge(MergeInput(anchor, anchor + sent, sent))
     assert merge is not None
     assert not merge.values.any()
 
 
 @pytest.mark.parametrize(
     ("schedule", "pushes"),
-    [(Schedule.CONSTANT, (2, 2, 2)), (Schedule.INCREASING, (0, 1, 2)), (Schedule.DECREASING, (2, 1, 0))],
+    [(PushSchedule.CONSTANT, (2, 2, 2)), (PushSchedule.INCREASING, (0, 1, 2)), (PushSchedule.DECREASING, (2, 1, 0))],
 )
-def test_schedules(schedule: Schedule, pushes: tuple[float, float, float]) -> None:
+def test_schedules(schedule: PushSchedule, pushes: tuple[float, float, float]) -> None:
     method = Dppf(0.5, 2.0, schedule)
     assert tuple(method.push_at(s) for s in (0.0, 0.5, 1.0)) == pushes
     average = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
-    got, expected = method.merge(Arrival(*average.copy(), progress=0.5)), Dppf(0.5, pushes[1]).merge(Arrival(*average))
+    got, expected = (
+        method.merge(MergeInput(*average.copy(), progress=0.5)),
+        Dppf(0.5, pushes[1]).merge(MergeInput(*average)),
+    )
     assert got is not None
     assert expected is not None
     np.testing.assert_array_equal(got.values, expected.values)
@@ -199,7 +202,7 @@ def test_schedules(schedule: Schedule, pushes: tuple[float, float, float]) -> No
 def test_alpha_one_without_a_push_is_local_sgd() -> None:
     live, anchor, average = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
     for method in (Dppf(1.0, 0.0), parse_method("local-sgd")):
-        merge = method.merge(Arrival(anchor, average.copy(), live - anchor))
+        merge = method.merge(MergeInput(anchor, average.copy(), live - anchor))
         assert merge is not None
         np.testing.assert_allclose(merge(live), average, rtol=1e-5, atol=1e-6)
         assert math.isclose(merge.distance or 0.0, 0.0, abs_tol=1e-9)

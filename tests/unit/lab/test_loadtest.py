@@ -13,7 +13,7 @@ from processes import Process, Processes, status_of, wait_until
 
 from loscar_cli.main import build_parser, main
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.replica import checksum_of
+from loscar_core.protocol.replica import state_checksum
 from loscar_lab.loadtest.options import LoadPlan
 from loscar_lab.loadtest.report import answer, lines_of
 from loscar_lab.loadtest.runner import LoadTest, check_near
@@ -161,5 +161,5 @@ def test_addresses_that_are_near() -> None:
 def test_a_synthetic_anchor_is_a_model_of_zeros() -> None:
     zeros = np.zeros(5_000_000, np.float32)
     test = LoadTest(LoadPlan(dimension=zeros.size))
-    assert test.digest == checksum_of(zeros, zeros[:0])
+    assert test.digest == state_checksum(zeros, zeros[:0])
     np.testing.assert_array_equal(test.zeros, zeros)

@@ -17,14 +17,14 @@ from benchmarks.races import speedup
 from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
-from loscar_core.compression.dtypes import ValueType, encode
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan, parts_of, slices
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, chunk_ranges, make_buckets
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.accumulator import ServerRound
+from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import question_of
@@ -50,9 +50,9 @@ def planned(link: str, **config: Any) -> Plan:
 @pytest.mark.slow
 def test_a_fast_link_carries_more_than_a_slow_one() -> None:
     fast, slow = planned("rtt=2ms,rate=1gbit"), planned("rtt=60ms,rate=400kbit")
-    assert (fast.count, fast.value_type) == (250_000, ValueType.FLOAT32)
+    assert (fast.count, fast.wire_dtype) == (250_000, WireDtype.FLOAT32)
     assert slow.count < fast.count
-    assert slow.value_type is ValueType.INT2
+    assert slow.wire_dtype is WireDtype.INT2
     for plan in fast, slow:
         assert plan.courses[0].idle == 0
         to_the_boundary_s = 0.1  # half a step, on average
@@ -99,8 +99,8 @@ def test_the_expected_speedups_contain_the_measured_ones() -> None:
 
 
 def test_what_is_decided_is_kept() -> None:
-    plan = planned("rtt=60ms,rate=4mbit", density=0.03, value_type=ValueType.FLOAT16, selection=SelectionKind.RANDOM)
-    assert (plan.count, plan.value_type, plan.payload) == (30_000, ValueType.FLOAT16, 60_000)
+    plan = planned("rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.FLOAT16, selection=SelectionKind.RANDOM)
+    assert (plan.count, plan.wire_dtype, plan.payload) == (30_000, WireDtype.FLOAT16, 60_000)
     blocking = planned("rtt=60ms,rate=4mbit", density=0.03, local_steps=2, overlap_steps=0)
     flight_s = 0.06 + 2 * 120_000 / 500_000
     assert blocking.courses[0].idle == pytest.approx(flight_s / (flight_s + 0.4), rel=0.05)
@@ -116,39 +116,39 @@ def test_the_start_and_the_end_move_the_whole_model() -> None:
 # --- memory -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("value_type", [ValueType.FLOAT32, ValueType.INT8])
-def test_the_servers_memory_is_what_a_round_allocates(value_type: ValueType) -> None:
+@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT8])
+def test_the_servers_memory_is_what_a_round_allocates(wire_dtype: WireDtype) -> None:
     """With all contributions waiting for the one in the lowest slot, which is the worst case."""
     dimension, workers, count = 2_000_000, 5, 500_000
-    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.SWEEP, count, value_type)
+    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.SWEEP, count, wire_dtype)
     payloads = {
-        size: encode(np.ones(size, np.float32), value_type)
-        for p in parts_of(plan.size(0, dimension))
-        for _, size in slices(p, int(Sizes().message_bytes / value_type.itemsize))
+        size: encode(np.ones(size, np.float32), wire_dtype)
+        for p in make_buckets(plan.size(0, dimension))
+        for _, size in chunk_ranges(p, int(Sizes().message_bytes / wire_dtype.itemsize))
     }
     tracemalloc.start()
     try:
         replica = Replica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))
         fetched = replica.vector.copy()  # as for `FetchModel`
-        remainder = None if value_type is ValueType.FLOAT32 else np.zeros(dimension, np.float32)
+        remainder = None if wire_dtype is WireDtype.FLOAT32 else np.zeros(dimension, np.float32)
         slots = {i: bytes([i]) * 16 for i in range(workers)}
         weights = BucketWeights((1.0,) * workers, workers, (1.0,) * workers, extrapolates=True)
-        opened = ServerRound(plan, 0, replica, remainder, slots, ServerLimits(), lambda *_: weights)
+        opened = RoundAccumulator(plan, 0, replica, remainder, slots, ServerLimits(), lambda *_: weights)
         for slot in reversed(range(workers)):
-            for part in opened.parts:
-                for offset, size in slices(part, int(Sizes().message_bytes / value_type.itemsize)):
+            for part in opened.buckets:
+                for offset, size in chunk_ranges(part, int(Sizes().message_bytes / wire_dtype.itemsize)):
                     values = bytes(bytearray(payloads[size]))
                     opened.add(slot, Contribution(1, 1, part.index, offset, values, opened.checksum))
-        answers = [opened.close(part.index, Sizes().message_bytes) for part in opened.parts]
+        answers = [opened.close_bucket(part.index, Sizes().message_bytes) for part in opened.buckets]
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert len(answers) == len(opened.parts)
+    assert len(answers) == len(opened.buckets)
     assert fetched.size == dimension
-    config = RunConfig(value_type=value_type, final_round=FinalRound.NONE)
+    config = RunConfig(wire_dtype=wire_dtype, final_round=FinalRound.NONE)
     asked = Question(dimension, (Seat(1.0, SLOW, workers),), config)
     course = Course(steps=1.0, overlap_steps=1.0, idle=0.0, wire_up=0.0, wire_down=0.0, up=0.0, down=0.0, round_s=1.0)
-    _, expected = Plan(asked, count, value_type, 0.0, 1.0, 1.0, (course,), 0.0, 0.0).memory()
+    _, expected = Plan(asked, count, wire_dtype, 0.0, 1.0, 1.0, (course,), 0.0, 0.0).memory()
     assert 0.7 * expected < peak <= 1.05 * expected
 
 
@@ -198,7 +198,7 @@ def test_a_simulated_run_is_as_planned(setting: str, capsys: pytest.CaptureFixtu
 def test_long_rounds_are_waited_for() -> None:
     config = RunConfig(density=0.5)
     asked = Question(1_000_000, (Seat(1.0, SLOW, 2),), config)
-    plans = [Plan(asked, 500_000, ValueType.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
+    plans = [Plan(asked, 500_000, WireDtype.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
     assert [round_timeout_s(plan) for plan in plans] == [None, 400]
 
 

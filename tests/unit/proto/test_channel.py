@@ -18,18 +18,18 @@ from loscar_core.errors import (
     all_errors,
 )
 from loscar_proto.rpc.channel import (
-    STATUS,
+    STATUS_METHOD,
     ClientSecurity,
     ServerSecurity,
     call_metadata,
-    check_exposure,
+    check_server_security,
     check_token,
     connect,
     format_address,
     is_loopback,
     parse_address,
 )
-from loscar_proto.rpc.errors import MAX_DETAILS, from_status, to_status
+from loscar_proto.rpc.errors import MAX_DETAILS_LENGTH, from_status, to_status
 
 
 @pytest.mark.parametrize("kind", all_errors(), ids=lambda k: k.__name__)
@@ -44,7 +44,7 @@ def test_errors_survive_as_statuses(kind: type[LoscarError]) -> None:
 def test_details_are_one_short_line() -> None:
     _, details = to_status(ConfigError("a\nb" * 5000))
     assert "\n" not in details
-    assert len(details) <= MAX_DETAILS
+    assert len(details) <= MAX_DETAILS_LENGTH
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.OK])
@@ -93,15 +93,15 @@ def test_loopback(host: str, inside: bool) -> None:
 
 def test_a_public_address_wants_protection() -> None:
     pem = Path("some.pem")
-    check_exposure("127.0.0.1", ServerSecurity())
-    check_exposure("0.0.0.0", ServerSecurity(insecure=True))
-    check_exposure("0.0.0.0", ServerSecurity(token="t", certificate=pem, key=pem))
+    check_server_security("127.0.0.1", ServerSecurity())
+    check_server_security("0.0.0.0", ServerSecurity(insecure=True))
+    check_server_security("0.0.0.0", ServerSecurity(token="t", certificate=pem, key=pem))
     with pytest.raises(ConfigError, match="--tls-cert and --tls-key and --token, or --insecure"):
-        check_exposure("0.0.0.0", ServerSecurity())
+        check_server_security("0.0.0.0", ServerSecurity())
     with pytest.raises(ConfigError, match="give --token, or"):
-        check_exposure("host", ServerSecurity(certificate=pem, key=pem))
+        check_server_security("host", ServerSecurity(certificate=pem, key=pem))
     with pytest.raises(ConfigError, match="give --tls-cert and --tls-key, or"):
-        check_exposure("::", ServerSecurity(token="t"))
+        check_server_security("::", ServerSecurity(token="t"))
 
 
 def test_tokens() -> None:
@@ -127,7 +127,7 @@ def test_a_token_that_cannot_travel_is_refused_with_a_reason(text: str) -> None:
     with pytest.raises(ConfigError, match="token"):
         call_metadata(ClientSecurity(text))
     with pytest.raises(ConfigError, match="token"):
-        check_exposure("127.0.0.1", ServerSecurity(token=text))
+        check_server_security("127.0.0.1", ServerSecurity(token=text))
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_only_a_proxy_for_grpc_is_asked_and_never_for_this_machine(
             monkeypatch.setenv(variable, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
             channel, _ = await connect(target, ClientSecurity())
             with pytest.raises(grpc.RpcError):
-                await channel.unary_unary(STATUS)(b"", timeout=10)
+                await channel.unary_unary(STATUS_METHOD)(b"", timeout=10)
             await channel.close()
 
     for name in ("grpc_proxy", "https_proxy", "http_proxy", "no_grpc_proxy", "no_proxy"):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Goodbye, Leave, StopRun
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -20,14 +20,14 @@ HUGE = (1 << 64) - 1
 
 
 def hello() -> pb.Hello:
-    layout = pb.Layout(parameters=[pb.Segment(name="w", shape=[4], dtype="float32")])
+    layout = pb.Layout(parameters=[pb.TensorSpec(name="w", shape=[4], dtype="float32")])
     return pb.Hello(protocol_version=PROTOCOL_VERSION, name="w0", incarnation=bytes(16), layout=layout)
 
 
-def offer() -> pb.StateOffer:
+def offer() -> pb.SnapshotHeader:
     position = pb.Position(term=1, round=1)
-    span = pb.Span(term=1, first_round=1)
-    return pb.StateOffer(position=position, lineage=[span], members=1, config=config_to_pb(RunConfig()))
+    span = pb.TermStart(term=1, first_round=1)
+    return pb.SnapshotHeader(position=position, term_history=[span], members=1, config=config_to_pb(RunConfig()))
 
 
 def decoded(**body: Any) -> object:
@@ -36,7 +36,7 @@ def decoded(**body: Any) -> object:
 
 def test_the_messages_that_are_bent_here_are_good() -> None:
     decoded(hello=hello())
-    decoded(state_offer=offer())
+    decoded(snapshot_header=offer())
 
 
 BENT: dict[str, Callable[[pb.Hello], object]] = {
@@ -44,20 +44,20 @@ BENT: dict[str, Callable[[pb.Hello], object]] = {
     "a position's term": lambda h: setattr(h.position, "term", HUGE),
     "a position's round": lambda h: setattr(h.position, "round", HUGE),
     "a number of members": lambda h: setattr(h, "members", HUGE),
-    "a lineage that begins before round 1": lambda h: h.lineage.add(term=1, first_round=0),
-    "a lineage that begins before term 1": lambda h: h.lineage.add(term=0, first_round=1),
-    "a lineage of more terms than anybody has met": lambda h: h.lineage.extend(
-        pb.Span(term=i, first_round=i) for i in range(1, 100_000)
+    "a lineage that begins before round 1": lambda h: h.term_history.add(term=1, first_round=0),
+    "a lineage that begins before term 1": lambda h: h.term_history.add(term=0, first_round=1),
+    "a lineage of more terms than anybody has met": lambda h: h.term_history.extend(
+        pb.TermStart(term=i, first_round=i) for i in range(1, 100_000)
     ),
-    "more history than is asked for": lambda h: h.recent.extend(
-        [pb.CommittedRound(plan=pb.Plan(selection=1, value_type="float32"))] * 10_000
+    "more history than is asked for": lambda h: h.recent_rounds.extend(
+        [pb.CommittedRound(plan=pb.Plan(selection=1, wire_dtype="float32"))] * 10_000
     ),
-    "a plan for more coordinates than a model has": lambda h: h.recent.add(
-        plan=pb.Plan(count=HUGE, selection=1, value_type="float32")
+    "a plan for more coordinates than a model has": lambda h: h.recent_rounds.add(
+        plan=pb.Plan(count=HUGE, selection=1, wire_dtype="float32")
     ),
     "a tensor of many dimensions": lambda h: h.layout.parameters[0].shape.extend([HUGE] * 300_000),
     "a tensor of a huge dimension": lambda h: h.layout.parameters[0].shape.append(1 << 62),
-    "more tensors than a model has": lambda h: h.layout.parameters.extend([pb.Segment()] * 1_000_000),
+    "more tensors than a model has": lambda h: h.layout.parameters.extend([pb.TensorSpec()] * 1_000_000),
     "a tensor whose name is a novel": lambda h: setattr(h.layout.parameters[0], "name", "x" * 100_000),
 }
 
@@ -68,7 +68,7 @@ def test_a_hello_beyond_all_reason_is_refused_quickly(what: str) -> None:
     BENT[what](message)
     data = pb.WorkerMessage(hello=message).SerializeToString()
     started = time.process_time()
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         decode_worker_message(data)
     assert time.process_time() - started < 1.0
 
@@ -77,20 +77,20 @@ def test_a_hello_beyond_all_reason_is_refused_quickly(what: str) -> None:
 def test_a_run_time_that_is_no_time_is_refused(elapsed_s: float) -> None:
     message = offer()
     message.elapsed_s = elapsed_s
-    with pytest.raises(MalformedError):
-        decoded(state_offer=message)
+    with pytest.raises(MalformedMessageError):
+        decoded(snapshot_header=message)
 
 
 def test_a_repeated_member_of_the_inclusion_table_is_refused() -> None:
     message = offer()
     message.inclusion.MergeFrom(pb.InclusionTable(incarnations=bytes(32), rounds=[1, 2], masks=[b"\1"]))
-    with pytest.raises(MalformedError):
-        decoded(state_offer=message)
+    with pytest.raises(MalformedMessageError):
+        decoded(snapshot_header=message)
 
 
-@pytest.mark.parametrize("field", ["idle_s", "run_s", "rtt_s", "overhead_s"])
+@pytest.mark.parametrize("field", ["idle_s", "elapsed_s", "rtt_s", "overhead_s"])
 def test_a_report_with_a_time_that_is_no_time_is_refused(field: str) -> None:
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         decoded(heartbeat=pb.Heartbeat(report=pb.WorkerReport(**{field: math.inf})))
 
 
@@ -109,11 +109,11 @@ def test_a_server_cannot_ask_for_heartbeats_at_no_time(field: str, seconds: floa
     heard(welcome=welcome())
     message = welcome()
     setattr(message, field, seconds)
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         heard(welcome=message)
 
 
-PLAN = pb.Plan(selection=1, value_type="float32")
+PLAN = pb.Plan(selection=1, wire_dtype="float32")
 SAID: dict[str, dict[str, Any]] = {
     "a term that has no successor": {"welcome": pb.Welcome(term=HUGE, heartbeat_s=1.0, lease_s=2.0)},
     "a term before the first": {"welcome": pb.Welcome(heartbeat_s=1.0, lease_s=2.0, config=config_to_pb(RunConfig()))},
@@ -130,7 +130,7 @@ SAID: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("what", SAID)
 def test_a_server_s_message_beyond_all_reason_is_malformed(what: str) -> None:
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         heard(**SAID[what])
 
 
@@ -146,6 +146,6 @@ def test_texts_for_people_cannot_hold_control_characters() -> None:
     goodbye = heard(goodbye=pb.Goodbye(reason="failed", detail="\x1b[2Jboo"))
     assert isinstance(goodbye, Goodbye)
     assert goodbye.detail == "?[2Jboo"
-    stop = decoded(stop_run=pb.StopRun(why="a\tb"))
+    stop = decoded(stop_run=pb.StopRun(reason="a\tb"))
     assert isinstance(stop, StopRun)
-    assert stop.why.isprintable()
+    assert stop.reason.isprintable()

@@ -17,10 +17,10 @@ from loscar_cli.tls.certificates import make_identity
 from loscar_cli.tls.join_urls import how_to_join
 from loscar_core.errors import AuthenticationError, ConfigError, TicketError
 from loscar_proto.rpc.channel import DEFAULT_SERVER, call_metadata, check_token, parse_server, parse_servers
-from loscar_proto.rpc.join_url import Issuer, Ticket, fingerprint_of, token_of
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer, compute_fingerprint, sign_token
 
-FINGERPRINT = fingerprint_of(b"a certificate")
-TOKEN = token_of(bytes(32), "anna", 0)
+FINGERPRINT = compute_fingerprint(b"a certificate")
+TOKEN = sign_token(bytes(32), "anna", 0)
 WHOLE = f"loscar://server.example:50051/{FINGERPRINT}.{TOKEN}"
 
 hosts = st.one_of(st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).map("[{}]".format), st.just("a-b.example"))
@@ -29,8 +29,8 @@ names = st.text("abcXYZ019_-", min_size=1, max_size=32)
 tickets = st.builds(
     lambda where, certificate, secret, name, expires: (
         ",".join(where),
-        fingerprint_of(certificate),
-        token_of(secret, name, expires),
+        compute_fingerprint(certificate),
+        sign_token(secret, name, expires),
     ),
     st.lists(addresses, min_size=1, max_size=3),
     st.binary(max_size=40),
@@ -52,7 +52,7 @@ def test_tickets_and_addresses_go_together(shards: list[list[tuple[str, str, str
         if isinstance(said, str):
             assert (server, type(server)) == (said, str)
         else:
-            assert isinstance(server, Ticket)
+            assert isinstance(server, JoinUrl)
             assert (str(server), server.fingerprint, server.token) == said
 
 
@@ -128,58 +128,58 @@ def test_a_file_may_have_the_ticket(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def issuer(tmp_path: Path) -> Issuer:
+def issuer(tmp_path: Path) -> JoinUrlIssuer:
     folder = tmp_path / "kept"
-    make_identity(folder / Issuer.IDENTITY)
+    make_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
     assert folder.stat().st_mode & 0o077 == 0
     assert [file.stat().st_mode & 0o777 for file in folder.iterdir()] == [0o600]
-    made = Issuer(folder)
-    made.moved_to("a:1,b:2", "127.0.0.1:1")
+    made = JoinUrlIssuer(folder)
+    made.set_addresses("a:1,b:2", "127.0.0.1:1")
     return made
 
 
-def opens(issuer: Issuer, ticket: str) -> None:
+def opens(issuer: JoinUrlIssuer, ticket: str) -> None:
     from loscar_proto.rpc.channel import ClientSecurity
 
-    token = Ticket.read(ticket).token
+    token = JoinUrl.parse(ticket).token
     asyncio.run(check_token(call_metadata(ClientSecurity(token)), issuer))
 
 
-def test_a_ticket_opens_its_own_server_until_it_expires_or_is_withdrawn(issuer: Issuer, tmp_path: Path) -> None:
-    own, soon = issuer.ticket(), int(time.time()) + 1000
-    anna, late = issuer.ticket("anna", soon), issuer.ticket("late", int(time.time()))
-    for ticket in (own, anna, issuer.ticket("late", soon)):
+def test_a_ticket_opens_its_own_server_until_it_expires_or_is_withdrawn(issuer: JoinUrlIssuer, tmp_path: Path) -> None:
+    own, soon = issuer.issue(), int(time.time()) + 1000
+    anna, late = issuer.issue("anna", soon), issuer.issue("late", int(time.time()))
+    for ticket in (own, anna, issuer.issue("late", soon)):
         opens(issuer, ticket)
-    assert Issuer(tmp_path / "kept").ticket() == own, "it is the same after a restart"
+    assert JoinUrlIssuer(tmp_path / "kept").issue() == own, "it is the same after a restart"
     with pytest.raises(TicketError, match=r"the ticket late expired on \d{4}-\d\d-\d\d \d\d:\d\d UTC"):
         opens(issuer, late)
-    Issuer(tmp_path / "kept").withdraw("anna")  # as another process does
+    JoinUrlIssuer(tmp_path / "kept").revoke("anna")  # as another process does
     with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
         opens(issuer, anna)
     opens(issuer, own)
     with pytest.raises(ConfigError, match="the tickets named anna are withdrawn"):
-        issuer.ticket("anna")
-    issuer.withdraw("1")
+        issuer.issue("anna")
+    issuer.revoke("1")
     with pytest.raises(TicketError, match="withdrawn"):
         opens(issuer, own)
-    opens(issuer, issuer.ticket())
+    opens(issuer, issuer.issue())
     with pytest.raises(ConfigError, match="12 is a name of the server's own tickets"):
-        issuer.ticket("12")
+        issuer.issue("12")
     for name in ("", "a b", "a.b", "a\nb", "é", "x" * 33):
-        for use in (issuer.ticket, issuer.withdraw):
+        for use in (issuer.issue, issuer.revoke):
             with pytest.raises(ConfigError, match="names no ticket"):
                 use(name)
 
 
-def test_a_clock_that_is_years_slow_keeps_nobody_out(issuer: Issuer) -> None:
-    certificate = x509.load_pem_x509_certificate(issuer.identity.read_bytes())
+def test_a_clock_that_is_years_slow_keeps_nobody_out(issuer: JoinUrlIssuer) -> None:
+    certificate = x509.load_pem_x509_certificate(issuer.identity_path.read_bytes())
     assert certificate.not_valid_before_utc.year < 2000
     assert certificate.not_valid_after_utc.year > 2100
 
 
-def test_nobody_else_can_make_a_ticket(issuer: Issuer) -> None:
+def test_nobody_else_can_make_a_ticket(issuer: JoinUrlIssuer) -> None:
     """Neither by changing one, nor with another server's key."""
-    good = Ticket.read(issuer.ticket("anna", 10**10)).token
+    good = JoinUrl.parse(issuer.issue("anna", 10**10)).token
     name, expires, code = good.split(".")
     for token in (
         f"{name}.0.{code}",
@@ -187,7 +187,7 @@ def test_nobody_else_can_make_a_ticket(issuer: Issuer) -> None:
         f"Anna.{expires}.{code}",
         f"{name}.{expires}.{code[:-1]}{'B' if code[-1] == 'A' else 'A'}",
         f"{name}.{expires}.",
-        token_of(bytes(32), name, int(expires)),
+        sign_token(bytes(32), name, int(expires)),
         f"{good} ",
         good[:-1],
         "",

@@ -9,7 +9,7 @@ from pathlib import Path
 from loscar_cli.run_dir.writer import RunFolder
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, previous_log, rotate_if_large
+from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large, rotated_log_path
 from loscar_server.event_log import EventLog, read_events
 
 LIMIT = 8000
@@ -51,4 +51,4 @@ def test_writer_with_an_open_file_continues_after_a_rotation(tmp_path: Path) -> 
         rotate_if_large(path, LIMIT)
         file.write(b"new\n")
     assert path.read_bytes() == b"new\n"
-    assert previous_log(path).read_bytes() == b"old\n" * LIMIT
+    assert rotated_log_path(path).read_bytes() == b"old\n" * LIMIT

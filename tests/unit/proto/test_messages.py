@@ -17,14 +17,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from loscar_core.compression.dtypes import ValueType, payload_size
-from loscar_core.data.ranges import DataShare
-from loscar_core.errors import MalformedError, VersionMismatchError
+from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.data.ranges import DataAssignment
+from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.history import Included, InclusionTable, Lineage, Position
-from loscar_core.protocol.layout import Layout, Segment, Shard
-from loscar_core.protocol.round_plan import RoundPlan, parts_of
+from loscar_core.protocol.history import InclusionEntry, InclusionTable, Position, TermHistory
+from loscar_core.protocol.layout import Layout, Shard, TensorSpec
+from loscar_core.protocol.round_plan import RoundPlan, make_buckets
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
@@ -49,8 +49,8 @@ SERVER_MESSAGES = typing.get_args(m.ServerMessage)
 
 U32 = st.integers(0, (1 << 32) - 1)
 U62 = st.one_of(st.integers(0, 200), st.integers(0, 1 << 62))
-NARROW = {"protocol_version", "slot", "part", "checksum", "vector_checksum", "digest", "local_steps", "overlap_steps"}
-NARROW |= {"waiting_for", "awaited", "previous_checksum", "pause_ms", "at_least", "num_workers"}
+NARROW = {"protocol_version", "slot", "bucket", "checksum", "vector_checksum", "digest", "local_steps", "overlap_steps"}
+NARROW |= {"pending_workers", "previous_checksum", "pause_ms", "at_least", "num_workers"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
@@ -64,18 +64,18 @@ def layouts() -> st.SearchStrategy[Layout]:
 
     @st.composite
     def build(draw: st.DrawFn) -> Layout:
-        made = [Segment(*s) for s in draw(segments)]
+        made = [TensorSpec(*s) for s in draw(segments)]
         cut = draw(st.integers(0, len(made)))
-        trainable = Segment("trainable " * 3, (draw(st.integers(1, 9)),), "float32")
-        return Layout((trainable, *made[:cut]), tuple(made[cut:]), tuple(Segment(*s) for s in draw(segments)))
+        trainable = TensorSpec("trainable " * 3, (draw(st.integers(1, 9)),), "float32")
+        return Layout((trainable, *made[:cut]), tuple(made[cut:]), tuple(TensorSpec(*s) for s in draw(segments)))
 
     return build()
 
 
-def lineages() -> st.SearchStrategy[Lineage]:
+def lineages() -> st.SearchStrategy[TermHistory]:
     grown = U62.map(lambda number: max(1, number))
     spans = st.lists(st.tuples(grown, grown), max_size=4)
-    return spans.map(lambda s: Lineage(tuple(zip(*(sorted(set(x)) for x in zip(*s, strict=True)), strict=False))))
+    return spans.map(lambda s: TermHistory(tuple(zip(*(sorted(set(x)) for x in zip(*s, strict=True)), strict=False))))
 
 
 def configs() -> st.SearchStrategy[RunConfig]:
@@ -122,14 +122,14 @@ def of_type(hint: Any, name: str = "") -> st.SearchStrategy[Any]:
         type(None): st.none(),
         Layout: layouts(),
         Shard: st.integers(1, 1024).flatmap(lambda n: st.builds(Shard, st.integers(0, n - 1), st.just(n))),
-        Lineage: lineages(),
+        TermHistory: lineages(),
     }
     if hint in made:
         return made[hint]
     if hint is RunConfig:
         return configs()
-    if hint is Included:
-        return st.builds(Included, U62, st.integers(0, 1 << 300), U62)
+    if hint is InclusionEntry:
+        return st.builds(InclusionEntry, U62, st.integers(0, 1 << 300), U62)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
         return st.one_of([of_type(a, name) for a in arguments])
@@ -151,13 +151,13 @@ def message(kind: type) -> st.SearchStrategy[Any]:
     if kind is RoundPlan:
         special = {"count": st.integers(0, 1 << 40)}
     if kind is m.WorkerReport:
-        special = {"idle_s": TIMES, "run_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
-    if kind is m.StateOffer:
+        special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
+    if kind is m.SnapshotHeader:
         special = {"elapsed_s": TIMES}
     if kind is m.OpenRound:
         special = {"elapsed_s": TIMES | st.just(-1.0)}
     if kind in (m.StopRun, m.Leave, m.Goodbye):
-        special = {"why" if kind is m.StopRun else "detail": LINES}
+        special = {"reason" if kind is m.StopRun else "detail": LINES}
     if kind is m.AllReduceChunk:
         special = {"timeout_s": TIMES}
     if kind is m.AllReduceResult:
@@ -170,10 +170,10 @@ def message(kind: type) -> st.SearchStrategy[Any]:
         pause = st.floats(1e-3, 1e9)
         special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": pause, "lease_s": pause}
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
-    if kind is DataShare:
+    if kind is DataAssignment:
         ends = st.lists(U62, max_size=3, unique=True).map(sorted)
         ranges = ends.map(lambda found: tuple(pairwise(found)))
-        special = {"name": LINES, "length": st.integers(0, 1 << 40), "trained": ranges, "held": ranges}
+        special = {"name": LINES, "length": st.integers(0, 1 << 40), "trained": ranges, "assigned": ranges}
     built = st.fixed_dictionaries(fields_of(kind, special)).map(lambda values: kind(**values))
     if kind is m.Commit:
         # The next plan's number is left out on the wire: it follows from the committed round's.
@@ -224,13 +224,13 @@ def test_text_that_a_user_reads_is_cut() -> None:
 
 
 def refuses_politely(data: bytes) -> None:
-    """Decoding gives a message or a MalformedError; a hello of another version says so."""
+    """Decoding gives a message or a MalformedMessageError; a hello of another version says so."""
     for decode in (decode_worker_message, decode_server_message):
         try:
             decode(data)
         except VersionMismatchError:
             assert pb.WorkerMessage.FromString(data).hello.protocol_version != PROTOCOL_VERSION
-        except MalformedError:
+        except MalformedMessageError:
             pass
 
 
@@ -263,15 +263,15 @@ def test_mutated_messages(kind: type, data: st.DataObject) -> None:
     refuses_politely(bytes(raw))
 
 
-def offered(**columns: Any) -> pb.StateOffer:
+def offered(**columns: Any) -> pb.SnapshotHeader:
     """A state offer that is valid but for its inclusion table."""
-    lineage = [pb.Span(term=1, first_round=1)]
+    lineage = [pb.TermStart(term=1, first_round=1)]
     config = config_to_pb(RunConfig(density=0.5))
-    return pb.StateOffer(lineage=lineage, config=config, inclusion=pb.InclusionTable(**columns))
+    return pb.SnapshotHeader(term_history=lineage, config=config, inclusion=pb.InclusionTable(**columns))
 
 
 def test_the_offer_of_the_tests_is_valid_but_for_its_table() -> None:
-    sent = pb.WorkerMessage(state_offer=offered(incarnations=b"i" * 16, rounds=[1], masks=[b"1"]))
+    sent = pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], masks=[b"1"]))
     assert decode_worker_message(sent.SerializeToString())
 
 
@@ -279,16 +279,18 @@ def test_the_offer_of_the_tests_is_valid_but_for_its_table() -> None:
     "body",
     [
         pb.WorkerMessage(),
-        pb.WorkerMessage(vector=pb.VectorChunk(purpose=77)),  # type: ignore[arg-type]
+        pb.WorkerMessage(snapshot_chunk=pb.SnapshotChunk(kind=77)),  # type: ignore[arg-type]
         pb.WorkerMessage(leave=pb.Leave(reason="bored")),
         pb.WorkerMessage(hello=pb.Hello(protocol_version=PROTOCOL_VERSION)),
-        pb.WorkerMessage(state_offer=pb.StateOffer()),
-        pb.WorkerMessage(state_offer=offered(incarnations=b"short", rounds=[1], masks=[b"1"])),
-        pb.WorkerMessage(state_offer=offered(incarnations=b"i" * 16, rounds=[1], masks=[b"1" * 70000])),
-        pb.WorkerMessage(state_offer=offered(incarnations=b"i" * 16, rounds=[1])),
-        pb.WorkerMessage(state_offer=offered(incarnations=b"i" * 16, rounds=[1 << 63], masks=[b"1"])),
-        pb.WorkerMessage(state_offer=offered(incarnations=b"i" * 16, rounds=[1], mask_of=[1], masks=[b"1"])),
-        pb.WorkerMessage(state_offer=offered(incarnations=b"i" * 16, rounds=[1], mask_of=[0, 0], masks=[b"1"])),
+        pb.WorkerMessage(snapshot_header=pb.SnapshotHeader()),
+        pb.WorkerMessage(snapshot_header=offered(incarnations=b"short", rounds=[1], masks=[b"1"])),
+        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], masks=[b"1" * 70000])),
+        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1])),
+        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1 << 63], masks=[b"1"])),
+        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], mask_indices=[1], masks=[b"1"])),
+        pb.WorkerMessage(
+            snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], mask_indices=[0, 0], masks=[b"1"])
+        ),
         pb.ServerMessage(open_round=pb.OpenRound(plan=pb.Plan(kind=99))),  # type: ignore[arg-type]
         pb.ServerMessage(open_round=pb.OpenRound(plan=pb.Plan(selection=0))),
         pb.ServerMessage(goodbye=pb.Goodbye(reason="")),
@@ -296,7 +298,7 @@ def test_the_offer_of_the_tests_is_valid_but_for_its_table() -> None:
 )
 def test_what_protobuf_takes_and_the_protocol_does_not(body: pb.WorkerMessage | pb.ServerMessage) -> None:
     decode = decode_worker_message if isinstance(body, pb.WorkerMessage) else decode_server_message
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         decode(body.SerializeToString())
 
 
@@ -321,12 +323,13 @@ class MeteredRun:
         )
         self.machine = ServerMachine(config, limits, b"r" * 16, 0.0)
         layout = Layout(
-            (Segment("w", (dimension,), "float32"),), (Segment("s", (statistics,), "float32"),) if statistics else ()
+            (TensorSpec("w", (dimension,), "float32"),),
+            (TensorSpec("s", (statistics,), "float32"),) if statistics else (),
         )
         self.up: dict[tuple[int, int], int] = {}  # (slot, part) -> bytes of its contribution
         self.answers: dict[int, int] = {}  # part -> bytes
         self.commit = 0
-        self.opened: dict[int, we.RoundOpen] = {}
+        self.opened: dict[int, we.RoundOpened] = {}
         self._queue: deque[tuple[int, bytes]] = deque()
         self.engines: list[WorkerEngine] = []
         for slot in range(workers):
@@ -336,12 +339,12 @@ class MeteredRun:
             if late:
                 anchor = engine.anchor
                 anchor.position, anchor.members = Position(LATE, LATE), workers
-                anchor.lineage = Lineage(((LATE, 1),))
-                anchor.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): Included(LATE, 1)})
-                engine.initialised, engine.term, engine.config, engine.elapsed_s = True, LATE, config, 1e7
+                anchor.term_history = TermHistory(((LATE, 1),))
+                anchor.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
+                engine.initialized, engine.term, engine.config, engine.elapsed_s = True, LATE, config, 1e7
             self.engines.append(engine)
         for slot, engine in enumerate(self.engines):
-            self._send(slot, engine.hello())
+            self._send(slot, engine.make_hello())
         self.settle()
         assert self.machine.phase is Phase.RUNNING
         assert len(self.opened) == workers
@@ -349,14 +352,14 @@ class MeteredRun:
     def _send(self, slot: int, message: m.WorkerMessage) -> None:
         raw = encode_worker_message(message)
         if isinstance(message, m.Contribution):
-            key = (slot, message.part)
+            key = (slot, message.bucket)
             self.up[key] = self.up.get(key, 0) + len(raw)
         self._queue.append((slot, raw))
 
     def settle(self) -> None:
         while self._queue:
             slot, raw = self._queue.popleft()
-            for effect in self.machine.received(slot, decode_worker_message(raw), 1e7):
+            for effect in self.machine.on_message(slot, decode_worker_message(raw), 1e7):
                 assert not isinstance(effect, fx.Close), effect
                 if isinstance(effect, fx.Send):
                     self._deliver(effect)
@@ -364,15 +367,15 @@ class MeteredRun:
     def _deliver(self, send: fx.Send) -> None:
         raw = encode_server_message(send.message)
         message = decode_server_message(raw)
-        if isinstance(message, m.Answer):
-            self.answers[message.part] = self.answers.get(message.part, 0) + len(raw)
+        if isinstance(message, m.AggregateChunk):
+            self.answers[message.bucket] = self.answers.get(message.bucket, 0) + len(raw)
         elif isinstance(message, m.Commit):
             self.commit += len(raw)
         for slot in send.peers:
-            for effect in self.engines[slot].received(message):
-                if isinstance(effect, we.Emit):
+            for effect in self.engines[slot].on_message(message):
+                if isinstance(effect, we.SendMessage):
                     self._send(slot, effect.message)
-                elif isinstance(effect, we.RoundOpen):
+                elif isinstance(effect, we.RoundOpened):
                     self.opened[slot] = effect
 
     def round(self) -> RoundPlan:
@@ -382,8 +385,8 @@ class MeteredRun:
         rng = np.random.default_rng(len(opened))
         values = rng.normal(size=opened[0].indices.size).astype(np.float32)
         for slot, engine in enumerate(self.engines):
-            steps, statistics = LATE + slot, engine.anchor.statistics + np.float32(1)
-            messages = engine.snapshot(opened[slot], values, statistics, steps, steps)
+            steps, statistics = LATE + slot, engine.anchor.buffers + np.float32(1)
+            messages = engine.make_contribution(opened[slot], values, statistics, steps, steps)
             assert messages
             for message in messages:
                 self._send(slot, message)
@@ -401,24 +404,24 @@ SIZES = [
     (64, 1000, 1),
     (64, 20000, 1000),
     (300, 1000, 10),
-    (2, Sizes().part * 3, Sizes().part),
-    (3, Sizes().part * 3, Sizes().part + 1),
-    (2, Sizes().part * 3, Sizes().part * 2 + 12345),
+    (2, Sizes().max_bucket_size * 3, Sizes().max_bucket_size),
+    (3, Sizes().max_bucket_size * 3, Sizes().max_bucket_size + 1),
+    (2, Sizes().max_bucket_size * 3, Sizes().max_bucket_size * 2 + 12345),
 ]
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["early", "late"])
-@pytest.mark.parametrize("value_type", [ValueType.FLOAT32, ValueType.BFLOAT16], ids=lambda v: v.value)
+@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.BFLOAT16], ids=lambda v: v.value)
 @pytest.mark.parametrize(("workers", "dimension", "coordinates"), SIZES)
 def test_a_seeded_round_costs_what_it_may(
-    workers: int, dimension: int, coordinates: int, value_type: ValueType, late: bool
+    workers: int, dimension: int, coordinates: int, wire_dtype: WireDtype, late: bool
 ) -> None:
     """Each way at most 1.01 times the values, and 64 + ⌈n/8⌉ bytes a part."""
 
     config = RunConfig(
         coordinates=coordinates,
         selection=SelectionKind.RANDOM,
-        value_type=value_type,
+        wire_dtype=wire_dtype,
         local_steps=1,
         overlap_steps=0,
         rounds=1 << 40,
@@ -432,12 +435,12 @@ def test_a_seeded_round_costs_what_it_may(
         parts = sorted(run.answers)
         budget = 0.0
         for part in parts:
-            values = parts_of(coordinates)[part].size * value_type.itemsize
+            values = make_buckets(coordinates)[part].size * wire_dtype.itemsize
             budget += 1.01 * values + extra
             for slot in range(workers):
                 assert values < run.up[slot, part] <= 1.01 * values + extra
             assert values < run.answers[part] <= 1.01 * values + extra
-        assert len(parts) == len(parts_of(coordinates))
+        assert len(parts) == len(make_buckets(coordinates))
         assert sum(run.answers.values()) + run.commit <= budget
 
 
@@ -458,18 +461,18 @@ def test_other_selections_and_statistics(kind: SelectionKind, late: bool) -> Non
     assert run.answers[0] + run.commit <= 1.01 * 4 * size + extra
 
 
-@pytest.mark.parametrize("value_type", [ValueType.FLOAT32, ValueType.INT8], ids=lambda v: v.value)
+@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT8], ids=lambda v: v.value)
 @pytest.mark.parametrize(
     ("workers", "dimension", "coordinates"), [(2, 1000, 1), (9, 20_000, 999), (2, 5_000_000, 5_000)]
 )
 def test_a_round_of_the_largest_costs_little_more_than_its_values_and_indices(
-    workers: int, dimension: int, coordinates: int, value_type: ValueType
+    workers: int, dimension: int, coordinates: int, wire_dtype: WireDtype
 ) -> None:
     """All workers have the same progress here, so that the union is what each of them sends."""
     config = RunConfig(
         coordinates=coordinates,
         selection=SelectionKind.TOPK,
-        value_type=value_type,
+        wire_dtype=wire_dtype,
         local_steps=1,
         overlap_steps=0,
         rounds=1 << 40,
@@ -477,8 +480,8 @@ def test_a_round_of_the_largest_costs_little_more_than_its_values_and_indices(
     run = MeteredRun(config, workers, dimension, 0, late=False)
     run.round()
     choices = math.lgamma(dimension + 1) - math.lgamma(coordinates + 1) - math.lgamma(dimension - coordinates + 1)
-    values, indices = payload_size(value_type, coordinates), choices / math.log(2) / 8
-    parts = -(-dimension // Sizes().explicit_part)
+    values, indices = payload_size(wire_dtype, coordinates), choices / math.log(2) / 8
+    parts = -(-dimension // Sizes().top_k_bucket_size)
     limit = 1.01 * values + 1.1 * indices + parts * (64 + math.ceil(workers / 8))
     for slot in range(workers):
         sent = sum(run.up[slot, part] for part in range(parts))

@@ -6,14 +6,14 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_proto.rpc.outbox import (
-    JOINED_BYTES,
+    MAX_BATCH_BYTES,
+    MAX_BATCHED_MESSAGE_BYTES,
     MAX_MESSAGE_BYTES,
-    MAX_URGENT,
+    MAX_URGENT_MESSAGES,
     MIN_MESSAGE_BYTES,
-    SMALL_BYTES,
-    Later,
+    LazyMessage,
     Outbox,
     RateMeter,
 )
@@ -52,7 +52,7 @@ def test_a_round_that_is_over_takes_its_messages_with_it() -> None:
         for round_ in (3, 4, 5):
             outbox.put(b"%d" % round_, round_=round_)
         outbox.put(b"ready")
-        outbox.discard(4)
+        outbox.discard_through_round(4)
 
     assert _written(fill) == [b"5", b"ready"]
 
@@ -60,7 +60,7 @@ def test_a_round_that_is_over_takes_its_messages_with_it() -> None:
 def test_an_error_drops_what_is_queued_and_what_comes_later() -> None:
     def fill(outbox: Outbox) -> None:
         outbox.put(b"a")
-        outbox.close(MalformedError("no"))
+        outbox.close(MalformedMessageError("no"))
         outbox.put(b"b")
 
     assert _written(fill, close=False) == []
@@ -91,18 +91,18 @@ def test_drained_is_told_when_the_last_message_is_handed_over() -> None:
 
 def test_messages_fit_the_measured_rate() -> None:
     meter = RateMeter()
-    assert meter.message_bytes(1 << 18) == 1 << 18
-    meter.note(1 << 18, 0.001)  # a burst into empty buffers says nothing
+    assert meter.max_message_bytes(1 << 18) == 1 << 18
+    meter.record(1 << 18, 0.001)  # a burst into empty buffers says nothing
     assert meter.bytes_per_s is None
     for _ in range(60):
-        meter.note(100_000, 1.0)
-    assert meter.message_bytes(1 << 18) in range(24_500, 25_600)
+        meter.record(100_000, 1.0)
+    assert meter.max_message_bytes(1 << 18) in range(24_500, 25_600)
     for _ in range(60):
-        meter.note(100, 1.0)
-    assert meter.message_bytes(1 << 18) == MIN_MESSAGE_BYTES
+        meter.record(100, 1.0)
+    assert meter.max_message_bytes(1 << 18) == MIN_MESSAGE_BYTES
     for _ in range(60):
-        meter.note(1 << 30, 0.1)
-    assert meter.message_bytes(1 << 18) == MAX_MESSAGE_BYTES
+        meter.record(1 << 30, 0.1)
+    assert meter.max_message_bytes(1 << 18) == MAX_MESSAGE_BYTES
 
 
 def test_heartbeats_that_nobody_takes_do_not_pile_up() -> None:
@@ -115,8 +115,8 @@ def test_heartbeats_that_nobody_takes_do_not_pile_up() -> None:
         held.append(outbox.queued_bytes)
 
     written = _written(fill)
-    assert written == [b"%08d" % i for i in range(10_000 - MAX_URGENT, 10_000)] + [b"data"]
-    assert held == [8 * MAX_URGENT + 4]
+    assert written == [b"%08d" % i for i in range(10_000 - MAX_URGENT_MESSAGES, 10_000)] + [b"data"]
+    assert held == [8 * MAX_URGENT_MESSAGES + 4]
 
 
 def test_a_write_says_since_when_it_is_under_way() -> None:
@@ -129,11 +129,11 @@ def test_a_write_says_since_when_it_is_under_way() -> None:
             await asyncio.Event().wait()
 
         outbox.put(b"x")
-        assert outbox.busy_since is None
+        assert outbox.write_started_s is None
         writing = asyncio.create_task(outbox.write_all(write, lambda _: None, lambda: None))
         await taken.wait()
-        assert outbox.busy_since is not None
-        assert before <= outbox.busy_since <= time.monotonic()
+        assert outbox.write_started_s is not None
+        assert before <= outbox.write_started_s <= time.monotonic()
         writing.cancel()
 
     asyncio.run(run())
@@ -146,12 +146,12 @@ def test_what_is_encoded_later_is_encoded_when_its_turn_comes() -> None:
         started, let_go = asyncio.Event(), asyncio.Event()
         written: list[bytes] = []
 
-        def later(name: str) -> Later:
+        def later(name: str) -> LazyMessage:
             def encode() -> bytes:
                 made.append(name)
                 return name.encode() * 3
 
-            return Later(2, encode)
+            return LazyMessage(2, encode)
 
         async def write(payload: bytes) -> None:
             written.append(payload)
@@ -164,7 +164,7 @@ def test_what_is_encoded_later_is_encoded_when_its_turn_comes() -> None:
         task = asyncio.create_task(outbox.write_all(write, lambda _: None, lambda: None))
         await started.wait()
         assert made == ["a"]
-        outbox.discard(1)
+        outbox.discard_through_round(1)
         assert outbox.queued_bytes == 4  # "a" is under way
         outbox.put(b"now", urgent=True)
         outbox.close(None)
@@ -182,38 +182,38 @@ def _join(first: bytes, others: Sequence[bytes]) -> bytes:
 
 
 def test_small_messages_ride_along_with_the_one_before_them() -> None:
-    large = b"x" * (SMALL_BYTES + 1)
+    large = b"x" * (MAX_BATCHED_MESSAGE_BYTES + 1)
 
     def fill(outbox: Outbox) -> None:
-        outbox.join = _join
+        outbox.batch_messages = _join
         outbox.put(large)
         outbox.put(b"a")
         outbox.put(b"b", round_=1)
         outbox.put(large)
-        outbox.put(Later(1, lambda: b"later"))
+        outbox.put(LazyMessage(1, lambda: b"later"))
         outbox.put(b"c")
 
     assert _written(fill) == [large + b"+a+b", large, b"later+c"]
 
 
 def test_what_is_large_goes_out_as_it_is_shared_by_all() -> None:
-    large = bytes(JOINED_BYTES)
+    large = bytes(MAX_BATCH_BYTES)
 
     def fill(outbox: Outbox) -> None:
-        outbox.join = _join
+        outbox.batch_messages = _join
         outbox.put(large)
         for _ in range(50):
-            outbox.put(bytes(SMALL_BYTES))
+            outbox.put(bytes(MAX_BATCHED_MESSAGE_BYTES))
 
     first, *others = _written(fill)
     assert first is large
     assert len(others) == 2, "31 and 19 of them at a time"
-    assert all(len(other) <= JOINED_BYTES + 50 for other in others)
+    assert all(len(other) <= MAX_BATCH_BYTES + 50 for other in others)
 
 
 def test_a_heartbeat_takes_small_messages_with_it_in_their_order() -> None:
     def fill(outbox: Outbox) -> None:
-        outbox.join = _join
+        outbox.batch_messages = _join
         outbox.put(b"a")
         outbox.put(b"!", urgent=True)
         outbox.put(b"b")

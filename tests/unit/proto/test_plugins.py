@@ -39,17 +39,17 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_method_of_a_package(folder: Path) -> None:
     method = load_method("packed.method:Still")
-    assert method.text() == "packed.method:Still"
-    assert load_method(method.text()) == method
+    assert method.to_spec() == "packed.method:Still"
+    assert load_method(method.to_spec()) == method
     assert (folder / "imported").exists()
 
 
 def test_a_file_may_have_a_built_in_methods_name(folder: Path) -> None:
     (folder / "blend.py").write_text(METHOD)
     method = load_method("blend:Still")
-    assert method.text() == "blend:Still"
-    assert load_method(method.text()) == method
-    assert load_method("blend:keep=0.3").text() == "blend:keep=0.3"
+    assert method.to_spec() == "blend:Still"
+    assert load_method(method.to_spec()) == method
+    assert load_method("blend:keep=0.3").to_spec() == "blend:keep=0.3"
 
 
 @pytest.mark.parametrize("text", ["packed.other:Other", "packed:Still", "antigravity:fly"])
@@ -98,7 +98,7 @@ class WithOptions(Method):
     ids=str,
 )
 def test_options_of_a_custom_method_survive_the_way_to_the_workers(method: Method) -> None:
-    assert load_method(method.text()) == method
+    assert load_method(method.to_spec()) == method
 
 
 def test_boolean_and_literal_options_are_parsed_strictly() -> None:

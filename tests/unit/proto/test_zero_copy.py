@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from loscar_core.compression.checksum import fastest
+from loscar_core.compression.checksum import load_crc32
 from loscar_core.errors import LoscarError
 from loscar_core.protocol import messages as m
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -21,23 +21,23 @@ BIG = np.random.default_rng(0).integers(0, 256, 9000, np.uint8).tobytes()
 MESSAGES: list[Any] = [
     m.Contribution(3, 1 << 40, 7, 1 << 20, BIG, 0xDEADBEEF, 5, 0, b"abc", 17),
     m.Contribution(0, 0, 0, 0, BIG[:4096], 0),
-    m.VectorChunk(m.Purpose.ANCHOR, 0, 1 << 33, BIG),
-    m.Answer(1 << 35, 2, 0, BIG, b"\xff" * 300),
-    m.VectorChunk(m.Purpose.CATCH_UP, 4, 1 << 33, memoryview(BIG)[5:]),
+    m.SnapshotChunk(m.SnapshotKind.ANCHOR, 0, 1 << 33, BIG),
+    m.AggregateChunk(1 << 35, 2, 0, BIG, b"\xff" * 300),
+    m.SnapshotChunk(m.SnapshotKind.CATCH_UP, 4, 1 << 33, memoryview(BIG)[5:]),
 ]
 
 
 @pytest.fixture(autouse=True, scope="module")
 def small_messages_go_past_protobuf() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(zero_copy, "LEAST_BYTES", 4096)
+        patch.setattr(zero_copy, "MIN_ZERO_COPY_BYTES", 4096)
         yield
 
 
 def coders(message: Any) -> tuple[Any, Any, Any]:
     """(encode, decode, the outer protobuf class) of a message."""
-    own = isinstance(message, m.Answer) or (
-        isinstance(message, m.VectorChunk) and message.purpose is m.Purpose.CATCH_UP
+    own = isinstance(message, m.AggregateChunk) or (
+        isinstance(message, m.SnapshotChunk) and message.kind is m.SnapshotKind.CATCH_UP
     )
     if own:
         return mapping.encode_server_message, mapping.decode_server_message, pb.ServerMessage
@@ -63,7 +63,7 @@ def test_protobuf_reads_what_is_put_together_here(message: Any) -> None:
 def whole(decode: Any, data: bytes) -> Any:
     """What protobuf alone makes of it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(zero_copy, "LEAST_BYTES", 1 << 60)
+        patch.setattr(zero_copy, "MIN_ZERO_COPY_BYTES", 1 << 60)
         return outcome(decode, data)
 
 
@@ -91,7 +91,7 @@ def test_broken_bytes_mean_the_same_to_both(message: Any, data: st.DataObject) -
             case "set":
                 raw[at] = data.draw(st.integers(0, 255))
             case "cut":
-                del raw[max(at, zero_copy.LEAST_BYTES + 10) :]
+                del raw[max(at, zero_copy.MIN_ZERO_COPY_BYTES + 10) :]
             case "insert":
                 raw[at:at] = data.draw(st.binary(min_size=1, max_size=12))
             case "repeat":
@@ -117,7 +117,7 @@ def test_of_several_values_the_last_counts(message: Any) -> None:
 def test_checksums_are_the_same_with_and_without_the_faster_library() -> None:
     import zlib
 
-    quick = fastest()
+    quick = load_crc32()
     for start, stop in ((0, 0), (0, 1), (3, 9000), (1, 4097)):
         piece = memoryview(BIG)[start:stop]
         assert quick(piece) == zlib.crc32(piece)
@@ -125,47 +125,47 @@ def test_checksums_are_the_same_with_and_without_the_faster_library() -> None:
         assert quick(bytes(piece)) == zlib.crc32(piece)
 
 
-ANSWER = m.Answer(7, 0, 0, BIG, b"\x03")
+ANSWER = m.AggregateChunk(7, 0, 0, BIG, b"\x03")
 RIDERS: list[m.ServerMessage] = [
     m.HeartbeatReply(5),
-    m.RosterChange((m.SlotTaken(2, b"i" * 16),)),
-    m.Answer(7, 1, 0, BIG[:300], b"\x01"),
+    m.RosterChange((m.SlotAssignment(2, b"i" * 16),)),
+    m.AggregateChunk(7, 1, 0, BIG[:300], b"\x01"),
 ]
 
 
-@pytest.mark.parametrize("first", [ANSWER, m.Answer(7, 0, 0, BIG[:99], b"\x03"), m.HeartbeatReply(9)])
+@pytest.mark.parametrize("first", [ANSWER, m.AggregateChunk(7, 0, 0, BIG[:99], b"\x03"), m.HeartbeatReply(9)])
 def test_messages_that_ride_along_are_those_that_were_put_on(first: m.ServerMessage) -> None:
-    data = mapping.join_server_messages(
+    data = mapping.batch_server_messages(
         mapping.encode_server_message(first), [mapping.encode_server_message(r) for r in RIDERS]
     )
     assert mapping.decode_server_messages(data) == [first, *RIDERS]
     assert whole(mapping.decode_server_messages, data) == [first, *RIDERS]
-    assert len(pb.ServerMessage.FromString(data).more) == len(RIDERS)
+    assert len(pb.ServerMessage.FromString(data).batched) == len(RIDERS)
     with pytest.raises(LoscarError, match="4 messages where one was expected"):
         mapping.decode_server_message(data)
 
 
 def test_values_are_not_copied_when_something_rides_along() -> None:
-    data = mapping.join_server_messages(
+    data = mapping.batch_server_messages(
         mapping.encode_server_message(ANSWER), [mapping.encode_server_message(RIDERS[0])]
     )
     [answer, _] = mapping.decode_server_messages(data)
-    assert isinstance(answer, m.Answer)
+    assert isinstance(answer, m.AggregateChunk)
     assert isinstance(answer.values, memoryview), "it was copied"
 
 
 def test_a_message_that_rides_along_carries_none_itself() -> None:
     reply = mapping.encode_server_message(RIDERS[0])
-    inner = mapping.join_server_messages(reply, [reply])
+    inner = mapping.batch_server_messages(reply, [reply])
     with pytest.raises(LoscarError, match="within"):
-        mapping.decode_server_messages(mapping.join_server_messages(reply, [inner]))
+        mapping.decode_server_messages(mapping.batch_server_messages(reply, [inner]))
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_broken_bytes_of_several_mean_the_same_to_both(data: st.DataObject) -> None:
     answer = mapping.encode_server_message(ANSWER)
-    raw = bytearray(mapping.join_server_messages(answer, [mapping.encode_server_message(r) for r in RIDERS]))
+    raw = bytearray(mapping.batch_server_messages(answer, [mapping.encode_server_message(r) for r in RIDERS]))
     edges = st.integers(0, 40) | st.integers(len(answer) - 4, len(raw) - 1)
     for _ in range(data.draw(st.integers(1, 3))):
         at = min(data.draw(edges), len(raw) - 1)
@@ -173,7 +173,7 @@ def test_broken_bytes_of_several_mean_the_same_to_both(data: st.DataObject) -> N
             case "set":
                 raw[at] = data.draw(st.integers(0, 255))
             case "cut":
-                del raw[max(at, zero_copy.LEAST_BYTES + 10) :]
+                del raw[max(at, zero_copy.MIN_ZERO_COPY_BYTES + 10) :]
             case "insert":
                 raw[at:at] = data.draw(st.binary(min_size=1, max_size=12))
             case "repeat":

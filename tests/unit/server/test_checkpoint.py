@@ -33,22 +33,22 @@ from slow_link import SLOW_S, Road
 from small_sizes import SMALL
 
 import loscar
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import ConfigError, LoscarError, SystemRefusedError, WrongRunError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import ConfigError, LoscarError, ResourceError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.config import RunConfig, run_id_bytes
+from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.messages import Answer
+from loscar_core.protocol.messages import AggregateChunk
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
-from loscar_proto.formats.checkpoint import encode_state
+from loscar_proto.formats.checkpoint import encode_server_state
 from loscar_proto.rpc.admin_client import Client
 from loscar_proto.rpc.channel import ClientSecurity
-from loscar_server.checkpoint import Checkpoints, Draft, read
+from loscar_server.checkpoint import CheckpointStore, PartialCheckpoint, read_checkpoint
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
 from loscar_server.service import ParameterService
@@ -56,7 +56,7 @@ from loscar_server.service import ParameterService
 SPARSE: dict[str, Any] = {
     "selection": SelectionKind.SWEEP,
     "density": 0.25,
-    "value_type": ValueType.BFLOAT16,
+    "wire_dtype": WireDtype.BFLOAT16,
     "seed": 7,
 }
 VALUES = (0.1, 1 / 3, -2.7, 1e-3, 5.55, 0.7, -0.123, 9.1)
@@ -77,19 +77,19 @@ def trained(rounds: int = 5, sizes: Sizes = Sizes()) -> Desk:
 
 
 def state_of(machine: ServerMachine) -> SavedState:
-    *_, saved = machine.saved_state()
+    *_, saved = machine.iter_saved_state()
     assert saved is not None
     return saved
 
 
 def same(a: SavedState, b: SavedState) -> bool:
-    one, other = encode_state(a), encode_state(b)
+    one, other = encode_server_state(a), encode_server_state(b)
     return one.keys() == other.keys() and all(one[name].tobytes() == other[name].tobytes() for name in one)
 
 
 @contextmanager
-def opened(folder: Path, keep: int = 3) -> Iterator[Checkpoints]:
-    checkpoints = Checkpoints(folder, keep)
+def opened(folder: Path, keep: int = 3) -> Iterator[CheckpointStore]:
+    checkpoints = CheckpointStore(folder, keep)
     try:
         yield checkpoints
     finally:
@@ -109,13 +109,13 @@ def two_states() -> list[SavedState]:
 
 def test_a_state_is_read_back_bit_for_bit(tmp_path: Path, two_states: list[SavedState]) -> None:
     for saved in two_states:
-        assert saved.remainder is not None
-        assert saved.remainder.any()
+        assert saved.residual is not None
+        assert saved.residual.any()
     with opened(tmp_path / "a" / "new" / "one") as checkpoints:
         for saved in two_states:
             path = checkpoints.write(saved)
-            assert same(read(path), saved)
-        newest = checkpoints.newest()
+            assert same(read_checkpoint(path), saved)
+        newest = checkpoints.load_newest()
         assert newest is not None
         assert same(newest, two_states[1])
         assert newest.replica.vector.flags.writeable
@@ -125,9 +125,9 @@ def test_without_statistics_and_without_a_remainder(tmp_path: Path) -> None:
     desk = Desk(dimension=9).start(1, 2)
     contribute(desk, 1)
     saved = state_of(desk.machine)
-    assert saved.remainder is None
+    assert saved.residual is None
     with opened(tmp_path) as checkpoints:
-        assert same(read(checkpoints.write(saved)), saved)
+        assert same(read_checkpoint(checkpoints.write(saved)), saved)
 
 
 def test_the_newest_are_kept(tmp_path: Path) -> None:
@@ -135,14 +135,14 @@ def test_the_newest_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path, keep=2) as checkpoints:
         for _ in range(4):
             checkpoints.write(state_of(contribute(desk, 1).machine))
-        assert [p.name for p in checkpoints.paths()] == [
+        assert [p.name for p in checkpoints.list_paths()] == [
             "state-000001-000000000005.safetensors",
             "state-000001-000000000004.safetensors",
         ]
         later = replace(state_of(desk.machine), term=2)
         later.replica.position = Position(1, 1)  # a new process went on from an earlier round
-        assert checkpoints.write(later) == checkpoints.paths()[0]
-        assert len(checkpoints.paths()) == 2
+        assert checkpoints.write(later) == checkpoints.list_paths()[0]
+        assert len(checkpoints.list_paths()) == 2
 
 
 def test_what_is_newer_does_not_push_out_what_was_just_written(tmp_path: Path, two_states: list[SavedState]) -> None:
@@ -151,8 +151,8 @@ def test_what_is_newer_does_not_push_out_what_was_just_written(tmp_path: Path, t
         for round_ in (7, 8):
             (tmp_path / f"state-000009-{round_:012d}.safetensors").write_bytes(b"torn")
         written = [checkpoints.write(s) for s in two_states]
-        assert set(written) < set(checkpoints.paths())
-        newest = checkpoints.newest()
+        assert set(written) < set(checkpoints.list_paths())
+        newest = checkpoints.load_newest()
         assert newest is not None
         assert newest.replica.position == two_states[1].replica.position
 
@@ -162,9 +162,9 @@ def test_any_term_has_its_place(tmp_path: Path, two_states: list[SavedState]) ->
     with opened(tmp_path, keep=2) as checkpoints:
         for term in (1, 999_999, 1_000_000, 10**10):
             written = checkpoints.write(replace(two_states[0], term=term))
-            assert checkpoints.paths()[0] == written
-        assert len(checkpoints.paths()) == 2
-        newest = checkpoints.newest()
+            assert checkpoints.list_paths()[0] == written
+        assert len(checkpoints.list_paths()) == 2
+        newest = checkpoints.load_newest()
         assert newest is not None
         assert newest.term == 10**10
 
@@ -183,19 +183,19 @@ def test_the_oldest_makes_room_for_a_new_one(
     with opened(tmp_path, keep=3) as checkpoints:
         for term in range(1, 7):
             written = checkpoints.write(replace(two_states[0], term=term))
-            assert [p == written for p in checkpoints.paths()] == [True, False, False][:term]
+            assert [p == written for p in checkpoints.list_paths()] == [True, False, False][:term]
         (tmp_path / "state-000009-000000000001.safetensors").write_bytes(b"torn")
         room = 1
         with pytest.raises(OSError, match="No space left"):
             checkpoints.write(replace(two_states[0], term=7))
-        assert checkpoints.paths() == [written]
-        assert same(read(written), replace(two_states[0], term=6))
+        assert checkpoints.list_paths() == [written]
+        assert same(read_checkpoint(written), replace(two_states[0], term=6))
 
 
 def test_a_copy_in_pieces_is_of_one_commit() -> None:
     """However large the model, only so much is copied in one go; and what rounds change meanwhile is in it."""
-    desk = trained(5, Sizes(saved=4))
-    copying = desk.machine.saved_state()
+    desk = trained(5, Sizes(checkpoint_block_size=4))
+    copying = desk.machine.iter_saved_state()
     for _ in range(10):
         assert next(copying) is None
         contribute(desk, 1)
@@ -219,7 +219,7 @@ def test_a_copy_of_a_large_model_takes_no_memory(tmp_path: Path) -> None:
 
     with opened(tmp_path) as checkpoints:
         before, files = own(), list(tmp_path.iterdir())
-        copy = checkpoints.room(1 << 25)
+        copy = checkpoints.allocate_copy(1 << 25)
         assert copy is not None
         copy[:] = 1
         assert own() - before < copy.nbytes / 10
@@ -238,23 +238,23 @@ def test_the_remainder_of_a_member_aside_is_copied_like_the_parameters() -> None
         return rooms[-1]
 
     def copied_into() -> list[int]:
-        saved = asyncio.run(ParameterService(road.machine, None, lambda _: None, room=room).copied())
+        saved = asyncio.run(ParameterService(road.machine, None, lambda _: None, allocate_copy=room).copy_state())
         assert saved is not None
-        assert saved.remainder is not None
+        assert saved.residual is not None
         assert same(saved, state_of(road.machine))
-        return [id(saved.replica.vector), id(saved.remainder)]
+        return [id(saved.replica.vector), id(saved.residual)]
 
     assert copied_into() == list(map(id, rooms))
     road.stop()
     road.until_finished()
-    assert copied_into() == [id(road.replica.vector), id(road.machine.remainder)]
+    assert copied_into() == [id(road.replica.vector), id(road.machine.residual)]
 
 
 def test_a_model_can_be_copied_without_the_disk(tmp_path: Path) -> None:
     """Whoever fetches it then may save the run."""
     with opened(tmp_path / "gone") as checkpoints:
-        shutil.rmtree(checkpoints.folder)
-        assert checkpoints.room(1 << 25) is None  # so it is copied in memory
+        shutil.rmtree(checkpoints.directory)
+        assert checkpoints.allocate_copy(1 << 25) is None  # so it is copied in memory
 
 
 def test_a_file_torn_anywhere_is_no_checkpoint(tmp_path: Path, two_states: list[SavedState]) -> None:
@@ -264,7 +264,7 @@ def test_a_file_torn_anywhere_is_no_checkpoint(tmp_path: Path, two_states: list[
         for size in range(len(data)):
             path.write_bytes(data[:size])
             with pytest.raises(ConfigError):
-                read(path)
+                read_checkpoint(path)
 
 
 def test_a_flipped_bit_anywhere_is_noticed(tmp_path: Path, two_states: list[SavedState]) -> None:
@@ -275,7 +275,7 @@ def test_a_flipped_bit_anywhere_is_noticed(tmp_path: Path, two_states: list[Save
         for at in range(len(data)):
             path.write_bytes(data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :])
             try:
-                found = read(path)
+                found = read_checkpoint(path)
             except LoscarError:
                 continue
             unnoticed += 1
@@ -306,7 +306,7 @@ def test_the_one_before_a_damaged_one_is_used(
             path.mkdir()
         else:
             path.write_bytes(path.read_bytes()[:-1] if what == "torn" else foreign(two_states)[what])
-        newest = checkpoints.newest()
+        newest = checkpoints.load_newest()
         assert newest is not None
         assert same(newest, two_states[0])
         assert [r.levelno for r in caplog.records] == [logging.WARNING]
@@ -321,12 +321,12 @@ def test_what_is_settled_is_written_before_the_end(tmp_path: Path, two_states: l
     vector = newer.replica.vector
     with opened(tmp_path) as checkpoints:
         for where in slice(14, 21), slice(0, 7), slice(35, 40):
-            checkpoints.settle(vector, where)
-        assert same(read(checkpoints.write(older)), older)
+            checkpoints.write_final_range(vector, where)
+        assert same(read_checkpoint(checkpoints.write(older)), older)
         path = checkpoints.write(newer)
-        assert same(read(path), newer)
-        assert same(read(checkpoints.write(newer)), newer)
-        checkpoints.settle(vector, slice(0, 7))
+        assert same(read_checkpoint(path), newer)
+        assert same(read_checkpoint(checkpoints.write(newer)), newer)
+        checkpoints.write_final_range(vector, slice(0, 7))
     assert not list(tmp_path.glob("*.part"))
 
 
@@ -338,12 +338,12 @@ def test_without_room_for_it_the_last_state_is_written_as_any_other(
 
     state = two_states[1]
     with opened(tmp_path) as checkpoints:
-        for name in "add", "write_rest":
+        for name in "write_range", "write_remaining":
             with monkeypatch.context() as patch:
-                checkpoints.settle(state.replica.vector, slice(0, 7))
-                patch.setattr(Draft, name, full)
-                checkpoints.settle(state.replica.vector, slice(7, 14))
-                assert same(read(checkpoints.write(state)), state)
+                checkpoints.write_final_range(state.replica.vector, slice(0, 7))
+                patch.setattr(PartialCheckpoint, name, full)
+                checkpoints.write_final_range(state.replica.vector, slice(7, 14))
+                assert same(read_checkpoint(checkpoints.write(state)), state)
     assert not list(tmp_path.glob("*.part"))
 
 
@@ -351,10 +351,10 @@ def test_other_files_are_left_alone(tmp_path: Path, two_states: list[SavedState]
     for name in ("notes.txt", "state-1-2.safetensors", "model.safetensors", "other.part"):
         (tmp_path / name).write_text("mine")
     with opened(tmp_path, keep=1) as checkpoints:
-        assert checkpoints.newest() is None
+        assert checkpoints.load_newest() is None
         for saved in two_states:
             checkpoints.write(saved)
-        assert len(checkpoints.paths()) == 1
+        assert len(checkpoints.list_paths()) == 1
     assert sorted(p.name for p in tmp_path.iterdir() if p.name[0] != "s" or "1-2" in p.name) == [
         "latest.json",
         "lock",
@@ -367,7 +367,7 @@ def test_other_files_are_left_alone(tmp_path: Path, two_states: list[SavedState]
 
 def test_two_servers_cannot_share_a_folder(tmp_path: Path) -> None:
     with opened(tmp_path), pytest.raises(ConfigError, match="another server uses this folder"):
-        Checkpoints(tmp_path)
+        CheckpointStore(tmp_path)
     with opened(tmp_path):
         pass  # the first one has given it back
 
@@ -375,11 +375,11 @@ def test_two_servers_cannot_share_a_folder(tmp_path: Path) -> None:
 def test_folders_that_cannot_be_used(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=r"checkpoints in .*file"):
-        Checkpoints(tmp_path / "file")
+        CheckpointStore(tmp_path / "file")
     with pytest.raises(ConfigError, match=r"checkpoints in .*: Not a directory"):
-        Checkpoints(tmp_path / "file" / "below")
+        CheckpointStore(tmp_path / "file" / "below")
     with pytest.raises(ConfigError, match="at least 1"):
-        Checkpoints(tmp_path / "folder", keep=0)
+        CheckpointStore(tmp_path / "folder", max_checkpoints=0)
 
 
 WRITER = """
@@ -388,9 +388,9 @@ from pathlib import Path
 import numpy as np
 from dataclasses import replace
 from loscar_core.protocol.history import Position
-from loscar_server.checkpoint import Checkpoints
-checkpoints = Checkpoints(Path(sys.argv[1]), keep=3)
-saved = checkpoints.newest()
+from loscar_server.checkpoint import CheckpointStore
+checkpoints = CheckpointStore(Path(sys.argv[1]), max_checkpoints=3)
+saved = checkpoints.load_newest()
 values = np.resize(saved.replica.vector, 40)
 while True:
     at = saved.replica.position
@@ -414,11 +414,11 @@ def test_a_server_that_is_killed_while_it_writes_leaves_a_whole_one(
         writer.wait()
         told = int(writer.out.split()[-1])
         with opened(folder) as checkpoints:
-            found = checkpoints.newest()
+            found = checkpoints.load_newest()
             assert found is not None
             assert found.replica.position.round in (told, told + 1)
             assert (found.replica.vector == found.replica.position.round).all()
-            assert len(checkpoints.paths()) <= checkpoints.keep + 1, (
+            assert len(checkpoints.list_paths()) <= checkpoints.max_checkpoints + 1, (
                 "one more than are kept, when it was killed before it had tidied up"
             )
         assert not list(folder.glob("*.part"))
@@ -441,8 +441,8 @@ def with_state(desk: Desk, peer: int, saved: SavedState, **changes: Any) -> None
         term=saved.term,
         position=told.position,
         digest=told.digest,
-        lineage=told.lineage,
-        recent=told.history.last(16),
+        term_history=told.term_history,
+        recent_rounds=told.history.last(16),
         members=told.members,
         **changes,
     )
@@ -452,7 +452,7 @@ def test_a_resumed_server_answers_as_the_one_that_never_died(two_states: list[Sa
     """Bit for bit, with answers of two bytes a value: the remainder of the quantisation is there too."""
     lives = trained(5)
     with opened(tmp_path) as checkpoints:
-        desk = resumed(read(checkpoints.write(state_of(lives.machine))))
+        desk = resumed(read_checkpoint(checkpoints.write(state_of(lives.machine))))
     assert desk.machine.run_id == lives.machine.run_id
     assert desk.machine.phase is Phase.RECOVERING
     for peer in (1, 2):
@@ -463,25 +463,25 @@ def test_a_resumed_server_answers_as_the_one_that_never_died(two_states: list[Sa
     desk.tick(desk.now + 5)
     assert desk.machine.phase is Phase.RUNNING
     assert desk.machine.term == lives.machine.term + 1
-    before = [len(d.got(1, Answer)) for d in (lives, desk)]
+    before = [len(d.got(1, AggregateChunk)) for d in (lives, desk)]
     for each in (lives, desk):
         contribute(each, 8)
-    answers = [d.got(1, Answer)[n:] for d, n in zip((lives, desk), before, strict=True)]
+    answers = [d.got(1, AggregateChunk)[n:] for d, n in zip((lives, desk), before, strict=True)]
     assert len(answers[0]) == 16  # a part of parameters and one of statistics each
     assert answers[0] == answers[1]
     assert desk.machine.replica is not None
     assert lives.machine.replica is not None
     assert desk.machine.replica.vector.tobytes() == lives.machine.replica.vector.tobytes()
     assert desk.position == Position(lives.machine.term + 1, lives.round)
-    without = replace(state_of(trained(5).machine), remainder=None)
+    without = replace(state_of(trained(5).machine), residual=None)
     other = resumed(without)
     for peer in (1, 2):
-        other.hello(peer)
+        other.make_hello(peer)
     other.tick(other.now + 5)
     other.ready(1, 2)
     other.tick(other.now + 5)
     contribute(other, 8)
-    assert other.got(1, Answer)[-16:] != answers[0], "the remainder matters here"
+    assert other.got(1, AggregateChunk)[-16:] != answers[0], "the remainder matters here"
 
 
 def test_run_time_and_configuration_go_on_and_the_end_may_be_moved() -> None:
@@ -493,15 +493,15 @@ def test_run_time_and_configuration_go_on_and_the_end_may_be_moved() -> None:
     for peer in (1, 2):
         desk.hello(peer)
     desk.tick(desk.now + 5)
-    assert desk.machine.config.value_type is ValueType.BFLOAT16
+    assert desk.machine.config.wire_dtype is WireDtype.BFLOAT16
     assert desk.machine.config.seed == 7
     assert desk.machine.config.rounds == 5
     desk.ready(1, 2)
     desk.tick(desk.now + 5)
     assert desk.machine.elapsed_s(desk.now) == pytest.approx(saved.elapsed_s)
     contribute(desk, 2)
-    assert desk.machine.round is not None
-    assert desk.machine.round.plan.kind is RoundKind.FINAL
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.plan.kind is RoundKind.FINAL
 
 
 def test_what_workers_hold_counts_when_it_is_newer() -> None:
@@ -511,7 +511,7 @@ def test_what_workers_hold_counts_when_it_is_newer() -> None:
     desk = resumed(older)
     for peer in (1, 2):
         with_state(desk, peer, newer)
-    asked = [p for p in (1, 2) if any(type(m).__name__ == "SendState" for m in desk.sent[p])]
+    asked = [p for p in (1, 2) if any(type(m).__name__ == "SnapshotRequest" for m in desk.sent[p])]
     assert len(asked) == 1
     assert desk.machine.replica is None, "the checkpoint is not taken"
 
@@ -551,7 +551,7 @@ def test_the_term_is_above_that_of_a_checkpoint_that_cannot_be_read(
         checkpoints.write(older)
         path = checkpoints.write(newer)
         path.write_bytes(b"")
-        found = checkpoints.newest()
+        found = checkpoints.load_newest()
     assert found is not None
     assert found.replica.position == older.replica.position
     desk = resumed(found)
@@ -565,7 +565,7 @@ def test_the_term_is_above_that_of_a_checkpoint_that_cannot_be_read(
 def test_the_ledger_balances_after_a_resumption(ahead: bool) -> None:
     """A whole run in memory: every worker's progress is in the consensus once, whichever state goes on."""
     config = RunConfig(
-        density=0.3, selection=SelectionKind.RANDOM, rounds=12, local_steps=2, value_type=ValueType.FLOAT32
+        density=0.3, selection=SelectionKind.RANDOM, rounds=12, local_steps=2, wire_dtype=WireDtype.FLOAT32
     )
     limits = ServerLimits(
         min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
@@ -602,10 +602,10 @@ def test_the_ledger_balances_after_a_resumption(ahead: bool) -> None:
 
 
 def test_names_and_numbers_of_runs() -> None:
-    assert run_id_bytes("00112233445566778899aabbccddeeFF") == bytes.fromhex("00112233445566778899aabbccddeeff")
+    assert run_id_from_name("00112233445566778899aabbccddeeFF") == bytes.fromhex("00112233445566778899aabbccddeeff")
     spaced = "0011223344556677 8899aabbccddeeff"[:32]
     for text in ("mine", spaced, "x" * 32, ""):
-        assert len(run_id_bytes(text)) == 16
+        assert len(run_id_from_name(text)) == 16
 
 
 def running(folder: Path, every_s: float) -> ServerProcess:
@@ -633,9 +633,9 @@ def test_writing_holds_nobody_up_and_two_are_never_written_at_once(
     let_go, writing = threading.Event(), threading.Event()
     at_once: list[int] = []
     busy = threading.Lock()
-    real = Checkpoints.write
+    real = CheckpointStore.write
 
-    def slow(self: Checkpoints, state: SavedState) -> Path:
+    def slow(self: CheckpointStore, state: SavedState) -> Path:
         at_once.append(not busy.acquire(blocking=False))
         writing.set()
         assert let_go.wait(DEADLINE_S)
@@ -643,7 +643,7 @@ def test_writing_holds_nobody_up_and_two_are_never_written_at_once(
         busy.release()
         return path
 
-    monkeypatch.setattr(Checkpoints, "write", slow)
+    monkeypatch.setattr(CheckpointStore, "write", slow)
 
     async def scenario() -> Position:
         process = running(tmp_path, 0.05)
@@ -665,7 +665,7 @@ def test_writing_holds_nobody_up_and_two_are_never_written_at_once(
     position = asyncio.run(scenario())
     assert not any(at_once)
     with opened(tmp_path) as checkpoints:
-        newest = checkpoints.newest()
+        newest = checkpoints.load_newest()
     assert newest is not None
     assert newest.replica.position == position == Position(1, 5)
     assert not list(tmp_path.glob("*.part"))
@@ -675,13 +675,13 @@ def test_writing_holds_nobody_up_and_two_are_never_written_at_once(
 def written(monkeypatch: pytest.MonkeyPatch) -> list[Position]:
     """The checkpoints that are written in this process, by their position."""
     written: list[Position] = []
-    real = Checkpoints.write
+    real = CheckpointStore.write
 
-    def counted(self: Checkpoints, state: SavedState) -> Path:
+    def counted(self: CheckpointStore, state: SavedState) -> Path:
         written.append(state.replica.position)
         return real(self, state)
 
-    monkeypatch.setattr(Checkpoints, "write", counted)
+    monkeypatch.setattr(CheckpointStore, "write", counted)
 
     return written
 
@@ -710,8 +710,8 @@ def test_the_end_is_not_held_up_by_another_checkpoint(tmp_path: Path, written: l
         desk = at_desk(process)
         desk.stop("it is enough")
         contribute(desk, 1)
-        assert process.service.machine.rounds is not None
-        assert process.service.machine.rounds.is_last
+        assert process.service.machine.aggregator is not None
+        assert process.service.machine.aggregator.is_final_round
         last = process._writing
         for saved_at, writes in (process._saved_at, False), (-math.inf, True):
             process._saved_at = saved_at
@@ -726,13 +726,13 @@ def test_the_end_is_not_held_up_by_another_checkpoint(tmp_path: Path, written: l
 
 def test_the_end_of_a_large_model_is_saved_range_by_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settled: list[slice] = []
-    real = Checkpoints.settle
+    real = CheckpointStore.write_final_range
 
-    def noted(self: Checkpoints, vector: np.ndarray, where: slice) -> None:
+    def noted(self: CheckpointStore, vector: np.ndarray, where: slice) -> None:
         settled.append(where)
         real(self, vector, where)
 
-    monkeypatch.setattr(Checkpoints, "settle", noted)
+    monkeypatch.setattr(CheckpointStore, "write_final_range", noted)
     limits = ServerLimits(worker_timeout_s=1e6, sizes=SMALL)
 
     async def scenario() -> SavedState:
@@ -743,15 +743,15 @@ def test_the_end_of_a_large_model_is_saved_range_by_range(tmp_path: Path, monkey
         process.service._carry_out(process.service.machine.request_stop("enough", desk.now))
         while process.service.machine.phase is not Phase.FINISHED:
             for peer in 1, 2:
-                for message in [desk.contribution(part=p.index) for p in process.service.machine.round.parts]:  # type: ignore[union-attr]
-                    process.service._carry_out(process.service.machine.received(peer, message, desk.now))
+                for message in [desk.contribution(part=p.index) for p in process.service.machine.open_round.buckets]:  # type: ignore[union-attr]
+                    process.service._carry_out(process.service.machine.on_message(peer, message, desk.now))
         await asyncio.wait_for(process.service.finished.wait(), DEADLINE_S)
         await process.close()
         return state_of(process.service.machine)
 
     state = asyncio.run(scenario())
     assert sum(where.stop - where.start for where in settled) > 30, "only the last range is left"
-    assert same(read(*tmp_path.glob("state-*.safetensors")), state)
+    assert same(read_checkpoint(*tmp_path.glob("state-*.safetensors")), state)
 
 
 class Trainee:
@@ -812,7 +812,7 @@ def test_a_killed_server_resumes_from_the_newest_intact_checkpoint(processes: Pr
 
     before, newest = checkpoints_in(folder)[-2:]
     newest.write_bytes(newest.read_bytes()[:-3])
-    expected = read(before)
+    expected = read_checkpoint(before)
     again = processes.server(
         *FLAGS, *saving, "--resume", "--recovery-timeout", "1s"
     )  # the end waits for the first worker
@@ -821,7 +821,7 @@ def test_a_killed_server_resumes_from_the_newest_intact_checkpoint(processes: Pr
     assert again.run_id == first.run_id
     other = Trainee(again, "another")
     assert other.vector().tobytes() == expected.replica.vector.tobytes()
-    assert other.session.run_s >= expected.elapsed_s
+    assert other.session.elapsed_s >= expected.elapsed_s
     other.train_until(lambda: status_of(again.address).round > expected.replica.position.round + 2, "rounds go on")
     status = status_of(again.address)
     assert status.term > expected.term
@@ -829,7 +829,7 @@ def test_a_killed_server_resumes_from_the_newest_intact_checkpoint(processes: Pr
     other.train_until(lambda: other.session.finished, "the run ends")
     other.session.close()
     assert again.wait() == 0
-    last = read(checkpoints_in(folder)[-1])
+    last = read_checkpoint(checkpoints_in(folder)[-1])
     assert last.replica.vector.tobytes() == other.vector().tobytes(), "the end of the run is in a checkpoint too"
     assert last.term == status.term
     assert len(checkpoints_in(folder)) == 2
@@ -877,17 +877,17 @@ def test_a_run_goes_on_that_had_no_checkpoint_yet(processes: Processes, tmp_path
 def test_the_run_is_over_when_its_last_state_is_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers leave as soon as they hear of the end. Until then a killed server costs nothing: they hold the state."""
     let_go, writing = threading.Event(), threading.Event()
-    real = Checkpoints.write
+    real = CheckpointStore.write
 
     written: list[SavedState] = []
 
-    def slow(self: Checkpoints, state: SavedState) -> Path:
+    def slow(self: CheckpointStore, state: SavedState) -> Path:
         written.append(state)
         writing.set()
         assert let_go.wait(DEADLINE_S)
         return real(self, state)
 
-    monkeypatch.setattr(Checkpoints, "write", slow)
+    monkeypatch.setattr(CheckpointStore, "write", slow)
     limits = ServerLimits(min_workers=1, heartbeat_s=0.05)
     config = RunConfig(density=1.0, local_steps=1, rounds=3)
 
@@ -898,8 +898,8 @@ def test_the_run_is_over_when_its_last_state_is_on_the_disk(tmp_path: Path, monk
         over = asyncio.create_task(asyncio.to_thread(worker.train_until, lambda: worker.session.finished, "the end"))
         assert await asyncio.to_thread(writing.wait, DEADLINE_S)
         for _ in range(3):
-            before = worker.session.round_trip_s
-            await asyncio.to_thread(wait_until, lambda b=before: worker.session.round_trip_s != b, "it is answered")
+            before = worker.session.rtt_s
+            await asyncio.to_thread(wait_until, lambda b=before: worker.session.rtt_s != b, "it is answered")
         client = Client(address, ClientSecurity())
         assert not over.done()
         assert (await client.status()).phase == "running"
@@ -908,7 +908,7 @@ def test_the_run_is_over_when_its_last_state_is_on_the_disk(tmp_path: Path, monk
         assert np.shares_memory(written[-1].replica.vector, live.vector), "copied, although nothing changes it any more"
         let_go.set()
         await over
-        assert read(*tmp_path.glob("state-*")).replica.vector.tobytes() == worker.vector().tobytes()
+        assert read_checkpoint(*tmp_path.glob("state-*")).replica.vector.tobytes() == worker.vector().tobytes()
         assert (await client.status()).phase == "finished"
         await client.close()
         await asyncio.to_thread(worker.session.close)
@@ -971,7 +971,7 @@ def test_a_run_without_room_for_checkpoints_goes_on_and_says_so(processes: Proce
     round_ = status_of(server.address).round
     worker.train_until(lambda: status_of(server.address).round > round_ + 3, "rounds go on")
     assert checkpoints_in(folder) == good
-    read(good[-1])
+    read_checkpoint(good[-1])
     assert not list(folder.glob("*.part"))
     shutil.rmtree(folder)
     worker.train_until(lambda: "no checkpoint could be written: No such file or directory" in server.err, "gone")
@@ -980,7 +980,7 @@ def test_a_run_without_room_for_checkpoints_goes_on_and_says_so(processes: Proce
     worker.train_until(lambda: checkpoints_in(folder), "one is written again")
     assert json.loads(server.out)["listening"]
     worker.session.close()
-    with pytest.raises(WrongRunError):
+    with pytest.raises(RunMismatchError):
         process_of_another_run(folder)
 
 
@@ -997,7 +997,7 @@ def test_a_final_model_is_saved_or_missed(processes: Processes, tmp_path: Path, 
         resource.prlimit(server.pid, resource.RLIMIT_FSIZE, unlimited)
         wait_until(lambda: checkpoints_in(folder), "it is saved")
     server.signal(signal.SIGTERM)  # ends the lingering
-    assert server.wait() == (0 if room else SystemRefusedError.exit_code), server.err
+    assert server.wait() == (0 if room else ResourceError.exit_code), server.err
     assert (f"is not in {folder}: only its workers may have it" in server.err) != room
 
 
@@ -1008,21 +1008,21 @@ def process_of_another_run(folder: Path) -> None:
     try:
         ServerProcess(options)
     finally:
-        Checkpoints(folder.with_name("copy")).close()
+        CheckpointStore(folder.with_name("copy")).close()
 
 
 def test_what_is_being_written_at_the_end_is_not_written_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[Position] = []
     writing, let_go = threading.Event(), threading.Event()
-    real = Checkpoints.write
+    real = CheckpointStore.write
 
-    def slow(self: Checkpoints, state: SavedState) -> Path:
+    def slow(self: CheckpointStore, state: SavedState) -> Path:
         written.append(state.replica.position)
         writing.set()
         assert let_go.wait(DEADLINE_S)
         return real(self, state)
 
-    monkeypatch.setattr(Checkpoints, "write", slow)
+    monkeypatch.setattr(CheckpointStore, "write", slow)
 
     async def scenario() -> None:
         process = running(tmp_path, 0.001)

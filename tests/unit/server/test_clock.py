@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from loscar_server.clock import Clock
+from loscar_server.clock import UptimeClock
 
 
 def test_time_in_which_the_process_stood_still_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    clock = Clock()
+    clock = UptimeClock()
     read = []
     for passed in (1.0, 1.0, 3600.0, 1.0, 0.0):  # the machine was asleep for an hour
         now += passed

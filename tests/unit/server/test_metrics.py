@@ -18,12 +18,12 @@ from prometheus_client.registry import CollectorRegistry
 from scraping import Scrape, check_conventions
 from scripted_server import Desk
 
-from loscar_core.errors import MalformedError, RefusedError
+from loscar_core.errors import MalformedMessageError, RejectedError
 from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_server.metrics import KINDS, OUTCOMES, ServerMetrics
+from loscar_server.metrics import ERROR_LABELS, REASONS_BY_OUTCOME, ServerMetrics
 from loscar_server.service import ParameterService
 
 
@@ -35,13 +35,13 @@ class CountedDesk(Desk):
         self.metrics = ServerMetrics()
         self.service = ParameterService(self.machine, None, lambda _: None)
         self.loop = asyncio.new_event_loop()
-        self.metrics.watch(self.service, self.loop)
+        self.metrics.set_service(self.service, self.loop)
 
     def _carry(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
         carried = super()._carry(effects)
         for effect in effects:
             if not isinstance(effect, (fx.Send, fx.Close)):
-                self.metrics.note(effect)
+                self.metrics.record(effect)
         return carried
 
     def scrape(self) -> Scrape:
@@ -140,9 +140,9 @@ def test_a_round_that_is_begun_anew_counts_on_those_it_is_begun_with() -> None:
             desk.ready(newcomer)
         desk.drop(1)
         desk.drop(2)
-        assert desk.machine.round is not None
-        assert desk.machine.round.reopened
-        assert desk.machine.round.members == 2
+        assert desk.machine.open_round is not None
+        assert desk.machine.open_round.reopened
+        assert desk.machine.open_round.members == 2
         desk.contribute(3)
         desk.send(4, Leave(Reason.LEFT))
         assert desk.round == 1
@@ -160,7 +160,7 @@ def test_what_was_closed_of_a_round_before_all_had_gone_is_partial() -> None:
         desk.drained(3)
         desk.ready(3)
         assert desk.round == 1
-        assert desk.contributions() == {("partial", "stream-closed"): 1, ("partial", "refused"): 1}
+        assert desk.contributions() == {("partial", "stream-closed"): 1, ("partial", "rejected"): 1}
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -176,7 +176,7 @@ def test_outcomes_add_up_whatever_happens(seed: int) -> None:
                 ["part"] * 6 + ["all"] * 4 + ["come", "ready", "ready", "drop", "leave", "break", "late"]
             )
             peer = rng.choice(sorted(peers)) if peers else 0
-            current = desk.machine.round
+            current = desk.machine.open_round
             assert current is not None
             if action == "come" or not peers:
                 peer = next(names)
@@ -185,7 +185,7 @@ def test_outcomes_add_up_whatever_happens(seed: int) -> None:
                 desk.ready(peer)
                 peers.add(peer)
             elif action == "part":
-                desk.send(peer, desk.contribution(part=rng.randrange(len(current.parts))))
+                desk.send(peer, desk.contribution(part=rng.randrange(len(current.buckets))))
             elif action == "all":
                 desk.contribute(peer)
             elif action == "ready":
@@ -235,7 +235,7 @@ def test_members_and_the_run_are_as_the_machine_has_them() -> None:
         assert before.value("loscar_server_round_open_seconds") == 0
         desk.start(1, 2, 3)
         desk.hello(4)
-        reports = [WorkerReport(steps=10, loss=1.0, idle_s=1.0, run_s=4.0), WorkerReport(30, 3.0, 0.0, 4.0)]
+        reports = [WorkerReport(steps=10, loss=1.0, idle_s=1.0, elapsed_s=4.0), WorkerReport(30, 3.0, 0.0, 4.0)]
         for peer, report in enumerate(reports, start=1):
             desk.send(peer, Heartbeat(0, 0, report))
         desk.contribute(1)
@@ -249,7 +249,7 @@ def test_members_and_the_run_are_as_the_machine_has_them() -> None:
         assert found.value("loscar_server_round") == 1
         assert found.value("loscar_server_term") == 1
         assert found.value("loscar_server_num_parameters") == 100
-        assert found.value("loscar_server_round_coordinates") == desk.machine.config.count(100)
+        assert found.value("loscar_server_round_coordinates") == desk.machine.config.requested_count(100)
         assert found.value("loscar_server_max_deadline_seconds") == 100
         assert found.value("loscar_server_round_open_seconds") >= 0
         assert found.value("loscar_server_mean_loss") == 2
@@ -261,7 +261,7 @@ def test_members_and_the_run_are_as_the_machine_has_them() -> None:
 def test_rounds_are_counted_by_kind_until_the_last() -> None:
     with counted(config={"rounds": 3}) as desk:
         desk.start(1)
-        while desk.machine.round is not None:
+        while desk.machine.open_round is not None:
             desk.contribute(1)
         found = desk.scrape()
         kinds = {dict(labels)["kind"]: n for labels, n in found.nonzero("loscar_server_rounds_total").items()}
@@ -292,8 +292,8 @@ def test_the_number_of_series_does_not_depend_on_who_comes() -> None:
         for peer in range(10, 310):
             desk.hello(peer, name=f"worker-{peer}-{'x' * (peer % 50)}")
             desk.send(peer, Leave(reasons[peer % len(reasons)], f"detail {peer}"))
-            error = (MalformedError, RefusedError, StrangeError)[peer % 3](f"reason {peer}")
-            desk.service.refusals.note(f"10.0.0.{peer}", f"name {peer}", error, 0.0)
+            error = (MalformedMessageError, RejectedError, StrangeError)[peer % 3](f"reason {peer}")
+            desk.service.rejections.record(f"10.0.0.{peer}", f"name {peer}", error, 0.0)
         last = desk.scrape()
         check_conventions(last)
         assert last.series == running
@@ -302,7 +302,7 @@ def test_the_number_of_series_does_not_depend_on_who_comes() -> None:
         assert len(last.series) < 200
         assert last.total("loscar_server_departures_total") == 300
         kinds = {dict(labels)["kind"]: n for labels, n in last.nonzero("loscar_server_rejections_total").items()}
-        assert kinds == {"MalformedError": 100, "RefusedError": 100, "LoscarError": 100}
+        assert kinds == {"MalformedMessageError": 100, "RejectedError": 100, "LoscarError": 100}
         for name, labels in last.series:
             assert "worker-" not in f"{name}{labels}"
 
@@ -315,9 +315,9 @@ def test_labels_come_from_fixed_lists() -> None:
         for name, labels in found.series
         if name == "loscar_server_contributions_total"
     }
-    assert pairs == {(outcome, reason) for outcome, reasons in OUTCOMES.items() for reason in reasons}
+    assert pairs == {(outcome, reason) for outcome, reasons in REASONS_BY_OUTCOME.items() for reason in reasons}
     kinds = {dict(labels)["kind"] for name, labels in found.series if name == "loscar_server_rejections_total"}
-    assert kinds == set(KINDS)
+    assert kinds == set(ERROR_LABELS)
     left = {dict(labels)["reason"] for name, labels in found.series if name == "loscar_server_departures_total"}
     assert left == {reason.value for reason in Reason}
 

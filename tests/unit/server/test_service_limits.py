@@ -17,15 +17,15 @@ from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from raw_client import PREFACE, HandWorker, Http2, RawStream, engine_of
 from short_timeouts import FETCHES
 
-from loscar_core.errors import RefusedError
+from loscar_core.errors import RejectedError
 from loscar_core.protocol.messages import Goodbye, Heartbeat, Reason, Welcome
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_worker_message
-from loscar_proto.rpc.channel import FETCH_MODEL, STATUS, STOP, TRAIN
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
 from loscar_server import admission
-from loscar_server.admission import Door
+from loscar_server.admission import AdmissionInterceptor
 from loscar_server.config import StreamLimits
-from loscar_server.sockets import peer_of
+from loscar_server.sockets import normalize_peer
 
 IMPATIENT = Path(__file__).resolve().parents[2] / "harness" / "short_timeouts.py"
 DIMENSION = 6_000_000
@@ -104,22 +104,22 @@ def channel_of(server: Server) -> grpc.Channel:
 
 
 def test_a_stream_without_a_hello_is_ended(site: Site) -> None:
-    before = site.refused("MalformedError")
+    before = site.refused("MalformedMessageError")
     with RawStream(site.channel) as stream:
-        assert stream.status() == (grpc.StatusCode.INVALID_ARGUMENT, "MalformedError: no hello within 0.5 s")
-    assert site.refused("MalformedError") == before + 1
+        assert stream.status() == (grpc.StatusCode.INVALID_ARGUMENT, "MalformedMessageError: no hello within 0.5 s")
+    assert site.refused("MalformedMessageError") == before + 1
 
 
 def test_a_hello_that_never_comes_to_its_end_is_not_waited_for(site: Site) -> None:
     """Slow loris: a message is announced, and then arrives byte by byte."""
-    before = site.refused("MalformedError")
+    before = site.refused("MalformedMessageError")
     with Http2(site.server.address) as connection:
-        stream = connection.call(TRAIN, 1000)
+        stream = connection.call(TRAIN_METHOD, 1000)
 
         def dribble() -> bool:
             with contextlib.suppress(OSError):
                 connection.send(stream, b"\n")
-            return site.refused("MalformedError") > before
+            return site.refused("MalformedMessageError") > before
 
         wait_until(dribble, "the stream is ended")
 
@@ -136,7 +136,7 @@ def test_a_connection_without_a_call_is_closed(site: Site, said: bytes) -> None:
 
 def test_a_member_that_falls_silent_is_let_go(site: Site) -> None:
     with RawStream(site.channel) as stream:
-        stream.send(engine_of("silent", DIMENSION).hello())
+        stream.send(engine_of("silent", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
         while not isinstance(message := stream.read(), Goodbye):
             pass
@@ -152,7 +152,7 @@ def test_a_member_that_falls_silent_is_let_go(site: Site) -> None:
 def test_nothing_is_received_of_a_call_without_the_token(processes: Processes) -> None:
     """Messages of 4 MB are announced, and sent but for their last byte: by then the server would hold them all."""
     server = processes.server("--token", "secret")
-    size, methods = 4_000_000, [STATUS, STOP, FETCH_MODEL, TRAIN]
+    size, methods = 4_000_000, [STATUS_METHOD, STOP_METHOD, FETCH_MODEL_METHOD, TRAIN_METHOD]
     methods += ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/no.such.Service/Method"]
     methods += ["/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"]
     before = resident_bytes(server)
@@ -232,7 +232,7 @@ def test_connections_without_the_token_keep_neither_files_nor_others_out(process
 
 def test_a_member_that_never_reads_is_refused_however_much_it_says(site: Site) -> None:
     with channel_of(site.server) as channel, RawStream(channel) as stream:
-        stream.send(engine_of("deaf", DIMENSION).hello())
+        stream.send(engine_of("deaf", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
         before = resident_bytes(site.server)
         beat = encode_worker_message(Heartbeat(1, 0))
@@ -240,31 +240,31 @@ def test_a_member_that_never_reads_is_refused_however_much_it_says(site: Site) -
         def beaten() -> int:
             for _ in range(20):
                 stream.send(beat)
-            return site.refused("RefusedError", "deaf")
+            return site.refused("RejectedError", "deaf")
 
         assert wait_until(beaten, "it is refused") == 1
         assert "deaf" not in site.members()
         assert resident_bytes(site.server) - before < 20 << 20
-        assert not site.refused("MalformedError", "deaf")  # what it said after its end was not even looked at
+        assert not site.refused("MalformedMessageError", "deaf")  # what it said after its end was not even looked at
         code, details = stream.status()
         if code is not grpc.StatusCode.UNAVAILABLE:  # closed as idle before the status could pass
             assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert details == "RefusedError: nothing that was sent has been read for 1 s"
+            assert details == "RejectedError: nothing that was sent has been read for 1 s"
 
 
 def test_who_fetches_the_model_and_does_not_take_it_is_refused(site: Site) -> None:
     """Each of them would hold a copy of the model, as long as it likes."""
-    before = site.refused("RefusedError")
+    before = site.refused("RejectedError")
     with channel_of(site.server) as channel:
-        fetch = channel.unary_stream(FETCH_MODEL, None, pb.ModelChunk.FromString)
+        fetch = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)
         calls = [fetch(b"", timeout=DEADLINE_S) for _ in range(FETCHES)]
         for call in calls:
             next(call)
         with pytest.raises(grpc.RpcError) as refused:
             next(fetch(b"", timeout=DEADLINE_S))
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert "RefusedError: the model is being fetched 2 times already" in refused.value.details()
-        wait_until(lambda: site.refused("RefusedError") == before + 1 + FETCHES, "they are refused")
+        assert "RejectedError: the model is being fetched 2 times already" in refused.value.details()
+        wait_until(lambda: site.refused("RejectedError") == before + 1 + FETCHES, "they are refused")
         for call in calls:
             with pytest.raises(grpc.RpcError) as ended:
                 for _ in call:
@@ -279,7 +279,7 @@ def test_who_fetches_the_model_and_does_not_take_it_is_refused(site: Site) -> No
 
 def test_a_name_cannot_write_lines_of_its_own_into_the_log(site: Site) -> None:
     with RawStream(site.channel) as stream:
-        stream.send(engine_of("x\n07:00:00 run finished\x1b[2J", DIMENSION).hello())
+        stream.send(engine_of("x\n07:00:00 run finished\x1b[2J", DIMENSION).make_hello())
         assert stream.status()[0] is grpc.StatusCode.INVALID_ARGUMENT
     site.server.says(r"refused 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
 
@@ -288,34 +288,34 @@ def test_a_name_cannot_write_lines_of_its_own_into_the_log(site: Site) -> None:
 
 
 def test_more_streams_from_one_address_than_allowed_are_refused(site: Site) -> None:
-    before = site.refused("RefusedError")
+    before = site.refused("RejectedError")
     with contextlib.ExitStack() as opened:
         streams = [opened.enter_context(RawStream(site.channel)) for _ in range(7)]
         # The honest worker has one of the six.
         ends = [s.status() for s in streams]
     crowded = [details for code, details in ends if code is grpc.StatusCode.RESOURCE_EXHAUSTED]
-    assert crowded == ["RefusedError: 127.0.0.1 has 6 streams already"] * 2
-    assert site.refused("RefusedError") == before + 2
+    assert crowded == ["RejectedError: 127.0.0.1 has 6 streams already"] * 2
+    assert site.refused("RejectedError") == before + 2
 
 
 def test_more_members_than_allowed_are_refused(site: Site) -> None:
     with contextlib.ExitStack() as opened:
         for i in range(3):
             stream = opened.enter_context(RawStream(site.channel))
-            stream.send(engine_of(f"guest {i}", DIMENSION).hello())
+            stream.send(engine_of(f"guest {i}", DIMENSION).make_hello())
             assert isinstance(stream.read(), Welcome)
         stream = opened.enter_context(RawStream(site.channel))
-        stream.send(engine_of("too many", DIMENSION).hello())
-        assert stream.status() == (grpc.StatusCode.RESOURCE_EXHAUSTED, "RefusedError: the server is full: 4 members")
+        stream.send(engine_of("too many", DIMENSION).make_hello())
+        assert stream.status() == (grpc.StatusCode.RESOURCE_EXHAUSTED, "RejectedError: the server is full: 4 members")
     wait_until(lambda: site.members() == {"honest"}, "the guests have gone")
     [entry] = [r for r in status_of(site.server.address).rejections if r.name == "too many"]
-    assert (entry.kind, entry.count) == ("RefusedError", 1)
+    assert (entry.kind, entry.count) == ("RejectedError", 1)
 
 
 def test_a_model_that_is_larger_than_allowed_is_refused(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--max-params", "1000")
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
-        stream.send(engine_of("large", 1001).hello())
+        stream.send(engine_of("large", 1001).make_hello())
         code, details = stream.status()
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert "1001 coordinates; this server takes at most 1000" in details
@@ -342,9 +342,9 @@ class Call:
         raise grpc.RpcError
 
 
-async def enter(door: Door, call: Call) -> bool:
+async def enter(door: AdmissionInterceptor, call: Call) -> bool:
     try:
-        async with door.member(call):
+        async with door.admit_member(call):
             return True
     except grpc.RpcError:
         return False
@@ -353,7 +353,7 @@ async def enter(door: Door, call: Call) -> bool:
 def test_more_joins_in_a_second_than_allowed_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.monotonic()
     monkeypatch.setattr(admission.time, "monotonic", lambda: now)
-    door = Door(None, StreamLimits(joins_per_second=3))
+    door = AdmissionInterceptor(None, StreamLimits(joins_per_second=3))
 
     async def joins() -> None:
         nonlocal now
@@ -363,13 +363,13 @@ def test_more_joins_in_a_second_than_allowed_are_refused(monkeypatch: pytest.Mon
         assert not await enter(door, call)
         assert call.aborted == (
             grpc.StatusCode.RESOURCE_EXHAUSTED,
-            "RefusedError: more than 3 joins a second",
+            "RejectedError: more than 3 joins a second",
         )
         now += 0.2
         assert [await enter(door, Call()) for _ in range(4)] == [True] * 3 + [False]
 
     asyncio.run(joins())
-    assert door.refusals.by_kind() == {RefusedError.__name__: 4}
+    assert door.rejections.count_by_kind() == {RejectedError.__name__: 4}
 
 
 @pytest.mark.parametrize(
@@ -377,10 +377,12 @@ def test_more_joins_in_a_second_than_allowed_are_refused(monkeypatch: pytest.Mon
     [("ipv4:10.1.2.3:4567", "10.1.2.3"), ("ipv6:%5B::1%5D:4567", "::1"), ("ipv6:[fe80::1%25eth0]:1", "fe80::1%eth0")],
 )
 def test_an_address_is_shown_as_people_write_it(peer: str, host: str) -> None:
-    assert admission.address_of(Call(peer)) == host
+    assert admission.peer_host(Call(peer)) == host
 
 
 def test_a_connection_is_found_by_what_grpc_calls_its_other_end() -> None:
     """A socket for every address of the machine writes IPv4 as IPv6; a member's would be taken for a stranger's."""
-    assert peer_of("::ffff:10.1.2.3", 4567) == peer_of(admission.address_of(Call("ipv4:10.1.2.3:4567")), 4567)
-    assert peer_of("fe80::1%eth0", 1) == peer_of(admission.address_of(Call("ipv6:%5Bfe80::1%252%5D:1")), 1)
+    assert normalize_peer("::ffff:10.1.2.3", 4567) == normalize_peer(
+        admission.peer_host(Call("ipv4:10.1.2.3:4567")), 4567
+    )
+    assert normalize_peer("fe80::1%eth0", 1) == normalize_peer(admission.peer_host(Call("ipv6:%5Bfe80::1%252%5D:1")), 1)

@@ -12,22 +12,22 @@ from scripted_server import Desk
 from loscar_cli.monitor.dashboard.history import History
 from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.trackers import scalars_of
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
-from loscar_core.server.status import MemberStatus, RunStatus, status_of
+from loscar_core.server.status import MemberStatus, RunStatus, build_status
 from loscar_proto.convert.status_json import from_json, to_json
 
 
 def test_the_status_is_what_the_server_knows_and_survives_its_way_as_json() -> None:
     desk = Desk(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
     desk.start(1, 2, 3)
-    report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, run_s=4.0, sent=3, included=2)
+    report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, elapsed_s=4.0, sent=3, included=2)
     for _ in range(5):
         desk.tick(desk.now + 2.0)
         desk.send(1, Heartbeat(0, 0, report))
     desk.contribute(1)
     desk.send(3, Leave(Reason.LEFT, "enough"))
-    found = status_of(desk.machine, desk.now, bytes_in=1 << 40)
+    found = build_status(desk.machine, desk.now, bytes_in=1 << 40)
     assert from_json(to_json(found)) == found
     first, second = found.members
     assert (first.steps, first.loss, first.idle_fraction, first.sent, first.included) == (10, None, 0.25, 3, 2)
@@ -40,7 +40,7 @@ def test_the_status_is_what_the_server_knows_and_survives_its_way_as_json() -> N
 
 def test_settings_are_spelled_as_the_options_are() -> None:
     desk = Desk(config={"local_steps": None, "overlap_steps": 0})
-    config = status_of(desk.machine, desk.now).config
+    config = build_status(desk.machine, desk.now).config
     spelled = {name: config[name] for name in ("selection", "wire_dtype", "local_steps", "overlap_steps", "shard")}
     assert spelled | {"selection": ""} == {
         "selection": "", "wire_dtype": "float32", "local_steps": "auto", "overlap_steps": 0, "shard": "0/1"
@@ -51,7 +51,7 @@ def test_settings_are_spelled_as_the_options_are() -> None:
 def test_a_server_of_another_release_is_understood() -> None:
     found = from_json('{"phase": "running", "round": 4, "new": 1, "members": [{"name": "w0", "new": {}}]}')
     assert (found.round, found.members[0].name, found.heartbeat_s) == (4, "w0", 2.0)
-    with pytest.raises(MalformedError, match="a status cannot be read"):
+    with pytest.raises(MalformedMessageError, match="a status cannot be read"):
         from_json('{"round": "four"}')
 
 

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import Hello
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
@@ -17,7 +17,7 @@ from loscar_proto.convert.messages import encode_worker_message
 from loscar_server.service import ParameterService
 
 HELLO = encode_worker_message(
-    Hello(PROTOCOL_VERSION, b"", "w", b"i" * 16, None, Layout((Segment("w", (4,), "float32"),), ()), 0)
+    Hello(PROTOCOL_VERSION, b"", "w", b"i" * 16, None, Layout((TensorSpec("w", (4,), "float32"),), ()), 0)
 )
 
 
@@ -73,6 +73,6 @@ def test_a_stream_that_is_cancelled_while_it_ends_leaves_nothing_behind(turns: i
         handler.cancel()
         await asyncio.gather(handler, return_exceptions=True)
         assert len(machine.members) == 0
-        await asyncio.wait_for(service.streams_ended(600), 30)
+        await asyncio.wait_for(service.wait_for_streams_closed(600), 30)
 
     asyncio.run(scenario())

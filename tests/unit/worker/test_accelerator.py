@@ -15,16 +15,16 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from loscar._sync import mailbox, model_sync
-from loscar._sync.training_stats import TrainingLog
+from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import HostCopy
-from loscar_core.array_pool import Buffers
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.effects import Averaged, Moved
+from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.worker import SimulatedSession
 
@@ -70,13 +70,13 @@ def accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
     """Copies are queued, as on a GPU."""
     monkeypatch.setattr(HostCopy, "add", lambda *_: None)
     for module in (mailbox, flat_model, indexing, model_sync, buffers):
-        monkeypatch.setattr(module, "uploaded", lambda values, device: values.to(device, non_blocking=True))
+        monkeypatch.setattr(module, "copy_to_device", lambda values, device: values.to(device, non_blocking=True))
     with Accelerator() as found:
         yield found
 
 
-def worker_of(view: ModelView) -> SimulatedSession:
-    values, statistics = np.zeros(view.layout.dimension, np.float32), np.zeros(view.layout.statistics_size, np.float32)
+def worker_of(view: FlatModel) -> SimulatedSession:
+    values, statistics = np.zeros(view.layout.num_parameters, np.float32), np.zeros(view.layout.buffer_size, np.float32)
     engine = WorkerEngine("w", b"w" * 16, view.layout, values, statistics)
     engine.config = RunConfig()
     return SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
@@ -88,34 +88,36 @@ def network() -> nn.Module:
 
 
 def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
-    view = ModelView(network())
-    worker, size = worker_of(view), view.layout.dimension
-    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, size, ValueType.FLOAT32)
-    zeros, statistics = np.zeros(size, np.float32), np.ones(view.layout.statistics_size, np.float32)
+    view = FlatModel(network())
+    worker, size = worker_of(view), view.layout.num_parameters
+    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, size, WireDtype.FLOAT32)
+    zeros, statistics = np.zeros(size, np.float32), np.ones(view.layout.buffer_size, np.float32)
     accelerator.waits.clear()
-    worker.loop.deliver([Averaged(plan, None, zeros, zeros + 1, None, statistics, contributed=False, whole=False)])
-    worker.halves[0].merge_waiting()
+    worker.communicator.deliver(
+        [AggregateUpdate(plan, None, zeros, zeros + 1, None, statistics, contributed=False, fully_included=False)]
+    )
+    worker.model_syncs[0].merge_pending()
     assert worker.round == 1
     view.gather(view.select(None))
-    view.copy_statistics()
-    view.load_vector(zeros)
-    view.round()
+    view.copy_buffers()
+    view.load_parameters(zeros)
+    view.round_to_float32()
     assert accelerator.waits == []
 
 
 @pytest.mark.usefixtures("accelerator")
 def test_a_worker_comes_back_where_there_is_no_float64() -> None:
     """After a long absence it compares its progress with the others'."""
-    view = ModelView(network())
-    worker, zeros = worker_of(view), np.zeros(view.layout.dimension, np.float32)
-    worker.loop.deliver([Moved(None, zeros, zeros + 1, None, long_absence=True)])
-    worker.halves[0].merge_waiting()
+    view = FlatModel(network())
+    worker, zeros = worker_of(view), np.zeros(view.layout.num_parameters, np.float32)
+    worker.communicator.deliver([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
+    worker.model_syncs[0].merge_pending()
     assert not worker.mailbox.updates
 
 
 def test_progress_is_copied_from_a_device_without_streams() -> None:
     """A Mac's. The anchor of a very large model is subtracted at once, and that is in the host's memory."""
-    copy = HostCopy(3, Buffers(), lambda here: np.ones(3, np.float32)[here])
+    copy = HostCopy(3, ArrayPool(), lambda here: np.ones(3, np.float32)[here])
     with Accelerator():
         copy.add(torch.zeros(3, device="meta"), slice(0, 3))
     assert copy.values().tolist() == [-1, -1, -1]
@@ -151,8 +153,8 @@ class Meanwhile(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def log_of_one() -> tuple[TrainingLog, WorkerEngine]:
-    return TrainingLog(lambda: 0.0), worker_of(ModelView(nn.Linear(2, 2))).engine
+def log_of_one() -> tuple[TrainingStats, WorkerEngine]:
+    return TrainingStats(lambda: 0.0), worker_of(FlatModel(nn.Linear(2, 2))).engine
 
 
 def test_a_report_ends_while_training_goes_on() -> None:
@@ -164,24 +166,24 @@ def test_a_report_ends_while_training_goes_on() -> None:
         nonlocal steps
         steps += 1
         assert steps < 100, "the report does not end"
-        log.note_loss(torch.tensor(9.0))
+        log.report_loss(torch.tensor(9.0))
 
     for loss in (1.0, 2.0, 6.0):
-        log.note_loss(torch.tensor(loss))
+        log.report_loss(torch.tensor(loss))
     with Meanwhile(step):
-        assert log.report(engine).loss == 3
+        assert log.make_report(engine).loss == 3
     assert steps > 0
 
 
 def test_a_report_does_not_wait_for_losses(monkeypatch: pytest.MonkeyPatch) -> None:
     log, engine = log_of_one()
-    log.note_loss(torch.tensor(2.0))
+    log.report_loss(torch.tensor(2.0))
     with monkeypatch.context() as behind:
-        behind.setattr(HostCopy, "arrived", False)
-        assert log.report(engine).loss is None
-        log.note_loss(torch.tensor(4.0))
-        assert log.report(engine).loss is None
-    assert [log.report(engine).loss for _ in range(2)] == [2, 4]
+        behind.setattr(HostCopy, "is_ready", False)
+        assert log.make_report(engine).loss is None
+        log.report_loss(torch.tensor(4.0))
+        assert log.make_report(engine).loss is None
+    assert [log.make_report(engine).loss for _ in range(2)] == [2, 4]
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2,)], ids=str)
@@ -189,6 +191,6 @@ def test_a_loss_is_taken_before_its_memory_is_used_again(shape: tuple[int, ...])
     """As CUDA graphs do, with the next step's. `nn.DataParallel` gives one for each GPU."""
     log, engine = log_of_one()
     loss = torch.full(shape, 2.0, requires_grad=True)
-    log.note_loss(loss)
+    log.report_loss(loss)
     loss.data.fill_(7.0)
-    assert log.report(engine).loss == 2
+    assert log.make_report(engine).loss == 2

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from loscar._torch.flat_model import ModelView
-from loscar_core.errors import ConfigError, WrongModelError
-from loscar_core.protocol.layout import require_same
+from loscar._torch.flat_model import FlatModel
+from loscar_core.errors import ConfigError, ModelMismatchError
+from loscar_core.protocol.layout import require_same_layout
 from loscar_core.protocol.sizes import Sizes
 
 
@@ -49,35 +49,35 @@ def test_buffers_of_every_kind_arrive_to_the_last_bit() -> None:
     for buffer in second.buffers():
         buffer.copy_(torch.ones_like(buffer)) if buffer.dim() < 2 or buffer.stride(0) else None
     assert bits(first) != bits(second)
-    here, there = ModelView(first), ModelView(second)
-    require_same(here.layout, there.layout)
-    there.load_statistics(here.statistics())
+    here, there = FlatModel(first), FlatModel(second)
+    require_same_layout(here.layout, there.layout)
+    there.load_buffers(here.read_buffers())
     assert bits(first) == bits(second)
-    assert there.statistics().tobytes() == here.statistics().tobytes()
+    assert there.read_buffers().tobytes() == here.read_buffers().tobytes()
 
 
 def test_those_that_change_come_first() -> None:
-    view = ModelView(Buffers(), ["codes"])
-    names = [segment.name for segment in view.layout.statistics]
+    view = FlatModel(Buffers(), ["codes"])
+    names = [segment.name for segment in view.layout.buffers]
     assert names[:3] == ["codes", "norm.running_mean", "norm.running_var"]
-    sizes = [segment.size for segment in view.layout.statistics[3:]]
+    sizes = [segment.size for segment in view.layout.buffers[3:]]
     assert sizes == sorted(sizes)
-    saved = {segment.name for segment in view.layout.statistics if segment.saved}
+    saved = {segment.name for segment in view.layout.buffers if segment.persistent}
     assert saved == Buffers().state_dict().keys() - {"layer.weight", "layer.bias", "norm.weight", "norm.bias", "turns"}
     with pytest.raises(ConfigError, match="no buffer 'nothing'"):
-        ModelView(nn.Linear(2, 2), ["nothing"])
+        FlatModel(nn.Linear(2, 2), ["nothing"])
 
 
 def test_means_of_whole_numbers() -> None:
     module = Buffers()
     module.smallest.zero_()
-    view = ModelView(module)
+    view = FlatModel(module)
     module.norm.num_batches_tracked.fill_(65_537)
-    low = view.statistics()
+    low = view.read_buffers()
     module.norm.num_batches_tracked.fill_(65_535)
     module.seed.neg_()
     module.started.fill_(True)
-    view.load_statistics((low + view.statistics()) / 2)
+    view.load_buffers((low + view.read_buffers()) / 2)
     assert module.norm.num_batches_tracked == 65_536
     assert module.seed.tolist() == [0, 0, 0]
     assert module.started, "what one worker has begun has begun"
@@ -85,21 +85,21 @@ def test_means_of_whole_numbers() -> None:
 
 def test_what_the_run_has_not_changed_keeps_what_training_made_of_it() -> None:
     module = Buffers()
-    view = ModelView(module)
-    run = view.statistics()
-    view.load_statistics(run)
+    view = FlatModel(module)
+    run = view.read_buffers()
+    view.load_buffers(run)
     module.codes = torch.full((3, 4), 7.0)  # some modules assign a new tensor
     changed = run.copy()
     changed[:4] = 9  # norm.running_mean
-    view.load_statistics(changed, only_changed=True)
+    view.load_buffers(changed, only_changed=True)
     assert module.codes.mean() == 7
     assert module.norm.running_mean.tolist() == [9] * 4
-    view.load_statistics(run, run=changed)  # a worker that comes back with values of its own
-    view.load_statistics(changed, only_changed=True)
+    view.load_buffers(run, global_values=changed)  # a worker that comes back with values of its own
+    view.load_buffers(changed, only_changed=True)
     assert module.norm.running_mean.tolist() == [0] * 4
     module.mask = torch.zeros(5, 5)  # as a cache that has grown
-    assert np.isinf(view.statistics()).sum() == 3, "the run's stands for it"
-    view.load_statistics(changed)
+    assert np.isinf(view.read_buffers()).sum() == 3, "the run's stands for it"
+    view.load_buffers(changed)
     assert module.codes.tolist() == torch.arange(12.0).reshape(3, 4).tolist()
     assert module.mask.shape == (5, 5)
 
@@ -125,15 +125,15 @@ def test_what_keras_calls_a_variable_is_no_frozen_weight() -> None:
         def _flatten_layers(self) -> list[Layer]:
             return self._layers
 
-    layout = ModelView(Model()).layout
+    layout = FlatModel(Model()).layout
     assert [segment.name for segment in layout.frozen] == ["tensors.frozen/base"]
-    assert "tensors.norm/mean" in [segment.name for segment in layout.statistics if segment.saved]
+    assert "tensors.norm/mean" in [segment.name for segment in layout.buffers if segment.persistent]
 
 
 def test_too_large_ones_are_compared() -> None:
-    layout = ModelView(Buffers(), sizes=Sizes(buffers=70)).layout
+    layout = FlatModel(Buffers(), sizes=Sizes(synced_buffer_budget=70)).layout
     assert {segment.name for segment in layout.frozen} == {"places"}
-    layout = ModelView(Buffers(), sizes=Sizes(buffers=70, whole_buffer=4)).layout
+    layout = FlatModel(Buffers(), sizes=Sizes(synced_buffer_budget=70, max_integer_buffer_size=4)).layout
     assert {segment.name for segment in layout.frozen} >= {"order"}
 
 
@@ -147,7 +147,7 @@ def frozen(values: Tensor) -> nn.Module:
 
 
 def compare(one: Tensor, other: Tensor) -> None:
-    require_same(ModelView(frozen(one)).layout, ModelView(frozen(other)).layout)
+    require_same_layout(FlatModel(frozen(one)).layout, FlatModel(frozen(other)).layout)
 
 
 def next_bits(values: Tensor) -> Tensor:
@@ -159,15 +159,15 @@ def next_bits(values: Tensor) -> Tensor:
 def test_it_does_not_matter_what_new_tensors_are_by_default() -> None:
     """Scripts set these to make a model in bfloat16, or on a GPU."""
     model = frozen(torch.randn(5000))
-    usual, values = ModelView(model, sizes=Sizes(buffers=70)).layout, ModelView(model).vector()
+    usual, values = FlatModel(model, sizes=Sizes(synced_buffer_budget=70)).layout, FlatModel(model).read_parameters()
     try:
         torch.set_default_dtype(torch.bfloat16)
         torch.set_default_device("meta")
-        view = ModelView(model, sizes=Sizes(buffers=70))
+        view = FlatModel(model, sizes=Sizes(synced_buffer_budget=70))
         assert view.layout == usual
-        assert np.array_equal(view.vector(), values)
-        view.load_vector(np.arange(6, dtype=np.float32))
-        assert view.vector().tolist() == list(range(6))
+        assert np.array_equal(view.read_parameters(), values)
+        view.load_parameters(np.arange(6, dtype=np.float32))
+        assert view.read_parameters().tolist() == list(range(6))
     finally:
         torch.set_default_dtype(torch.float32)
         torch.set_default_device(None)
@@ -204,7 +204,7 @@ def test_a_last_bit_does_not_make_another_model(dtype: torch.dtype, shape: tuple
 def test_other_weights_do(dtype: torch.dtype, shape: tuple[int, ...], change: Callable[[Tensor], Tensor]) -> None:
     torch.manual_seed(1)
     base = torch.randn(shape).to(dtype)
-    with pytest.raises(WrongModelError, match=r"frozen base .* has other values: length .* in this worker, length"):
+    with pytest.raises(ModelMismatchError, match=r"frozen base .* has other values: length .* in this worker, length"):
         compare(base, change(base).to(dtype))
 
 
@@ -214,7 +214,7 @@ def test_values_without_a_difference() -> None:
     compare(odd, odd.clone())
     compare(torch.zeros(5), torch.zeros(5))
     compare(torch.empty(0), torch.empty(0))
-    with pytest.raises(WrongModelError):
+    with pytest.raises(ModelMismatchError):
         compare(torch.zeros(5), torch.full((5,), 1e-9))
 
 
@@ -228,8 +228,8 @@ def test_a_fine_tuned_model_is_not_its_base() -> None:
     with torch.no_grad():
         for parameter in tuned[:-1].parameters():
             parameter += 0.01 * parameter.std() * torch.randn_like(parameter)
-    with pytest.raises(WrongModelError):
-        require_same(ModelView(base.bfloat16()).layout, ModelView(tuned.bfloat16()).layout)
+    with pytest.raises(ModelMismatchError):
+        require_same_layout(FlatModel(base.bfloat16()).layout, FlatModel(tuned.bfloat16()).layout)
 
 
 def test_whole_numbers_are_weights_too() -> None:
@@ -238,9 +238,9 @@ def test_whole_numbers_are_weights_too() -> None:
     some = torch.rand(packed.shape) < 1e-4
     compare(packed, torch.where(some, packed ^ 16, packed))
     for other in (torch.randint(0, 256, (300, 200), dtype=torch.uint8), packed.flip(0)):
-        with pytest.raises(WrongModelError):
+        with pytest.raises(ModelMismatchError):
             compare(packed, other)
-    with pytest.raises(WrongModelError):
+    with pytest.raises(ModelMismatchError):
         compare(torch.arange(8, dtype=torch.uint8), torch.tensor([9, 1, 2, 3, 4, 5, 6, 7], dtype=torch.uint8))
     # Seeds and counters are none.
     compare(torch.tensor([1, 0]), torch.tensor([1 << 40, 17]))
@@ -277,9 +277,9 @@ def test_quantised_weights_are_compared_by_what_they_consist_of() -> None:
         return Quantised(torch.full((4, 4), value, dtype=torch.int8), torch.full((4,), scale))
 
     compare(quantised(1, 0.5), quantised(1, 0.5))
-    with pytest.raises(WrongModelError, match=r"base\.values int8"):
+    with pytest.raises(ModelMismatchError, match=r"base\.values int8"):
         compare(quantised(1, 0.5), quantised(2, 0.5))
-    with pytest.raises(WrongModelError, match=r"base\.scales float32"):
+    with pytest.raises(ModelMismatchError, match=r"base\.scales float32"):
         compare(quantised(1, 0.5), quantised(1, 0.25))
 
 
@@ -294,28 +294,28 @@ def with_buffer(values: Tensor) -> nn.Module:
 def test_sparse_buffers_are_compared(stored: Callable[[Tensor], Tensor]) -> None:
     """As a graph's edges."""
     same, turned = torch.eye(4), torch.eye(4).flip(0)
-    first, second, other = (ModelView(with_buffer(stored(values))).layout for values in (same, same, turned))
-    assert not first.statistics
-    require_same(first, second)
-    with pytest.raises(WrongModelError, match="frozen edges"):
-        require_same(first, other)
+    first, second, other = (FlatModel(with_buffer(stored(values))).layout for values in (same, same, turned))
+    assert not first.buffers
+    require_same_layout(first, second)
+    with pytest.raises(ModelMismatchError, match="frozen edges"):
+        require_same_layout(first, other)
 
 
 def test_a_buffer_that_gets_its_shape_late(caplog: pytest.LogCaptureFixture) -> None:
     """As the ranges of quantisation: who joins before the first step is told that they are not averaged."""
     module = with_buffer(torch.zeros(1))
     module.register_buffer("cache", torch.zeros(1), persistent=False)
-    view = ModelView(module)
+    view = FlatModel(module)
     module.edges, module.cache = torch.ones(3), torch.ones(3)
     for _ in range(2):
-        assert view.statistics().size == view.layout.statistics_size == 2
+        assert view.read_buffers().size == view.layout.buffer_size == 2
     assert [record.args for record in caplog.records] == [("edges",)]
 
 
 @pytest.mark.parametrize("lazy", [nn.LazyLinear(3), nn.LazyBatchNorm1d(affine=False)], ids=str)
 def test_a_model_without_shapes_is_refused(lazy: nn.Module) -> None:
     with pytest.raises(ConfigError, match=r"1\.\w+ has no shape yet") as raised:
-        ModelView(nn.Sequential(nn.Linear(2, 2), lazy))
+        FlatModel(nn.Sequential(nn.Linear(2, 2), lazy))
     assert "run the model once" in raised.value.hint
 
 
@@ -328,7 +328,7 @@ def test_tensors_without_values_are_refused(where: str) -> None:
     else:
         model[0].to("meta").requires_grad_(where == "parameter")
     with pytest.raises(ConfigError, match=r"(0\.weight|1\.running_mean) has no values here") as raised:
-        ModelView(model)
+        FlatModel(model)
     assert "offloaded" in raised.value.hint
 
 
@@ -337,7 +337,7 @@ def test_a_refusal_names_the_tensor() -> None:
         model = frozen(torch.ones(3))
         for name, value in changes.items():
             model.register_buffer(name, value)
-        return ModelView(model).layout
+        return FlatModel(model).layout
 
     for one, other, text in (
         ({}, {"table": torch.ones(2)}, r"only this worker has table float32\[2\] among its buffers"),
@@ -349,5 +349,5 @@ def test_a_refusal_names_the_tensor() -> None:
         ),
         ({"table": torch.ones(2)}, {"table": torch.ones(2).half()}, r"table float32\[2\] where .* table float16\[2\]"),
     ):
-        with pytest.raises(WrongModelError, match=text):
-            require_same(layout(**one), layout(**other))
+        with pytest.raises(ModelMismatchError, match=text):
+            require_same_layout(layout(**one), layout(**other))

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize, prune
 
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ModelChangedError
 
 
@@ -42,11 +42,11 @@ def train(model: nn.Module) -> None:
     optimizer.step()
 
 
-def go_on(model: Model, view: ModelView) -> None:
+def go_on(model: Model, view: FlatModel) -> None:
     """Some steps, with the looks that a session takes at each."""
     for _ in range(3):
-        view.watch.look()
-        view.reclaim()
+        view.change_detector.check()
+        view.reattach_parameters()
         train(model)
 
 
@@ -116,7 +116,7 @@ LOST: dict[Callable[[Model], Any], str] = {
 @pytest.mark.parametrize("change", LOST)
 def test_what_would_be_trained_alone_is_named(change: Callable[[Model], Any]) -> None:
     model = Model()
-    view = ModelView(model)
+    view = FlatModel(model)
     go_on(model, view)
     change(model)
     with pytest.raises(ModelChangedError, match=LOST[change]):
@@ -164,32 +164,32 @@ def compile_it(model: Model) -> None:
 )
 def test_what_loses_no_training_is_allowed(change: Callable[[Model], Any]) -> None:
     model = Model()
-    view = ModelView(model)
+    view = FlatModel(model)
     for _ in range(3):
         change(model)
-        view.watch.look()
-    assert view.vector().size == view.layout.dimension
+        view.change_detector.check()
+    assert view.read_parameters().size == view.layout.num_parameters
 
 
 def test_who_replaces_a_layer_of_buffers_is_told(caplog: pytest.LogCaptureFixture) -> None:
     """It may be a codebook that training changes, or a loss with other weights."""
     model = Model()
     model.loss = nn.CrossEntropyLoss(torch.ones(6))
-    view = ModelView(model)
+    view = FlatModel(model)
     for _ in range(2):
         model.loss = nn.CrossEntropyLoss(torch.zeros(6))
-        view.watch.look()
+        view.change_detector.check()
     assert [record.args for record in caplog.records] == [("loss",)]
 
 
 def test_who_prunes_after_joining_is_told(caplog: pytest.LogCaptureFixture) -> None:
     """Each worker has a mask of its own, which is saved with the run's weights."""
     model = Model()
-    view = ModelView(model)
+    view = FlatModel(model)
     prune.l1_unstructured(model.layers[0], "weight", 1)
-    view.watch.look()
+    view.change_detector.check()
     prune.remove(model.layers[0], "weight")
-    view.watch.look()
+    view.change_detector.check()
     assert [record.args for record in caplog.records] == [("layers.0",)]
 
 
@@ -201,7 +201,7 @@ class Half(nn.Module):
 def test_a_parametrization_before_joining() -> None:
     model = Model()
     parametrize.register_parametrization(model.layers[0], "weight", Half())
-    view = ModelView(model)
+    view = FlatModel(model)
     for _ in range(3):
         train(model)
-        view.watch.look()
+        view.change_detector.check()

@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from loscar._sync.mailbox import ReadyUpdate
-from loscar._torch.flat_model import ModelView
-from loscar._torch.indexing import HostCopy, Selected, Swept
-from loscar_core.array_pool import Buffers
-from loscar_core.protocol.round_plan import MOST_RANGES
-from loscar_core.worker.effects import Settled
+from loscar._sync.mailbox import PreparedUpdate
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.indexing import HostCopy, PreparedSelection, SweepIndex
+from loscar_core.array_pool import ArrayPool
+from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS
+from loscar_core.worker.effects import RoundResolved
 
 DIMENSION, MOST = 124_000_000, 0.05
 
@@ -56,34 +56,36 @@ class Allocations(TorchDispatchMode):
 class Counted(HostCopy):
     """A copy of values that are nowhere."""
 
-    def add(self, values: Tensor, among: Any) -> None:
+    def add(self, values: Tensor, positions: Any) -> None:
         assert values.dtype is torch.float32
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_little_memory_is_taken_beside_the_model(dtype: torch.dtype) -> None:
     model = nn.ParameterList([nn.Parameter(torch.empty(DIMENSION, device="meta", dtype=dtype))])
-    view = ModelView(model)
-    part = view.select(slice(0, DIMENSION // MOST_RANGES))
+    view = FlatModel(model)
+    part = view.select(slice(0, DIMENSION // MAX_FULL_SYNC_ROUNDS))
     values = np.zeros(part.size, np.float32)
     for keep in (0.0, 0.5, 1.0):
         with Allocations() as merging:
-            view.change(part, ReadyUpdate(Settled(0), 0.0, part, view.prepare(part, values), keep).applied)
+            view.update_values(
+                part, PreparedUpdate(RoundResolved(0), 0.0, part, view.split_by_storage(part, values), keep).apply_to
+            )
         assert bool(keep) <= merging.most <= MOST * model[0].nbytes
     with Allocations() as copying:
-        for _ in view.gathering(view.select(None), Counted(0, Buffers())):
+        for _ in view.gather_incrementally(view.select(None), Counted(0, ArrayPool())):
             pass
     with Allocations() as loading:
-        view.load_vector(np.zeros(DIMENSION, np.float32))
+        view.load_parameters(np.zeros(DIMENSION, np.float32))
     assert max(copying.most, loading.most) <= MOST * model[0].nbytes
 
 
 def test_the_coordinates_of_a_sweep_take_little() -> None:
-    view = ModelView(nn.ParameterList([nn.Parameter(torch.empty(DIMENSION, device="meta"))]))
+    view = FlatModel(nn.ParameterList([nn.Parameter(torch.empty(DIMENSION, device="meta"))]))
     size = DIMENSION // 4
-    swept = Selected(size, ((0, Swept(range(size), length=4, seed=0, round=1, first=0), None),))
+    swept = PreparedSelection(size, ((0, SweepIndex(range(size), length=4, seed=0, round=1, offset=0), None),))
     with Allocations() as found:
-        view.change(swept, lambda live, *_: live + 1)
+        view.update_values(swept, lambda live, *_: live + 1)
     assert 0 < found.most <= MOST * view.storages[0].nbytes
 
 

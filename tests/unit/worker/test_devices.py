@@ -20,13 +20,13 @@ from torch.nn import functional
 
 import loscar
 from loscar._runner.process import choose_device
-from loscar._torch.device_sweep import one_of_each_on
-from loscar._torch.flat_model import ModelView
-from loscar_core.compression.dtypes import ValueType
+from loscar._torch.device_sweep import sweep_indices_on_device
+from loscar._torch.flat_model import FlatModel
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.selection.sweep import one_of_each
+from loscar_core.selection.sweep import sweep_indices
 
 pytestmark = pytest.mark.timeout(150)
 
@@ -96,7 +96,7 @@ SELECTIONS: dict[str, np.ndarray | range | None] = {
 @pytest.mark.parametrize("kind", SELECTIONS)
 def test_every_coordinate_is_reached_where_it_is(kind: str, first: str, second: str, narrow: torch.dtype) -> None:
     model, whole = Spread(first, second, narrow), Spread("cpu", "cpu", narrow)
-    view, other = ModelView(model), ModelView(whole)
+    view, other = FlatModel(model), FlatModel(whole)
     kinds = {(torch.device(first), torch.float32), (torch.device(second), torch.float32), (torch.device(first), narrow)}
     assert len(view.storages) == len(kinds)
     assert len(other.storages) == len({torch.float32, narrow})
@@ -111,17 +111,19 @@ def test_every_coordinate_is_reached_where_it_is(kind: str, first: str, second: 
         before = plain(module)
         selected = reader.select(indices)
         copied = reader.gather(selected)
-        pieces = reader.prepare(selected, values)
+        pieces = reader.split_by_storage(selected, values)
         assert all(piece.device.type == "cpu" for piece in pieces), "they wait in the host's memory"
-        reader.change(selected, lambda live, i, here, pieces=pieces: live * 0.5 + pieces[i][here].to(live.device))
+        reader.update_values(
+            selected, lambda live, i, here, pieces=pieces: live * 0.5 + pieces[i][here].to(live.device)
+        )
         found.append(plain(module))
         assert np.array_equal(copied.values(), before[at]), "what was copied out has changed with the model"
         untouched = np.setdiff1d(np.arange(DIMENSION), at)
         assert np.array_equal(found[-1][untouched], before[untouched])
-        assert np.array_equal(reader.vector(), found[-1])
+        assert np.array_equal(reader.read_parameters(), found[-1])
     assert np.array_equal(*found)
     assert not np.array_equal(found[0][at], plain(Spread("cpu", "cpu", narrow))[at])
-    view.load_vector(np.arange(DIMENSION, dtype=np.float32))
+    view.load_parameters(np.arange(DIMENSION, dtype=np.float32))
     assert np.array_equal(plain(model)[: 8 * 12 + 8 * 16 + 16], np.arange(8 * 12 + 8 * 16 + 16, dtype=np.float32)), (
         "the storages are the parameters' own memory"
     )
@@ -132,20 +134,20 @@ def test_every_coordinate_is_reached_where_it_is(kind: str, first: str, second: 
 def test_a_sweep_is_the_same_computed_on_a_device(length: int, device: str) -> None:
     for seed, round_ in ((0, 1), (7, 123456), ((1 << 64) - 1, (1 << 64) - 1)):
         for runs in (range(3000), range(1000, 3000)):
-            made = one_of_each_on(torch.device(device), runs, length, seed, round_)
+            made = sweep_indices_on_device(torch.device(device), runs, length, seed, round_)
             assert made.device.type == device
-            assert np.array_equal(made.cpu().numpy(), one_of_each(runs, length, seed, round_))
+            assert np.array_equal(made.cpu().numpy(), sweep_indices(runs, length, seed, round_))
 
 
 @pytest.mark.parametrize("device", ONE_DEVICE)
 @pytest.mark.parametrize("kind", [SelectionKind.SWEEP, SelectionKind.RANDOM, SelectionKind.ALL])
 def test_a_round_s_coordinates_are_selected(kind: SelectionKind, device: str) -> None:
     module = nn.Linear(40, 50).to(device)
-    view = ModelView(module)
-    dimension = view.layout.dimension
-    for part, start, size in ((view, 0, dimension), (view.part(Shard(1, 2)), dimension // 2, dimension // 2)):
-        plan = RoundPlan(3, RoundKind.TRAIN, kind, size if kind is SelectionKind.ALL else size // 9, ValueType.FLOAT32)
-        selected = part.select_round(plan, plan.where(5, size), 5)
+    view = FlatModel(module)
+    dimension = view.layout.num_parameters
+    for part, start, size in ((view, 0, dimension), (view.shard_view(Shard(1, 2)), dimension // 2, dimension // 2)):
+        plan = RoundPlan(3, RoundKind.TRAIN, kind, size if kind is SelectionKind.ALL else size // 9, WireDtype.FLOAT32)
+        selected = part.select_round(plan, plan.indexer(5, size), 5)
         expected = plain(module)[start : start + size][plan.indices(5, size)]
         assert selected.size == expected.size
         assert np.array_equal(part.gather(selected).values(), expected)
@@ -154,14 +156,14 @@ def test_a_round_s_coordinates_are_selected(kind: SelectionKind, device: str) ->
 @pytest.mark.parametrize("device", ONE_DEVICE)
 def test_what_was_copied_out_stays_as_it_was(device: str) -> None:
     """Only the selected values leave a GPU, into pinned memory, which torch uses again for later copies."""
-    view = ModelView(nn.Linear(300, 300).to(device))
-    selected = view.select(np.arange(0, view.layout.dimension, 7))
+    view = FlatModel(nn.Linear(300, 300).to(device))
+    selected = view.select(np.arange(0, view.layout.num_parameters, 7))
     found = []
     for number in range(5):
-        view.load_vector(np.full(view.layout.dimension, number, np.float32))
+        view.load_parameters(np.full(view.layout.num_parameters, number, np.float32))
         copy = view.gather(selected)
-        assert sum(host.numel() for host, _, _ in copy.arriving) == (selected.size if device == GPU else 0)
-        assert all(host.is_pinned() for host, _, _ in copy.arriving)
+        assert sum(host.numel() for host, _, _ in copy.pending_copies) == (selected.size if device == GPU else 0)
+        assert all(host.is_pinned() for host, _, _ in copy.pending_copies)
         found.append(copy.values())
     assert [set(values.tolist()) for values in found] == [{0}, {1}, {2}, {3}, {4}]
 

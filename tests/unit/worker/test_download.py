@@ -73,7 +73,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     thread.start()
     found = Site(f"http://127.0.0.1:{server.server_address[1]}")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setattr(download, "RETRIES", 0)
+    monkeypatch.setattr(download, "MAX_DOWNLOAD_RETRIES", 0)
     yield found
     server.shutdown()
     thread.join()
@@ -88,7 +88,7 @@ def files_in(folder: Path) -> set[str]:
 def test_several_workers_fetch_each_file_once(site: Site, tmp_path: Path) -> None:
     files = [site.offer("deep/er/file", BODY), site.offer("other", b"x")]
     with ThreadPoolExecutor(4) as workers:
-        list(workers.map(lambda _: download.fetch(files, tmp_path), range(4)))
+        list(workers.map(lambda _: download.download_missing(files, tmp_path), range(4)))
     assert sorted(site.asked) == ["/file", "/other"]
     assert files_in(tmp_path) == {"deep/er/file", "other"}
     assert (tmp_path / "deep/er/file").read_bytes() == BODY
@@ -107,7 +107,7 @@ def test_archives_are_unpacked_and_removed(site: Site, tmp_path: Path, kind: str
             tar.addfile(info, io.BytesIO(BODY))
     file = site.offer("top", buffer.getvalue(), at=kind)
     for _ in range(2):
-        download.fetch([file], tmp_path)
+        download.download_missing([file], tmp_path)
         assert files_in(tmp_path) == {"top/deep/a"}
     assert site.asked == [f"/{kind}"]
 
@@ -115,28 +115,28 @@ def test_archives_are_unpacked_and_removed(site: Site, tmp_path: Path, kind: str
 def test_what_is_not_whole_leaves_nothing(site: Site, tmp_path: Path) -> None:
     good = site.offer("file", BODY)
     with pytest.raises(ConfigError, match=r"/file is not the expected file: .*hash"):
-        download.fetch([DataFile("file", good.url, "md5:" + "0" * 32)], tmp_path)
+        download.download_missing([DataFile("file", good.url, "md5:" + "0" * 32)], tmp_path)
     site.cut = True
     with pytest.raises(DataMissingError, match="cannot be fetched"):
-        download.fetch([good], tmp_path)
+        download.download_missing([good], tmp_path)
     assert files_in(tmp_path) == set()
 
 
 def test_a_busy_server_is_tried_again(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(download, "RETRIES", 1)
+    monkeypatch.setattr(download, "MAX_DOWNLOAD_RETRIES", 1)
     site.busy = 1
-    download.fetch([site.offer("file", BODY)], tmp_path)
+    download.download_missing([site.offer("file", BODY)], tmp_path)
     assert len(site.asked) == 2
 
 
 def test_no_answer_says_what_to_put_where(site: Site, tmp_path: Path) -> None:
     with pytest.raises(DataMissingError, match=r"404.*; put it at .*/file\n"):
-        download.fetch([DataFile("file", f"{site.url}/absent", "")], tmp_path)
+        download.download_missing([DataFile("file", f"{site.url}/absent", "")], tmp_path)
     with pytest.raises(DataMissingError, match=r"\(no connection to 127\.0\.0\.1:1\); put it at .*/file\n"):
-        download.fetch([DataFile("file", "http://127.0.0.1:1/file", "")], tmp_path)
+        download.download_missing([DataFile("file", "http://127.0.0.1:1/file", "")], tmp_path)
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written"):
-        download.fetch([site.offer("x", b"x")], tmp_path / "file")
+        download.download_missing([site.offer("x", b"x")], tmp_path / "file")
 
 
 def test_load_task_downloads_what_is_missing(

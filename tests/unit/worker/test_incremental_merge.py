@@ -11,15 +11,15 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._sync.model_sync import SLICE_S, Hooks
-from loscar._torch.flat_model import ModelView
+from loscar._sync.model_sync import MIN_TIME_SLICE_S, SessionHooks
+from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
-from loscar_core.compression.dtypes import ValueType
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.effects import Averaged, Corrected, Moved, Update
+from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, CorrectionUpdate, ModelUpdate
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.worker import SimulatedSession
 
@@ -31,7 +31,7 @@ PASS, PASSES = 8, 4
 def ticking() -> Callable[[], float]:
     """A clock on which each reading takes a share of a slice."""
     ticks = count()
-    return lambda: next(ticks) * SLICE_S / PASSES
+    return lambda: next(ticks) * MIN_TIME_SLICE_S / PASSES
 
 
 class Worker(SimulatedSession):
@@ -44,13 +44,13 @@ class Worker(SimulatedSession):
     def __init__(self, clock: Callable[[], float]) -> None:
         self.model = nn.ParameterList(torch.zeros(SIZE // 2, dtype=dtype) for dtype in (torch.float32, torch.float64))
         self.records: list[RoundRecord] = []
-        view = ModelView(self.model, sizes=Sizes(merged=PASS))
-        engine = WorkerEngine("w", b"w" * 16, view.layout, view.vector(), view.statistics())
-        super().__init__(view, engine, lambda _: None, clock=clock, hooks=Hooks(self.records.append))
+        view = FlatModel(self.model, sizes=Sizes(merge_block_size=PASS))
+        engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
+        super().__init__(view, engine, lambda _: None, clock=clock, hooks=SessionHooks(self.records.append))
 
     def now(self) -> Floats:
         """The model as it is, without the rest of a merge."""
-        return self._view.vector()
+        return self._view.read_parameters()
 
     def train(self, step: Floats) -> None:
         with torch.no_grad():
@@ -58,11 +58,11 @@ class Worker(SimulatedSession):
                 parameter += change
 
 
-def average(round_: int, size: int, rng: np.random.Generator) -> Averaged:
-    plan = RoundPlan(round_, RoundKind.TRAIN, SelectionKind.RANDOM, size, ValueType.FLOAT32)
+def average(round_: int, size: int, rng: np.random.Generator) -> AggregateUpdate:
+    plan = RoundPlan(round_, RoundKind.TRAIN, SelectionKind.RANDOM, size, WireDtype.FLOAT32)
     anchor, new, sent = rng.integers(-50, 50, (3, size)).astype(np.float32)
     indices = np.sort(rng.choice(SIZE, size, replace=False))
-    return Averaged(plan, indices, anchor, new, sent, None, contributed=False, whole=False)
+    return AggregateUpdate(plan, indices, anchor, new, sent, None, contributed=False, fully_included=False)
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -75,33 +75,33 @@ def test_slices_give_the_same_model_as_a_whole_merge(seed: int) -> None:
         while rng.random() < 0.2:
             round_ += 1
             values, more = rng.integers(-50, 50, (2, SIZE)).astype(np.float32)
-            updates: list[Update] = [average(round_, int(rng.integers(1, SIZE)), rng)] * 5
-            updates += [Moved(None, values, more, None, long_absence=False)]
-            updates += [Corrected(None, values)]
+            updates: list[ModelUpdate] = [average(round_, int(rng.integers(1, SIZE)), rng)] * 5
+            updates += [CatchUpUpdate(None, values, more, None, long_absence=False)]
+            updates += [CorrectionUpdate(None, values)]
             update = updates[rng.integers(len(updates))]
             for worker in (whole, sliced):
-                worker.loop.deliver([deepcopy(update)])
+                worker.communicator.deliver([deepcopy(update)])
         for worker in (whole, sliced):
-            assert worker.may_train()
+            assert worker.advance_until_trainable()
         parts += not np.array_equal(whole.now(), sliced.now())
         step = rng.integers(-9, 9, SIZE).astype(np.float32)
         for worker in (whole, sliced):
             worker.train(step)
     assert parts > 5
     for worker in (whole, sliced):
-        worker.halves[0].merge_waiting()
-    assert sliced.live_values().tobytes() == whole.live_values().tobytes()
+        worker.model_syncs[0].merge_pending()
+    assert sliced.copy_local_values().tobytes() == whole.copy_local_values().tobytes()
     assert [record.round for record in sliced.records] == [record.round for record in whole.records]
 
 
 def test_a_slice_is_small_and_the_round_counts_when_all_is_merged() -> None:
     worker, update = Worker(ticking()), average(1, SIZE, np.random.default_rng(0))
     update.new_anchor[:] = update.anchor + update.sent + 1  # each coordinate changes by 1
-    worker.loop.deliver([update])
+    worker.communicator.deliver([update])
     merged = []
     while worker.round == 0:
         assert not worker.records
-        assert worker.may_train()
+        assert worker.advance_until_trainable()
         merged.append(int(worker.now().sum()) - sum(merged))
     assert sum(merged) == SIZE
     assert min(merged) > 0
@@ -112,6 +112,6 @@ def test_a_slice_is_small_and_the_round_counts_when_all_is_merged() -> None:
 def test_merges_keep_up_with_rounds_that_follow_quickly() -> None:
     worker, rng = Worker(ticking()), np.random.default_rng(0)
     for round_ in range(1, 300):
-        worker.loop.deliver([average(round_, SIZE, rng)])
-        worker.may_train()
+        worker.communicator.deliver([average(round_, SIZE, rng)])
+        worker.advance_until_trainable()
         assert len(worker.mailbox.updates) < 20

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other
 FAULTS = """
 import resource
 import numpy as np
-from loscar_proto.system.memory import keep_freed_memory
+from loscar_proto.system.memory import tune_malloc_for_training
 
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -25,7 +25,7 @@ def step():
 
 step(), step()
 given_back = step()
-keep_freed_memory()
+tune_malloc_for_training()
 step()
 print(given_back, step())
 """
@@ -41,9 +41,9 @@ def test_a_step_gets_the_memory_that_the_last_one_freed() -> None:
 PARTS = """
 import resource
 import numpy as np
-from loscar_proto.system.memory import return_large_arrays
+from loscar_proto.system.memory import tune_malloc_for_server
 
-return_large_arrays()
+tune_malloc_for_server()
 for _ in range(3):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     parts = [np.ones(1 << 18, np.float32) for _ in range(3)]

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
 from scraping import Scrape, check_conventions
 
-from loscar.metrics import STEPS, WorkerMetrics
+from loscar.metrics import STEP_COUNT_BUCKETS, WorkerMetrics
 from loscar.round_record import RoundRecord
 from loscar_core.protocol.history import Position
 
@@ -50,13 +50,13 @@ def session(**changes: Any) -> Any:
         "run_id": "ab" * 16,
         "steps": 40,
         "idle_s": 1.5,
-        "service_s": 0.25,
-        "run_s": 6.0,
+        "overhead_s": 0.25,
+        "elapsed_s": 6.0,
         "idle_fraction": 0.25,
         "contributions": {"sent": 6, "included": 4, "deferred": 1, "outstanding": 1},
         "reconnects": 2,
         "connected": True,
-        "round_trip_s": 0.05,
+        "rtt_s": 0.05,
         "bytes_up": 100,
         "bytes_down": 200,
         "position": Position(2, 7),
@@ -66,9 +66,9 @@ def session(**changes: Any) -> Any:
 
 def test_rounds_and_steps_are_tallied() -> None:
     metrics = WorkerMetrics()
-    metrics.stepped(0.004)
-    metrics.merged(RECORD)
-    metrics.merged(dataclasses.replace(RECORD, snapshot_s=None, local_steps=0, overlap_steps=0, merge_s=0.001))
+    metrics.record_step(0.004)
+    metrics.record_round(RECORD)
+    metrics.record_round(dataclasses.replace(RECORD, snapshot_s=None, local_steps=0, overlap_steps=0, merge_s=0.001))
     found = scrape(metrics)
     assert found.value("loscar_worker_step_seconds_count") == 1
     assert found.value("loscar_worker_step_seconds_bucket", le="0.005") == 1
@@ -82,7 +82,7 @@ def test_rounds_and_steps_are_tallied() -> None:
 
 def test_a_session_is_read_when_it_is_asked_for() -> None:
     metrics = WorkerMetrics()
-    metrics.joined(session())
+    metrics.set_session(session())
     found = scrape(metrics)
     expected = {
         "steps_total": 40,
@@ -114,13 +114,13 @@ def test_the_series_are_there_before_the_worker_has_joined() -> None:
     before = scrape(metrics)
     check_conventions(before)
     assert before.labels("loscar_worker_info")["worker"] == ""
-    metrics.joined(session(round_trip_s=None))
-    metrics.merged(RECORD)
+    metrics.set_session(session(round_trip_s=None))
+    metrics.record_round(RECORD)
     after = scrape(metrics)
     check_conventions(after)
     assert {name for name, _ in after.series} == {name for name, _ in before.series}
     assert len(after.series) == len(before.series)
-    metrics.joined(session())
+    metrics.set_session(session())
     assert {name for name, _ in scrape(metrics).series - after.series} == {"loscar_worker_rtt_seconds"}
 
 
@@ -128,11 +128,11 @@ def test_openmetrics_accepts_it() -> None:
     def families() -> Iterator[Any]:
         registry = CollectorRegistry()
         metrics = WorkerMetrics()
-        metrics.joined(session())
+        metrics.set_session(session())
         registry.register(metrics)
         return parse_openmetrics(generate_openmetrics(registry).decode())
 
     found = Scrape(families())
     check_conventions(found)
     assert found.value("loscar_worker_steps_total") == 40
-    assert found.value("loscar_worker_overlap_steps_bucket", le=str(float(STEPS[-1]))) == 0
+    assert found.value("loscar_worker_overlap_steps_bucket", le=str(float(STEP_COUNT_BUCKETS[-1]))) == 0

@@ -18,14 +18,14 @@ from small_sizes import SMALL
 from torch import nn
 
 from loscar._sync import communicator
-from loscar._sync.model_sync import SLICE_S, Hooks, Pace
-from loscar._sync.training_stats import TrainingLog
-from loscar._torch.flat_model import ModelView
+from loscar._sync.model_sync import MIN_TIME_SLICE_S, SessionHooks, SyncOverrides
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import HostCopy
 from loscar.round_record import RoundRecord
-from loscar_core.array_pool import Buffers
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.methods import Arrival
+from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.methods import MergeInput
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -39,7 +39,7 @@ from loscar_core.server.effects import Close, Send
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.worker import SimulatedSession
-from loscar_proto.system.memory import in_workers_file
+from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 
 RUN = b"r" * 16
 
@@ -70,23 +70,27 @@ class Half(SimulatedSession):
         self.model = nn.ParameterList(torch.ones(size, dtype=dtype) for dtype in dtypes)
         self.steps_on = slice(0, 0)
         self.walked = np.zeros(size * len(dtypes))
-        view = ModelView(self.model, sizes=sizes)
-        state = view.layout, view.vector(), view.statistics()
+        view = FlatModel(self.model, sizes=sizes)
+        state = view.layout, view.read_parameters(), view.read_buffers()
         engine = WorkerEngine(
-            name, name.encode().ljust(16, b"."), *state, sizes=sizes, buffers=Buffers(in_workers_file)
+            name,
+            name.encode().ljust(16, b"."),
+            *state,
+            sizes=sizes,
+            array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )
-        pace = Pace(sync_interval_s=1.0)
+        pace = SyncOverrides(sync_interval_s=1.0)
         self.records: list[RoundRecord] = []
-        hooks = Hooks(self.records.append)
-        super().__init__(view, engine, send, pace, clock=clock, later=later, hooks=hooks)
+        hooks = SessionHooks(self.records.append)
+        super().__init__(view, engine, send, pace, clock=clock, call_later=later, hooks=hooks)
 
     def train(self) -> None:
-        before = self.live_values().astype(np.float64)
+        before = self.copy_local_values().astype(np.float64)
         with torch.no_grad():
             for row in self.model:
                 row[self.steps_on] += PLACE
-        self.walked += self.live_values() - before
-        self.note_step()
+        self.walked += self.copy_local_values() - before
+        self.record_step()
 
 
 class Bench:
@@ -138,14 +142,14 @@ class Bench:
         self.up.clear()
         self.machine = ServerMachine(self.config, self.limits, RUN, 0.0)
         for peer, half in enumerate(self.halves):
-            half.engine.disconnected()
-            self.up.append((peer, half.engine.hello()))
+            half.engine.on_disconnect()
+            self.up.append((peer, half.engine.make_hello()))
 
     def step(self, half: Half) -> None:
         """An optimizer step, if one may be taken, and all that follows from it."""
-        if half.may_train():
+        if half.advance_until_trainable():
             half.train()
-            half.may_train()
+            half.advance_until_trainable()
         self.deliver()
 
     def deliver(self) -> None:
@@ -157,12 +161,12 @@ class Bench:
                 self.later.append((due_s, what))
         while self.up:
             peer, message = self.up.popleft()
-            for effect in [*self.machine.received(peer, message, 0.0), *self.machine.drained(peer, 0.0)]:
+            for effect in [*self.machine.on_message(peer, message, 0.0), *self.machine.on_drained(peer, 0.0)]:
                 assert not isinstance(effect, Close), effect
                 for to in effect.peers if isinstance(effect, Send) else ():
                     self.halves[to].receive(effect.message)
         for half in self.halves:
-            half.started or half.try_join()
+            half.has_joined or half.try_join()
 
 
 def test_a_snapshot_does_not_enter_the_same_round_by_another_plan() -> None:
@@ -174,7 +178,7 @@ def test_a_snapshot_does_not_enter_the_same_round_by_another_plan() -> None:
         bench.step(half)
     on_its_way: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(half.loop, "_post", on_its_way.append)
+        patch.setattr(half.communicator, "_post", on_its_way.append)
         while not on_its_way:
             bench.step(half)
         bench.start_server()
@@ -185,7 +189,7 @@ def test_a_snapshot_does_not_enter_the_same_round_by_another_plan() -> None:
     for _ in range(9):
         bench.step(half)
     assert half.finished
-    assert half.engine.ledger.outstanding == 0
+    assert half.engine.contribution_log.outstanding == 0
 
 
 def run_through_a_death(bench: Bench, turns: int) -> None:
@@ -214,22 +218,22 @@ def test_models_of_every_dtype_learn_what_their_workers_do(density: float, local
     learned = np.mean([half.walked for half in bench.halves], axis=0)
     assert learned.min() > 10 * PLACE
     for half in bench.halves:
-        np.testing.assert_allclose(half.live_values(), 1 + learned, atol=PLACE / 2)
+        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=PLACE / 2)
 
 
 def test_only_shard_0_is_told_that_a_worker_is_done() -> None:
     """A further shard would end its run by itself, perhaps while a worker that comes back trains on at shard 0."""
-    view, training = ModelView(nn.Linear(2, 2)), TrainingLog(lambda: 0.0)
-    training.done = True
+    view, training = FlatModel(nn.Linear(2, 2)), TrainingStats(lambda: 0.0)
+    training.draining = True
     for index in (0, 1):
         shard = Shard(index, 2)
-        engine = WorkerEngine("w", bytes(16), view.layout, view.vector(), view.statistics(), shard=shard)
-        assert training.report(engine).done == (index == 0)
+        engine = WorkerEngine("w", bytes(16), view.layout, view.read_parameters(), view.read_buffers(), shard=shard)
+        assert training.make_report(engine).done == (index == 0)
 
 
 def test_rounds_do_not_wait_for_a_slow_step() -> None:
     """One worker's step lasts as long as sixty of the others'. It answers all rounds meanwhile."""
-    bench = Bench(3, density=0.25, local_steps=None, rounds=400, value_type=ValueType.FLOAT32)
+    bench = Bench(3, density=0.25, local_steps=None, rounds=400, wire_dtype=WireDtype.FLOAT32)
     *quick, slow = bench.halves
     for i, half in enumerate(bench.halves):
         half.steps_on = slice(10 * i, 10 * i + 10)
@@ -237,16 +241,18 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     for _ in range(3):
         for half in bench.halves:
             bench.step(half)
-    rounds, steps = bench.machine.rounds.replica.position.round, slow.steps
+    rounds, steps = bench.machine.aggregator.replica.position.round, slow.steps
     for _ in range(60):
         for half in quick:
             bench.step(half)
-    assert bench.machine.rounds.replica.position.round > rounds + 30
+    assert bench.machine.aggregator.replica.position.round > rounds + 30
     assert slow.steps == steps
-    assert slow.engine.ledger.sent >= quick[0].engine.ledger.sent - 1
-    assert len([waiting for waiting in slow.mailbox.updates if waiting.selected.size]) <= 4, "more than a sweep"
-    assert slow.loop._ahead is not None
-    assert not any(copies.values for copies in slow.loop._ahead.taken.values()), "kept after their contribution"
+    assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
+    assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
+    assert slow.communicator._ahead is not None
+    assert not any(copies.values for copies in slow.communicator._ahead.used_snapshots.values()), (
+        "kept after their contribution"
+    )
     for _ in range(1000):
         for half in bench.halves:
             bench.step(half)
@@ -254,49 +260,49 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     assert max(record.overlap_steps for record in slow.records) <= 2
     learned = np.mean([half.walked for half in bench.halves], axis=0)
     for half in bench.halves:
-        np.testing.assert_allclose(half.live_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("more", [0, 1, 2])
 def test_a_worker_that_leaves_while_a_round_waits_for_its_copies_loses_nothing(more: int) -> None:
     """The time for the copies is over while a snapshot for the same round is on its way to the loop."""
-    bench = Bench(2, density=0.25, local_steps=None, value_type=ValueType.FLOAT32)
+    bench = Bench(2, density=0.25, local_steps=None, wire_dtype=WireDtype.FLOAT32)
     leaver, other = bench.halves
     leaver.steps_on = slice(0, 40)
     bench.deliver()
     for _ in range(20 + more):
         for half in bench.halves:
             bench.step(half)
-    while leaver.loop._ahead is None or leaver.loop._ahead._waiting is None:
+    while leaver.communicator._ahead is None or leaver.communicator._ahead._waiting is None:
         bench.step(other)
     leaver.train()
-    leaver.halves[0].start_parting(leaves=True)
+    leaver.model_syncs[0].start_drain(leave_when_drained=True)
     on_its_way: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(leaver.loop, "_post", on_its_way.append)
-        leaver.may_train()
+        patch.setattr(leaver.communicator, "_post", on_its_way.append)
+        leaver.advance_until_trainable()
         bench.deliver()
     assert on_its_way, "a snapshot for that round"
     for hand_over in on_its_way:
         hand_over()
     for _ in range(40):
-        leaver.may_train()
+        leaver.advance_until_trainable()
         bench.step(other)
-    assert leaver.halves[0].parted
-    np.testing.assert_allclose(bench.machine.rounds.replica.vector, 1 + leaver.walked / 2, atol=1e-6)
+    assert leaver.model_syncs[0].drained
+    np.testing.assert_allclose(bench.machine.aggregator.replica.vector, 1 + leaver.walked / 2, atol=1e-6)
 
 
 class Careless(LoscarSgd):
     """A method that computes in the arrays that it is given."""
 
-    given: ClassVar[list[Arrival]] = []
+    given: ClassVar[list[MergeInput]] = []
 
-    def merge(self, arrival: Arrival) -> Merge:
-        self.given.append(arrival)
-        for values in (arrival.anchor, arrival.sent):
+    def merge(self, merge_input: MergeInput) -> Merge:
+        self.given.append(merge_input)
+        for values in (merge_input.anchor, merge_input.sent):
             with pytest.raises(ValueError, match="read-only"):
                 np.multiply(values, 0.0, out=values)  # type: ignore[call-overload]
-        return Merge(arrival.anchor, keep=0.0)
+        return Merge(merge_input.anchor, keep=0.0)
 
 
 def test_a_method_cannot_change_what_the_worker_still_needs() -> None:
@@ -306,25 +312,25 @@ def test_a_method_cannot_change_what_the_worker_still_needs() -> None:
     (half,) = bench.halves
     half.steps_on = slice(0, 40)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(communicator, "method_of", lambda _: Careless())
+        patch.setattr(communicator, "load_run_method", lambda _: Careless())
         bench.deliver()
         while half.engine.anchor.position.round < 12:
             bench.step(half)
     assert len(Careless.given) > 5
-    anchor, replaced = half.engine.anchor, half.engine.anchor.replaced
+    anchor, replaced = half.engine.anchor, half.engine.anchor.previous_values
     assert replaced is not None
     assert np.shares_memory(replaced[1], Careless.given[-1].anchor)
     assert anchor.checksums()[1] is not None
     lent = Careless.given[-1].anchor
-    (merged,) = ModelView.prepare(half._view.select(slice(0, lent.size)), lent)
+    (merged,) = FlatModel.split_by_storage(half._view.select(slice(0, lent.size)), lent)
     assert not np.shares_memory(merged.numpy(), lent), "averages that wait are added up in place"
 
 
 @pytest.mark.slow
 def test_workers_learn_from_copies_and_merges_in_slices() -> None:
     """Many steps lie between the first and the last coordinate of a copy, and of a merge."""
-    config = {"density": 0.5, "local_steps": None, "rounds": 100, "value_type": ValueType.FLOAT32}
-    bench = Bench(3, tick_s=SLICE_S, sizes=Sizes(merged=3, gathered=3), **config)
+    config = {"density": 0.5, "local_steps": None, "rounds": 100, "wire_dtype": WireDtype.FLOAT32}
+    bench = Bench(3, tick_s=MIN_TIME_SLICE_S, sizes=Sizes(merge_block_size=3, gather_block_size=3), **config)
     for i, half in enumerate(bench.halves):
         half.steps_on = slice(10 * i, 10 * i + 10)
     bench.deliver()
@@ -333,23 +339,23 @@ def test_workers_learn_from_copies_and_merges_in_slices() -> None:
         """With twelve steps between the messages of two rounds; returns what the run should have learned."""
         for _ in range(turns):
             for half in bench.halves * 12:
-                if half.may_train():
+                if half.advance_until_trainable():
                     half.train()
             bench.deliver()
         return np.mean([half.walked for half in bench.halves], axis=0)
 
     learned = train(80)
     for half in bench.halves:
-        copies = half.loop._ahead and half.loop._ahead._copies
+        copies = half.communicator._ahead and half.communicator._ahead._copies
         assert copies
-        assert copies.boundaries > 3
-        for copy, record in product(copies.values.values(), half.engine.ledger.records.values()):
+        assert copies.num_step_boundaries > 3
+        for copy, record in product(copies.values.values(), half.engine.contribution_log.records.values()):
             assert copy is None or not np.may_share_memory(copy.values(), record.sent), "it may be sent again"
-    assert (bench.machine.rounds.replica.vector - 1 >= 0.9 * learned).all(), "rounds went without progress"
+    assert (bench.machine.aggregator.replica.vector - 1 >= 0.9 * learned).all(), "rounds went without progress"
     learned = train(130)
     for half in bench.halves:
         assert half.finished
-        np.testing.assert_allclose(half.live_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("local_steps", [1, None])
@@ -369,38 +375,42 @@ def test_nothing_is_lost_while_a_gpu_is_behind_its_host(
         assert looks.get(copy, arrives_after + 1) > arrives_after, "the event loop waits for a GPU"
         return values_of(copy)
 
-    monkeypatch.setattr(HostCopy, "arrived", property(arrived))
+    monkeypatch.setattr(HostCopy, "is_ready", property(arrived))
     monkeypatch.setattr(HostCopy, "values", values)
-    bench = Bench(3, density=0.25, local_steps=local_steps, rounds=60, value_type=ValueType.FLOAT32)
+    bench = Bench(3, density=0.25, local_steps=local_steps, rounds=60, wire_dtype=WireDtype.FLOAT32)
     run_through_a_death(bench, turns=1500)
     assert len(looks) > 60
     learned = np.mean([half.walked for half in bench.halves], axis=0)
     assert learned[:30].min() > 10 * PLACE
     for half in bench.halves:
-        np.testing.assert_allclose(half.live_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("density", [0.3, None])
-@pytest.mark.parametrize(("local_steps", "rounded"), [(1, SMALL.rounded), (None, SMALL.rounded), (None, 1)])
+@pytest.mark.parametrize(
+    ("local_steps", "rounded"), [(1, SMALL.very_large_model_size), (None, SMALL.very_large_model_size), (None, 1)]
+)
 @pytest.mark.slow
 def test_a_large_model_learns_what_its_workers_do(
     density: float | None, local_steps: int | None, rounded: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rounds carry ranges, few of which are copied ahead, and the last ones carry the model together. What copies of a
     very large one round off is not lost, whether it is merged in parts or at once."""
-    monkeypatch.setattr(LoscarSgd, "by_coordinate", density is None)
-    config = {"density": density, "local_steps": local_steps, "value_type": ValueType.FLOAT32, "selection": None}
-    bench = Bench(4, rounds=300, sizes=replace(SMALL, rounded=rounded), **config)
+    monkeypatch.setattr(LoscarSgd, "elementwise", density is None)
+    config = {"density": density, "local_steps": local_steps, "wire_dtype": WireDtype.FLOAT32, "selection": None}
+    bench = Bench(4, rounds=300, sizes=replace(SMALL, very_large_model_size=rounded), **config)
     run_through_a_death(bench, turns=1500)
-    plans = [entry.plan for entry in bench.machine.rounds.replica.history.last(306)]
+    plans = [entry.plan for entry in bench.machine.aggregator.replica.history.last(306)]
     assert {plan.selection for plan in plans} == {SelectionKind.RANGE}
     learned = np.mean([half.walked for half in bench.halves], axis=0)
     for half in bench.halves:
-        np.testing.assert_allclose(half.live_values(), 1 + learned, atol=1e-5)
+        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
 
 
 def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
-    bench = Bench(3, rounds=200, sizes=replace(SMALL, rounded=1), local_steps=None, value_type=ValueType.FLOAT32)
+    bench = Bench(
+        3, rounds=200, sizes=replace(SMALL, very_large_model_size=1), local_steps=None, wire_dtype=WireDtype.FLOAT32
+    )
     *quick, slow = bench.halves
     quick[0].steps_on = slice(0, 40)
     bench.deliver()
@@ -414,7 +424,7 @@ def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
     learned = np.mean([half.walked for half in bench.halves], axis=0)
     assert learned.min() > 10 * PLACE
     for half in bench.halves:
-        np.testing.assert_allclose(half.live_values(), 1 + learned, rtol=0.01)
+        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, rtol=0.01)
 
 
 def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
@@ -423,12 +433,12 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     bench = Bench(1, size=size, local_steps=None)
     (half,) = bench.halves
     bench.deliver()
-    assert bench.machine.rounds is not None
-    tuning = bench.machine.rounds.tuning
+    assert bench.machine.aggregator is not None
+    tuning = bench.machine.aggregator.tuner
     tracemalloc.start()
     try:
-        for length, kind in product((4, 8), ValueType):
-            tuning.count, tuning.value_type, last = size // length, kind, half.round + 2 * length
+        for length, kind in product((4, 8), WireDtype):
+            tuning.count, tuning.wire_dtype, last = size // length, kind, half.round + 2 * length
             while half.round < last:
                 bench.step(half)
         kept = tracemalloc.get_traced_memory()[0]
@@ -439,14 +449,14 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
 
 def test_narrow_weights_take_an_average_without_another_copy_of_the_anchors_values() -> None:
     def peak(dtype: torch.dtype) -> int:
-        sizes = Sizes(rounded=1, part=1 << 12)
+        sizes = Sizes(very_large_model_size=1, max_bucket_size=1 << 12)
         bench = Bench(1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25)
         (half,) = bench.halves
         bench.deliver()
         half.steps_on = slice(None)
         half.train()
-        half.may_train()
-        effects = [effect for _, message in bench.up for effect in bench.machine.received(0, message, 0.0)]
+        half.advance_until_trainable()
+        effects = [effect for _, message in bench.up for effect in bench.machine.on_message(0, message, 0.0)]
         tracemalloc.start()
         try:
             for effect in effects:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from loscar.tasks import ArrayDataset
 from loscar.tasks.augment import ImageTransform
-from loscar.tasks.partition import Batches, partition, shares
+from loscar.tasks.partition import BatchIterator, partition, split_indices
 from loscar_core.errors import ConfigError
 
 SPECS = st.one_of(
@@ -44,12 +44,12 @@ def test_shares_are_disjoint_not_empty_and_cover_the_set(
 @pytest.mark.parametrize("spec", ["iid", "by-label", "dirichlet:0.1"])
 def test_simulated_workers_may_outnumber_the_samples(spec: str) -> None:
     labels = np.arange(30) % 3
-    found = shares(labels, spec, 70, 1)
+    found = split_indices(labels, spec, 70, 1)
     assert [len(share) for share in found] == [1] * 70
     times = np.bincount(np.concatenate(found), minlength=30)
     assert (times.min(), times.max()) == (2, 3)
     for slot in 0, 29:  # with enough samples they are those of a real run
-        assert np.array_equal(shares(labels, spec, 30, 1)[slot], partition(labels, spec, 30, slot, 1))
+        assert np.array_equal(split_indices(labels, spec, 30, 1)[slot], partition(labels, spec, 30, slot, 1))
 
 
 @pytest.mark.parametrize("spec", ["iid", "dirichlet:0.5"])
@@ -125,7 +125,7 @@ def numbers(n: int) -> ArrayDataset:
 )
 @settings(max_examples=100, deadline=None)
 def test_every_sample_once_an_epoch(share: set[int], size: int, seed: int) -> None:
-    batches = Batches(numbers(60), np.array(sorted(share)), size, seed=seed)
+    batches = BatchIterator(numbers(60), np.array(sorted(share)), size, seed=seed)
     for epoch in range(3):
         drawn = [next(batches)[0] for _ in range(-(-len(share) // size))]
         assert batches.state_dict()["epoch"] == epoch
@@ -136,8 +136,8 @@ def test_every_sample_once_an_epoch(share: set[int], size: int, seed: int) -> No
 @given(steps=st.integers(0, 40), size=st.integers(1, 12))
 @settings(max_examples=60, deadline=None)
 def test_resuming_is_exact(steps: int, size: int) -> None:
-    def make() -> Batches:
-        return Batches(numbers(50), np.arange(3, 40), size, seed=5, slot=1, incarnation=2)
+    def make() -> BatchIterator:
+        return BatchIterator(numbers(50), np.arange(3, 40), size, seed=5, slot=1, incarnation=2)
 
     batches, resumed = make(), make()
     for _ in range(steps):
@@ -151,8 +151,8 @@ def test_resuming_is_exact(steps: int, size: int) -> None:
 def test_augmentation_is_reproducible_and_resumed() -> None:
     images = torch.randint(0, 256, (20, 3, 8, 8), dtype=torch.uint8)
     transform = ImageTransform((0.5,) * 3, (0.2,) * 3, pad=2, flip=True)
-    data = ArrayDataset(images, torch.arange(20), transform, random=True)
-    first, again = (Batches(data, np.arange(20), 6, seed=1) for _ in range(2))
+    data = ArrayDataset(images, torch.arange(20), transform, has_random_transform=True)
+    first, again = (BatchIterator(data, np.arange(20), 6, seed=1) for _ in range(2))
     before = torch.get_rng_state()
     drawn = [next(first) for _ in range(8)]
     torch.manual_seed(99)
@@ -160,7 +160,7 @@ def test_augmentation_is_reproducible_and_resumed() -> None:
         other = next(again)
         assert torch.equal(inputs, other[0])
         assert torch.equal(targets, other[1])
-    resumed = Batches(data, np.arange(20), 6, seed=1)
+    resumed = BatchIterator(data, np.arange(20), 6, seed=1)
     resumed.load_state_dict(again.state_dict())
     for inputs, _ in drawn[5:]:
         assert torch.equal(inputs, next(resumed)[0])
@@ -172,20 +172,20 @@ def test_augmentation_is_reproducible_and_resumed() -> None:
 
 def test_seed_slot_and_incarnation_each_matter() -> None:
     def order(seed: int, slot: int, incarnation: int) -> list[int]:
-        batches = Batches(numbers(40), np.arange(40), 40, seed=seed, slot=slot, incarnation=incarnation)
+        batches = BatchIterator(numbers(40), np.arange(40), 40, seed=seed, slot=slot, incarnation=incarnation)
         found: list[int] = next(batches)[0].tolist()
         return found
 
     keys = [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1), (1, 1, 0)]
     assert len({tuple(order(*key)) for key in keys}) == len(keys)
     assert order(1, 1, 0) == order(1, 1, 0)
-    batches = Batches(numbers(40), np.arange(40), 40, seed=0)
+    batches = BatchIterator(numbers(40), np.arange(40), 40, seed=0)
     assert next(batches)[0].tolist() != next(batches)[0].tolist()
 
 
 def test_states_of_others_are_refused() -> None:
-    def make(n: int = 20, **changed: int) -> Batches:
-        return Batches(numbers(20), np.arange(n), 4, **{"seed": 0, **changed})
+    def make(n: int = 20, **changed: int) -> BatchIterator:
+        return BatchIterator(numbers(20), np.arange(n), 4, **{"seed": 0, **changed})
 
     state = make().state_dict()
     for other in (make(seed=1), make(slot=1), make(incarnation=1), make(n=10)):
@@ -195,6 +195,6 @@ def test_states_of_others_are_refused() -> None:
 
 def test_a_batch_is_cheap_beside_a_small_step() -> None:
     data = ArrayDataset(torch.zeros(1500, 64), torch.zeros(1500, dtype=torch.int64))
-    batches = Batches(data, np.arange(1500), 16, seed=0)
+    batches = BatchIterator(data, np.arange(1500), 16, seed=0)
     # Best of several: the machine may be busy. Some 7 us when it is not, against 100 us and more for a step.
     assert min(timeit.repeat(lambda: next(batches), number=300, repeat=10)) / 300 < 60e-6

@@ -15,7 +15,7 @@ from torch.optim import LBFGS, SGD, AdamW, Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import loscar
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError
 
 
@@ -66,17 +66,17 @@ def model_of(dtype: torch.dtype = torch.float32) -> nn.Module:
 
 
 @pytest.fixture
-def views() -> Iterator[Callable[[nn.Module], ModelView]]:
-    made: list[ModelView] = []
+def views() -> Iterator[Callable[[nn.Module], FlatModel]]:
+    made: list[FlatModel] = []
 
-    def make(model: nn.Module) -> ModelView:
-        made.append(ModelView(model))
-        made[-1].copies.watch()
+    def make(model: nn.Module) -> FlatModel:
+        made.append(FlatModel(model))
+        made[-1].shadow_weights.register_hooks()
         return made[-1]
 
     yield make
     for view in made:
-        view.release()
+        view.unflatten()
 
 
 def steps(model: nn.Module, optimizer: Optimizer, count: int) -> None:
@@ -87,38 +87,38 @@ def steps(model: nn.Module, optimizer: Optimizer, count: int) -> None:
         optimizer.step()
 
 
-def merge(view: ModelView, change: float) -> None:
-    view.change(view.select(None), lambda live, *_: live + change)
+def merge(view: FlatModel, change: float) -> None:
+    view.update_values(view.select(None), lambda live, *_: live + change)
 
 
 @pytest.mark.parametrize("before", [1, 5])
 @pytest.mark.parametrize("optimizer", [Drawn, Late, SGD, AdamW])
 def test_an_average_stays(
-    views: Callable[[nn.Module], ModelView], optimizer: Callable[[Any], Optimizer], before: int
+    views: Callable[[nn.Module], FlatModel], optimizer: Callable[[Any], Optimizer], before: int
 ) -> None:
     model = model_of()
     view, trained = views(model), optimizer(model.parameters())
     steps(model, trained, before)
-    values = torch.from_numpy(view.vector())
+    values = torch.from_numpy(view.read_parameters())
     for _ in range(3):
         merge(view, 0.1)
     steps(model, trained, 100)
-    left = (torch.from_numpy(view.vector()) - values).mean() / 0.3
+    left = (torch.from_numpy(view.read_parameters()) - values).mean() / 0.3
     assert left > 0.98  # AdamW's weights decay
 
 
-def test_small_averages_of_narrow_weights_add_up_in_their_masters(views: Callable[[nn.Module], ModelView]) -> None:
+def test_small_averages_of_narrow_weights_add_up_in_their_masters(views: Callable[[nn.Module], FlatModel]) -> None:
     model = model_of(torch.bfloat16)
     view, trained = views(model), Masters(model.parameters())
     steps(model, trained, 1)
-    before = torch.from_numpy(view.vector())
+    before = torch.from_numpy(view.read_parameters())
     for _ in range(100):
         merge(view, 1e-4)
         steps(model, trained, 1)
-    assert (torch.from_numpy(view.vector()) - before).mean() == pytest.approx(0.01, rel=0.05)
+    assert (torch.from_numpy(view.read_parameters()) - before).mean() == pytest.approx(0.01, rel=0.05)
 
 
-def test_with_the_runs_model_all_workers_have_the_same_copies(views: Callable[[nn.Module], ModelView]) -> None:
+def test_with_the_runs_model_all_workers_have_the_same_copies(views: Callable[[nn.Module], FlatModel]) -> None:
     model = model_of()
     view, trained = views(model), Drawn(model.parameters())
     steps(model, trained, 1)
@@ -129,14 +129,14 @@ def test_with_the_runs_model_all_workers_have_the_same_copies(views: Callable[[n
     def copies() -> list[Tensor]:
         return [trained.state[p]["z"] for p in model.parameters()]
 
-    with view.replaced(view.vector() * 2, view.statistics()):
+    with view.swap_values(view.read_parameters() * 2, view.read_buffers()):
         assert all(map(torch.equal, copies(), model.parameters()))
     assert all(map(torch.equal, copies(), own))
-    view.load_vector(view.vector())
+    view.load_parameters(view.read_parameters())
     assert all(map(torch.equal, copies(), model.parameters()))
 
 
-def test_each_of_several_optimizers_is_followed(views: Callable[[nn.Module], ModelView]) -> None:
+def test_each_of_several_optimizers_is_followed(views: Callable[[nn.Module], FlatModel]) -> None:
     """Also one that begins to keep copies after the first averages."""
     model = model_of()
     view, parts = views(model), list(model.children())
@@ -145,14 +145,14 @@ def test_each_of_several_optimizers_is_followed(views: Callable[[nn.Module], Mod
         merge(view, 0.1)
         for trained in optimizers:
             steps(model, trained, 1)
-    before = torch.from_numpy(view.vector())
+    before = torch.from_numpy(view.read_parameters())
     merge(view, 0.1)
     for trained in optimizers:
         steps(model, trained, 50)
-    torch.testing.assert_close(torch.from_numpy(view.vector()), before + 0.1)
+    torch.testing.assert_close(torch.from_numpy(view.read_parameters()), before + 0.1)
 
 
-def test_fused_steps_go_on_with_a_model_in_another_memory_format(views: Callable[[nn.Module], ModelView]) -> None:
+def test_fused_steps_go_on_with_a_model_in_another_memory_format(views: Callable[[nn.Module], FlatModel]) -> None:
     """PyTorch does not look whether parameters, gradients and states have the same strides."""
     ends = []
     for joins in (False, True):
@@ -169,7 +169,7 @@ def test_fused_steps_go_on_with_a_model_in_another_memory_format(views: Callable
     torch.testing.assert_close(*ends)
 
 
-def test_another_models_optimizer_is_left_alone(views: Callable[[nn.Module], ModelView]) -> None:
+def test_another_models_optimizer_is_left_alone(views: Callable[[nn.Module], FlatModel]) -> None:
     model, other = model_of(), model_of()
     view, trained = views(model), Drawn(other.parameters())
     steps(other, trained, 1)
@@ -178,7 +178,7 @@ def test_another_models_optimizer_is_left_alone(views: Callable[[nn.Module], Mod
     assert all(torch.equal(trained.state[p]["z"], own) for p, own in zip(other.parameters(), z, strict=True))
 
 
-def test_another_models_steps_leave_gradients_alone(views: Callable[[nn.Module], ModelView]) -> None:
+def test_another_models_steps_leave_gradients_alone(views: Callable[[nn.Module], FlatModel]) -> None:
     """They may be taken in another thread while this one computes them: memory that was free already was written."""
     model, other = model_of(), model_of()
     model[0].weight.grad = torch.ones(7, 5).t()
@@ -188,11 +188,11 @@ def test_another_models_steps_leave_gradients_alone(views: Callable[[nn.Module],
     assert model[0].weight.grad is before
 
 
-def test_models_come_and_go_while_others_train(views: Callable[[nn.Module], ModelView]) -> None:
+def test_models_come_and_go_while_others_train(views: Callable[[nn.Module], FlatModel]) -> None:
     """An earlier run's may be collected at any moment, and another thread may join."""
-    model, earlier = model_of(), [ModelView(model_of())]
+    model, earlier = model_of(), [FlatModel(model_of())]
     views(model)
-    earlier[0].copies.watch()
+    earlier[0].shadow_weights.register_hooks()
 
     def meanwhile(*_: object) -> None:
         earlier.clear()
@@ -210,7 +210,7 @@ class FTRL(SGD):
     """By name."""
 
 
-def test_optimizers_that_lose_averages_are_refused(views: Callable[[nn.Module], ModelView]) -> None:
+def test_optimizers_that_lose_averages_are_refused(views: Callable[[nn.Module], FlatModel]) -> None:
     model = model_of()
     views(model)
     with pytest.raises(ConfigError, match="FTRL computes the weights anew"):

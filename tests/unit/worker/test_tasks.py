@@ -19,7 +19,7 @@ from loscar.tasks.augment import ImageTransform, random_crop, random_flip
 from loscar.tasks.charlm import WindowDataset
 from loscar.tasks.mnist import read_idx
 from loscar.tasks.models import Gpt
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.errors import ConfigError, DataMissingError, UnknownTaskError
 
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "tasks.md"
@@ -30,7 +30,7 @@ def train(task: Task, steps: int, seed: int = 0) -> nn.Module:
     """Plain centralised training on the whole training set."""
     model = task.make_model(seed)
     optimizer = task.make_optimizer(model)
-    batches = Batches(task.train, partition(task.labels(), "iid", None, 0, seed), task.batch_size, seed=seed)
+    batches = BatchIterator(task.train, partition(task.labels(), "iid", None, 0, seed), task.batch_size, seed=seed)
     for _ in range(steps):
         optimizer.zero_grad()
         task.loss(model, next(batches)).backward()
@@ -125,7 +125,7 @@ def test_gpt_sees_only_the_past() -> None:
 class Bare(Task):
     """Linear regression to a class on random data, with what a test wants to look at."""
 
-    evaluation_chunk = 7
+    eval_batch_size = 7
 
     def __init__(self, data_dir: Path | None = None) -> None:
         rng = torch.Generator().manual_seed(0)
@@ -181,7 +181,7 @@ def test_array_dataset() -> None:
     inputs, targets = data.take(torch.tensor([2, 0]))
     assert inputs.tolist() == [[4, 5], [0, 1]]
     assert targets.tolist() == [7, 5]
-    assert [len(x) for x, _ in data.chunks(2)] == [2, 1]
+    assert [len(x) for x, _ in data.iter_batches(2)] == [2, 1]
     for n in (0, 2):
         with pytest.raises(ValueError, match=f"{n} inputs and 3 targets"):
             ArrayDataset(torch.zeros(n), torch.zeros(3))
@@ -323,7 +323,7 @@ def test_tiny_imagenet_pixels_are_kept(tiny_data: Path, monkeypatch: pytest.Monk
     assert int(task.train.inputs[2, 0].float().mean()) in range(190, 210)
     assert len(list(root.glob("loscar-*.npy"))) == 2
     with monkeypatch.context() as patch:
-        patch.setattr(tiny_imagenet_module, "decode", lambda *_: pytest.fail("decoded again"))
+        patch.setattr(tiny_imagenet_module, "decode_images", lambda *_: pytest.fail("decoded again"))
         again = load_task("tiny-imagenet", tiny_data)
     assert torch.equal(again.train.inputs, task.train.inputs)
     assert torch.equal(again.test.inputs, task.test.inputs)

@@ -27,19 +27,19 @@ from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from loscar._attach.exit_status import ExitWatcher
-from loscar._attach.loaders import SharedLoaders
-from loscar._group_session import GroupSession
+from loscar._attach.loaders import DataLoaderSplitter
+from loscar._group_session import MultiRankSession
 from loscar._join import join
-from loscar._sync.log_handler import LogLines
+from loscar._sync.log_handler import TqdmLogHandler
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
-from loscar._torch.optimizer_hooks import before_steps
-from loscar._torch.shadow_weights import innermost
+from loscar._torch.optimizer_hooks import pre_step_hook
+from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
 
-VARIABLE = "LOSCAR_ATTACH"
+ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 """Tells a command's processes what `attach_process` needs, as JSON."""
 
 SPLIT_CHECK_STEP = 100
@@ -51,18 +51,18 @@ _together: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process, each with a mark that those of one session share."""
 
 
-def nothing_joined() -> LoscarError:
+def no_optimizer_step_error() -> LoscarError:
     """The error of a training in which PyTorch has told of no step."""
     return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
         "keras and fastai have optimizers of their own: join in a callback (docs/libraries.md)"
     )
 
 
-class RunOver(SystemExit):
+class RunFinished(SystemExit):
     """Leaves the block, or ends the process, when the run is over. Libraries let it through."""
 
 
-class Attached:
+class AttachContext:
     """The block of `attach`, which describes its arguments.
 
     Args:
@@ -88,7 +88,7 @@ class Attached:
         self._strangers: WeakSet[Optimizer] = WeakSet()  # which train what is not averaged
         self._averaged: set[int] = set()  # the parameters' ids
         self._data = _TrainingData(self._is_over)
-        self._shared = SharedLoaders(lambda: self.session) if split_data else None
+        self._shared = DataLoaderSplitter(lambda: self.session) if split_data else None
         self._sharing = ExitStack()
 
     @property
@@ -98,29 +98,29 @@ class Attached:
 
     @property
     def progress(self) -> float | None:
-        """As `Session.progress`, and 0 before there is a session: `loscar.schedule` takes this object."""
+        """As `Session.progress`, and 0 before there is a session: `loscar.lr_scheduler` takes this object."""
         return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
-        before_steps.tell(self._before_step)
+        pre_step_hook.add_listener(self._before_step)
         self._data.watch()
         if self._shared is not None:
-            self._sharing.enter_context(self._shared.watched())
+            self._sharing.enter_context(self._shared.patch_data_loaders())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> bool:
-        before_steps.leave(self._before_step)
+        pre_step_hook.remove_listener(self._before_step)
         self._sharing.close()
         self._data.leave()
-        over = kind is RunOver
+        over = kind is RunFinished
         if self.session is not None:
             self.session.__exit__(*((None, None, None) if over else (kind, error, at)))
         elif error is None:
-            raise nothing_joined()
+            raise no_optimizer_step_error()
         return over
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        optimizer = innermost(optimizer)
+        optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
             self._join(optimizer)
             return
@@ -131,14 +131,14 @@ class Attached:
             if self._shared is not None and self.session.steps == SPLIT_CHECK_STEP:
                 self._shared.warn_if_unused()
             if self._exit_on_finish and self.session.finished:
-                raise RunOver
+                raise RunFinished
 
     def _is_over(self) -> bool:
         """Whether no more data are needed. Then what reading these has done to the model is undone: it may be saved
         now, and running means change without a step."""
         if self.session is None or not self.session.finished:
             return False
-        if not isinstance(self.session, GroupSession):  # whose processes need not read alike
+        if not isinstance(self.session, MultiRankSession):  # whose processes need not read alike
             self.session._put_back(keep_parameters=self.session._keeps_edits)
         return True
 
@@ -163,7 +163,7 @@ class Attached:
             return
         self._beside.pop(optimizer)
         self._counted = optimizer
-        session.count_steps_of(optimizer)
+        session.register_optimizer(optimizer)
 
     def _join(self, optimizer: Optimizer) -> None:
         gc.collect()  # or models that a script has given up, as after a search for a learning rate, would join too
@@ -177,7 +177,7 @@ class Attached:
                 "leave one of the two out: start the script without `loscar worker`, or take its own join away"
             )
         if self._shared is not None:
-            self._shared.require()
+            self._shared.require_shuffled_loader()
         # A GAN's critic may be frozen while the generator takes the first step.
         resting = [p for each in others if not _trained(each) for group in each.param_groups for p in group["params"]]
         for p in resting:
@@ -209,7 +209,7 @@ def attach(
     exit_on_finish: bool = False,
     split_data: bool = False,
     **options: Any,
-) -> Attached:
+) -> AttachContext:
     """Within this block the first model that a PyTorch optimizer trains joins a run, and each step counts.
 
         with loscar.attach("server:50051"):
@@ -224,7 +224,7 @@ def attach(
         exit_on_finish: leave the block as soon as the run is over, also if the training reads no `DataLoader`.
             What the library does after its loop is left out then.
         split_data: all machines have the same data, and each trains its share: what a `DataLoader` with `shuffle=True`
-            reads. See `Session.batches`.
+            reads. See `Session.batch_sampler`.
         options: further arguments of `join`.
 
     Raises:
@@ -232,7 +232,7 @@ def attach(
             parameters that the optimizer trains, or there are no data to share.
         LoscarError: at any step, as `join` and `Session.step`.
     """
-    return Attached(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
+    return AttachContext(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
 
 
 def _alive(kind: type[T]) -> list[T]:
@@ -304,13 +304,13 @@ def _model_of(optimizers: Iterable[Optimizer]) -> nn.Module:
 
 def attach_process() -> None:
     """As `attach`, from now on until this process ends, as `loscar worker … -- COMMAND` has asked for."""
-    told = json.loads(os.environ[VARIABLE])
-    log_lines = LogLines()
+    told = json.loads(os.environ[ATTACH_ENV_VAR])
+    log_lines = TqdmLogHandler()
     log_lines.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
     logging.getLogger("loscar").addHandler(log_lines)
     logging.getLogger("loscar").propagate = False  # a script that sets up logging would show each line twice
     logging.getLogger("loscar").setLevel(told.pop("log_level").upper())
-    attached = Attached(None, **{**told, "joined": Path(told["joined"])})
+    attached = AttachContext(None, **{**told, "joined": Path(told["joined"])})
     attached.__enter__()
 
     process = os.getpid()  # forked ones call both functions, too
@@ -318,7 +318,7 @@ def attach_process() -> None:
 
     def at_exit() -> None:
         if attached.session is not None and os.getpid() == process:
-            error = exit_watcher.failure()
+            error = exit_watcher.find_failure()
             attached.__exit__(type(error) if error else None, error, None)
 
     def terminated(number: int, _: object) -> None:
@@ -371,4 +371,4 @@ class _TrainingData:
         self.latest = None
 
 
-__all__ = ["Attached", "attach"]
+__all__ = ["AttachContext", "attach"]

@@ -30,7 +30,7 @@ class ExitWatcher:
         attributes["code"] = property(get_code, slot.__set__, slot.__delete__)
         getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
 
-    def failure(self) -> BaseException | None:
+    def find_failure(self) -> BaseException | None:
         """Return the exception that is ending this process, or None if its exit status is 0."""
         # A child of `multiprocessing` catches all exceptions, and runs the exit handlers of `threading` by itself.
         for frame, _ in traceback.walk_stack(None):

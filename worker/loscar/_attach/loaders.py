@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sampler
 
-from loscar._group_session import no_shares
+from loscar._group_session import multi_rank_split_error
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 
@@ -43,29 +43,31 @@ class _Assignment:
     batches_before_step: int = 0
 
 
-class ShareSampler(Sampler[int]):
+class AssignedSampler(Sampler[int]):
     """Replaces a loader's `RandomSampler`.
 
     A training pass has as many batches as before, wherever the run's epochs end, so that the library's own counts stay
     right. A pass without an optimizer step yields every sample once.
 
     Args:
-        random: The sampler that is replaced.
-        batches: The loader's batch sampler.
-        loaders: Provides the session and the assignments.
+        original_sampler: The sampler that is replaced.
+        batch_sampler: The loader's batch sampler.
+        splitter: Provides the session and the assignments.
     """
 
-    def __init__(self, random: RandomSampler, batches: BatchSampler, loaders: SharedLoaders) -> None:
-        self.random: Any = random
-        self._batch_size = batches.batch_size
-        self._num_batches = len(batches)
-        self._loaders = loaders
+    def __init__(
+        self, original_sampler: RandomSampler, batch_sampler: BatchSampler, splitter: DataLoaderSplitter
+    ) -> None:
+        self.original_sampler: Any = original_sampler
+        self._batch_size = batch_sampler.batch_size
+        self._num_batches = len(batch_sampler)
+        self._loaders = splitter
 
     def __len__(self) -> int:
         return self._num_batches * self._batch_size
 
     def __iter__(self) -> Iterator[int]:
-        with self._loaders.assignment(len(self.random.data_source)) as assignment:
+        with self._loaders.reserve_assignment(len(self.original_sampler.data_source)) as assignment:
             yield from self._one_pass(assignment)
 
     def _one_pass(self, assignment: _Assignment) -> Iterator[int]:
@@ -76,10 +78,10 @@ class ShareSampler(Sampler[int]):
         assigned = self._assigned_indices(assignment, self._num_batches, 0)
         yielded: set[int] = set()
         postponed: deque[int] = deque()
-        shuffled = (index for index in self.random if index not in yielded)
+        shuffled = (index for index in self.original_sampler if index not in yielded)
         for number in range(self._num_batches):
             has_stepped = loaders.steps > first_step
-            if loaders.is_active and (has_stepped or loaders.only_training):
+            if loaders.is_active and (has_stepped or loaders.assume_training):
                 assignment.batches_before_step = number
                 remaining = self._num_batches - number
                 if number > num_early:  # The steps for the batches so far must not count for assigned ones.
@@ -98,29 +100,29 @@ class ShareSampler(Sampler[int]):
 
     def _assigned_indices(self, assignment: _Assignment, num_batches: int, num_untrained: int) -> Iterator[int]:
         """Yield the indices of `num_batches` assigned batches, which follow `num_untrained` unassigned ones."""
-        session = self._loaders.session()
+        session = self._loaders.get_session()
         assert session is not None
-        length = len(self.random.data_source)
-        batches = session.batches(length, self._batch_size, seed=assignment.seed, name=assignment.name)
+        length = len(self.original_sampler.data_source)
+        batches = session.batch_sampler(length, self._batch_size, seed=assignment.seed, name=assignment.name)
         self._loaders.has_assigned = True
-        yield from chain.from_iterable(batches.across_epochs(num_batches, num_untrained))
+        yield from chain.from_iterable(batches.iter_across_epochs(num_batches, num_untrained))
 
 
-class SharedLoaders:
-    """Gives shuffled loaders a `ShareSampler`.
+class DataLoaderSplitter:
+    """Gives shuffled loaders a `AssignedSampler`.
 
     Args:
-        session: Returns the session, or None before the first optimizer step.
-        only_training: Whether every loader that is read with gradients enabled is used for training, as in frameworks
+        get_session: Returns the session, or None before the first optimizer step.
+        assume_training: Whether every loader that is read with gradients enabled is used for training, as in frameworks
             that disable gradients for evaluation. The assignment then starts with a pass's first batch.
 
     Attributes:
         has_assigned: Whether any loader has read assigned samples.
     """
 
-    def __init__(self, session: Callable[[], Session | None], *, only_training: bool = False) -> None:
-        self.session = session
-        self.only_training = only_training
+    def __init__(self, get_session: Callable[[], Session | None], *, assume_training: bool = False) -> None:
+        self.get_session = get_session
+        self.assume_training = assume_training
         self.has_assigned = False
         self._assignments: dict[int, list[_Assignment]] = {}  # by the data set's length
         self._has_loader = False
@@ -128,17 +130,17 @@ class SharedLoaders:
     @property
     def steps(self) -> int:
         """Optimizer steps so far."""
-        session = self.session()
+        session = self.get_session()
         return 0 if session is None else session.steps
 
     @property
     def is_active(self) -> bool:
         """Whether a batch that is read now may be trained in the run."""
-        session = self.session()
+        session = self.get_session()
         return session is not None and not (session.finished or session.closed) and torch.is_grad_enabled()
 
     @contextmanager
-    def assignment(self, length: int) -> Iterator[_Assignment]:
+    def reserve_assignment(self, length: int) -> Iterator[_Assignment]:
         """Reserve the first assignment for data sets of this length that no other pass is reading."""
         candidates = self._assignments.setdefault(length, [])
         if all(candidate.in_use for candidate in candidates):
@@ -151,24 +153,24 @@ class SharedLoaders:
         finally:
             assignment.in_use = False
 
-    def share(self, loader: DataLoader[Any]) -> None:
+    def install_sampler(self, loader: DataLoader[Any]) -> None:
         """If this loader shuffles a data set, let it read assigned samples from its next pass on."""
         batches: Any = loader.batch_sampler
         sampler = getattr(batches, "sampler", None)
-        if isinstance(sampler, ShareSampler):  # perhaps of an earlier run
-            sampler = sampler.random
+        if isinstance(sampler, AssignedSampler):  # perhaps of an earlier run
+            sampler = sampler.original_sampler
         if isinstance(sampler, RandomSampler) and not sampler.replacement:
-            batches.sampler = ShareSampler(sampler, batches, self)
+            batches.sampler = AssignedSampler(sampler, batches, self)
             self._has_loader = True
 
     @contextmanager
-    def watched(self) -> Iterator[None]:
+    def patch_data_loaders(self) -> Iterator[None]:
         """Call `share` for every loader that is started with gradients enabled within this block."""
         read = DataLoader.__iter__
 
         def shared(loader: DataLoader[Any]) -> Any:
             if torch.is_grad_enabled():
-                self.share(loader)
+                self.install_sampler(loader)
             return read(loader)
 
         DataLoader.__iter__ = shared  # type: ignore[method-assign]
@@ -177,11 +179,11 @@ class SharedLoaders:
         finally:
             DataLoader.__iter__ = read  # type: ignore[method-assign]
 
-    def require(self) -> None:
+    def require_shuffled_loader(self) -> None:
         """Raise ConfigError if no loader shuffles a data set."""
         if not self._has_loader:
             if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-                raise no_shares()
+                raise multi_rank_split_error()
             raise ConfigError("split_data has nothing to share: no DataLoader shuffles a data set").with_hint(
                 "give it shuffle=True; streams are shared by session.units() (docs/own-model.md)"
             )
@@ -196,4 +198,4 @@ class SharedLoaders:
             )
 
 
-__all__ = ["SharedLoaders"]
+__all__ = ["DataLoaderSplitter"]

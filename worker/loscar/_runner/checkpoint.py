@@ -13,38 +13,38 @@ import torch
 
 from loscar._sync.observer import Observer
 from loscar.session import Session
-from loscar.tasks.partition import Batches
+from loscar.tasks.partition import BatchIterator
 from loscar_core.errors import ConfigError
-from loscar_proto.system.atomic_files import replacing
+from loscar_proto.system.atomic_files import open_atomic
 
 log = logging.getLogger("loscar.worker")
 
 
-class Booked(Observer, Protocol):
+class StatefulObserver(Observer, Protocol):
     """An observer whose books belong to the worker's state."""
 
-    def saved(self, session: Mapping[str, Any]) -> dict[str, Any]:
+    def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
         """The books as of a session's `state_dict` that was just made."""
 
 
-class StateSaver:
+class WorkerCheckpointer:
     """Writes a worker's state at intervals, each time completely or not at all."""
 
     def __init__(
         self,
         path: Path | None,
-        every_s: float,
+        interval_s: float,
         session: Session,
         optimizer: torch.optim.Optimizer,
-        batches: Batches,
-        books: Booked | None = None,
+        batches: BatchIterator,
+        audit_log: StatefulObserver | None = None,
     ) -> None:
         self._path = path
-        self._every_s = every_s
+        self._every_s = interval_s
         self._session = session
         self._optimizer = optimizer
         self._batches = batches
-        self._books = books
+        self._books = audit_log
         self._saved_at = time.monotonic()
 
     def save_if_due(self) -> None:
@@ -61,9 +61,9 @@ class StateSaver:
             "batches": self._batches.state_dict(),
         }
         if self._books is not None:
-            state["books"] = self._books.saved(state["session"])
+            state["books"] = self._books.export_state(state["session"])
         try:
-            write_state(self._path, state)
+            save_worker_checkpoint(self._path, state)
         except OSError as error:
             reason = error.strerror or error
             log.error("--checkpoint %s cannot be written: %s; what was saved before is untouched", self._path, reason)
@@ -72,9 +72,9 @@ class StateSaver:
         self._saved_at = time.monotonic()
 
 
-def write_state(path: Path, state: dict[str, Any]) -> None:
+def save_worker_checkpoint(path: Path, state: dict[str, Any]) -> None:
     """Write a worker's state; whole or not at all. Raises OSError."""
-    with replacing(path, mode=0o600) as file:  # for this user only: it has the secret that proves the worker's name
+    with open_atomic(path, mode=0o600) as file:  # for this user only: it has the secret that proves the worker's name
         try:
             torch.save(state, file)
         except RuntimeError as error:  # torch's own writer does not say why it cannot write: trying once more does
@@ -83,7 +83,7 @@ def write_state(path: Path, state: dict[str, Any]) -> None:
             raise OSError(str(error)) from None
 
 
-def load_state(path: Path | None) -> dict[str, Any] | None:
+def load_worker_checkpoint(path: Path | None) -> dict[str, Any] | None:
     """A worker's state, or {"over": RUN} if that run has ended for it. Raises ConfigError for another file."""
     if path is None or not path.exists():
         return None

@@ -8,7 +8,7 @@ from pathlib import Path
 from loscar_core.errors import ConfigError
 from loscar_core.options import option
 
-MOST_SLOTS = 1 << 32
+MAX_PROTOCOL_SLOTS = 1 << 32
 """The limit of the protocol; a server's own limit is --max-workers."""
 
 
@@ -30,24 +30,24 @@ class WorkerOptions:
         name="server",
     )
     name: str | None = option(None, "unique in the run (default: host and process id)")
-    slot: int | None = option(None, "a fixed place in the sums", "N", least=0, most=MOST_SLOTS - 1)
-    num_partitions: int | None = option(None, "N of the partition: slot i of N takes its part", "N", least=1)
-    local_steps: int | str | None = option(None, "override the server's", "N", least=0, auto=True)
-    sync_interval_s: float | None = option(None, "override the server's", "TIME", least=0)
-    overlap_steps: int | str | None = option(None, "override the server's", "Q", least=0, auto=True)
-    seed: int = option(0, "seeds the model and the data order", "N", least=0)
-    slowdown: float = option(1.0, "pretend to be this many times slower", "F", least=1)
+    slot: int | None = option(None, "a fixed place in the sums", "N", minimum=0, maximum=MAX_PROTOCOL_SLOTS - 1)
+    num_partitions: int | None = option(None, "N of the partition: slot i of N takes its part", "N", minimum=1)
+    local_steps: int | str | None = option(None, "override the server's", "N", minimum=0, allows_auto=True)
+    sync_interval_s: float | None = option(None, "override the server's", "TIME", minimum=0)
+    overlap_steps: int | str | None = option(None, "override the server's", "Q", minimum=0, allows_auto=True)
+    seed: int = option(0, "seeds the model and the data order", "N", minimum=0)
+    slowdown: float = option(1.0, "pretend to be this many times slower", "F", minimum=1)
     step_time_s: float = option(
-        0.0, "shortest time of a step, multiplied by --slowdown; the rest is slept", "TIME", least=0
+        0.0, "shortest time of a step, multiplied by --slowdown; the rest is slept", "TIME", minimum=0
     )
     device: str = option("auto", "cpu, cuda, cuda:1 or auto")
-    threads: int | None = option(None, "compute threads (default: PyTorch's choice)", "N", least=1, most=4096)
-    connect_timeout_s: float = option(60.0, "how long to look for a server", "TIME", least=0)
-    server_timeout_s: float = option(600.0, "how long to train on without a server", "TIME", least=0)
+    threads: int | None = option(None, "compute threads (default: PyTorch's choice)", "N", minimum=1, maximum=4096)
+    connect_timeout_s: float = option(60.0, "how long to look for a server", "TIME", minimum=0)
+    server_timeout_s: float = option(600.0, "how long to train on without a server", "TIME", minimum=0)
     result: Path | None = option(None, "write the figures here at the end, as JSON", "FILE")
     checkpoint: Path | None = option(None, "save the worker's whole state here, and resume from it", "FILE")
-    checkpoint_every_s: float = option(60.0, "how often", "TIME", least=0)
-    drain_timeout_s: float = option(5.0, "longest time to contribute its progress before it leaves", "TIME", least=0)
+    checkpoint_every_s: float = option(60.0, "how often", "TIME", minimum=0)
+    drain_timeout_s: float = option(5.0, "longest time to contribute its progress before it leaves", "TIME", minimum=0)
     metadata: str | None = option(
         None, "further settings that all workers must share; KEY= excludes one from the comparison", "KEY=VALUE[,…]"
     )
@@ -57,7 +57,7 @@ class WorkerOptions:
     evaluation: Path | None = option(None, "", "FILE")
     task: str = option("digits", "a built-in task, or package.module:factory")
     data_dir: Path | None = option(None, "its data (default: LOSCAR_DATA_DIR, then .data)", "DIR")
-    batch_size: int | None = option(None, "override the task's", "N", least=1)
+    batch_size: int | None = option(None, "override the task's", "N", minimum=1)
     lr: float | None = option(None, "override the task's", "RATE")
     partition: str = option("iid", "which samples a worker takes: iid, dirichlet:ALPHA or by-label", "HOW")
     run_id: bytes = b""

@@ -1,6 +1,6 @@
 """The files through which an evaluator gets the workers' live models while they train.
 
-Every `evaluate_every`-th round is an evaluation round. Right after merging one, each worker copies its vector into its
+Every `eval_every`-th round is an evaluation round. Right after merging one, each worker copies its vector into its
 own memory-mapped file. Only those aside do not, since their rounds have other numbers. So another process can average
 vectors of the same round and test the result. A file has two slots, used in turn. Each holds a round's number, the run
 time, the worker's steps and a CRC that reveals half-written values.
@@ -17,15 +17,15 @@ from pathlib import Path
 import numpy as np
 
 from loscar_core.protocol.replica import Floats
-from loscar_proto.system.atomic_files import replacing
+from loscar_proto.system.atomic_files import open_atomic
 
 _HEADER = struct.Struct("<QdQI4x")  # round, run time in s, steps, CRC-32 of the values
 _START = 64  # offset of the values in a slot; aligned
-SLOTS = 2
+NUM_FILE_SLOTS = 2
 
 
 @dataclass(frozen=True, slots=True)
-class LiveVector:
+class EvalSnapshot:
     """One worker's parameters and statistics right after a round.
 
     Attributes:
@@ -41,7 +41,7 @@ class LiveVector:
     values: Floats
 
 
-class EvaluationWriter:
+class EvalSnapshotWriter:
     """Writes a worker's file.
 
     Args:
@@ -54,22 +54,22 @@ class EvaluationWriter:
 
     def __init__(self, path: Path, size: int) -> None:
         self._slot_bytes = _START + 4 * size
-        with replacing(path) as file:
-            file.truncate(SLOTS * self._slot_bytes)
+        with open_atomic(path) as file:
+            file.truncate(NUM_FILE_SLOTS * self._slot_bytes)
             if hasattr(os, "posix_fallocate"):  # a page for which the disk has no room later ends the process
-                os.posix_fallocate(file.fileno(), 0, SLOTS * self._slot_bytes)
+                os.posix_fallocate(file.fileno(), 0, NUM_FILE_SLOTS * self._slot_bytes)
         self._map = np.memmap(path, np.uint8, "r+")
         self._turn = 0
 
-    def write(self, live: LiveVector) -> None:
+    def write(self, snapshot: EvalSnapshot) -> None:
         """Copy a vector into the next slot."""
         slot = self._map[self._turn * self._slot_bytes :][: self._slot_bytes]
-        self._turn = (self._turn + 1) % SLOTS
-        values = np.ascontiguousarray(live.values, "<f4")
+        self._turn = (self._turn + 1) % NUM_FILE_SLOTS
+        values = np.ascontiguousarray(snapshot.values, "<f4")
         data = values.view(np.uint8)
         slot[: _HEADER.size] = 0  # invalid until it is complete
         slot[_START:] = data
-        header = _HEADER.pack(live.round, live.elapsed_s, live.steps, zlib.crc32(data.data))
+        header = _HEADER.pack(snapshot.round, snapshot.elapsed_s, snapshot.steps, zlib.crc32(data.data))
         slot[: _HEADER.size] = np.frombuffer(header, np.uint8)
 
 
@@ -78,11 +78,11 @@ def read_rounds(path: Path) -> dict[int, float]:
     found: dict[int, float] = {}
     try:
         size = path.stat().st_size
-        if size == 0 or size % SLOTS:
+        if size == 0 or size % NUM_FILE_SLOTS:
             return found
         with path.open("rb") as file:
-            for slot in range(SLOTS):
-                file.seek(slot * (size // SLOTS))
+            for slot in range(NUM_FILE_SLOTS):
+                file.seek(slot * (size // NUM_FILE_SLOTS))
                 round_, elapsed_s, _, _ = _HEADER.unpack(file.read(_HEADER.size))
                 if round_:
                     found[round_] = elapsed_s
@@ -91,18 +91,18 @@ def read_rounds(path: Path) -> dict[int, float]:
     return found
 
 
-def read_round(path: Path, round_: int) -> LiveVector | None:
+def read_round(path: Path, round_: int) -> EvalSnapshot | None:
     """A worker's vector of one round, or None if it is missing or incomplete."""
     try:
         data = path.read_bytes()
     except OSError:
         return None
-    half = len(data) // SLOTS
-    for slot in range(SLOTS):
+    half = len(data) // NUM_FILE_SLOTS
+    for slot in range(NUM_FILE_SLOTS):
         piece = data[slot * half : (slot + 1) * half]
         if len(piece) < _START:
             return None
         number, elapsed_s, steps, crc = _HEADER.unpack_from(piece)
         if number == round_ and zlib.crc32(piece[_START:]) == crc:
-            return LiveVector(number, elapsed_s, steps, np.frombuffer(piece[_START:], "<f4"))
+            return EvalSnapshot(number, elapsed_s, steps, np.frombuffer(piece[_START:], "<f4"))
     return None

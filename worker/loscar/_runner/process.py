@@ -18,36 +18,41 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from loscar._join import join
-from loscar._runner.checkpoint import Booked, StateSaver, load_state, write_state
+from loscar._runner.checkpoint import (
+    StatefulObserver,
+    WorkerCheckpointer,
+    load_worker_checkpoint,
+    save_worker_checkpoint,
+)
 from loscar._runner.config import WorkerOptions, parse_metadata
-from loscar._runner.eval_snapshots import EvaluationWriter, LiveVector
+from loscar._runner.eval_snapshots import EvalSnapshot, EvalSnapshotWriter
 from loscar._runner.trainer import Trainer
 from loscar._sync.observer import Observer
-from loscar._torch.indexing import GPUS
+from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar.tasks import Task, load_task
-from loscar.tasks.partition import Batches, partition
+from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.errors import (
     ConfigError,
     ConnectError,
     InterruptedRunError,
-    RunOverError,
+    ResourceError,
+    RunFinishedError,
+    RunMismatchError,
     ServerLostError,
-    SystemRefusedError,
-    WrongRunError,
 )
-from loscar_proto.formats.model_file import run_ended_with, save_model
-from loscar_proto.system.atomic_files import Expendable, write_json
+from loscar_proto.formats.model_file import read_end_marker, save_model
+from loscar_proto.system.atomic_files import BestEffortWrites, write_json
 from loscar_proto.system.log_rotation import append_to_series
-from loscar_proto.system.signals import EndSignals
+from loscar_proto.system.signals import ShutdownSignalHandler
 
 if TYPE_CHECKING:
     from loscar.metrics import WorkerMetrics
 
 log = logging.getLogger("loscar.worker")
 
-DURATIONS_KEPT = 8192
+MAX_STEP_DURATIONS = 8192
 
 EXTENSION_TIMEOUT_S = 3.0
 """How long a worker that has the final model of its --run-name looks for a server that continues the run."""
@@ -55,10 +60,10 @@ EXTENSION_TIMEOUT_S = 3.0
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
 
-OUTPUTS = ("result", "rounds_log", "save_model", "save_local_model", "checkpoint", "evaluation")
+OUTPUT_OPTIONS = ("result", "rounds_log", "save_model", "save_local_model", "checkpoint", "evaluation")
 """Options that name an output file."""
 
-JOINING = (
+JOIN_OPTIONS = (
     *("token", "name", "slot", "local_steps", "sync_interval_s", "overlap_steps"),
     *("tls_ca", "tls_cert", "tls_key", "insecure", "connect_timeout_s", "server_timeout_s"),
 )
@@ -68,7 +73,7 @@ JOINING = (
 def choose_device(text: str) -> torch.device:
     """The device that --device names. Raises ConfigError if this machine does not have it."""
     if text == "auto":
-        there = (gpu for gpu in GPUS if hasattr(torch, gpu) and getattr(torch, gpu).is_available())
+        there = (gpu for gpu in GPU_DEVICE_TYPES if hasattr(torch, gpu) and getattr(torch, gpu).is_available())
         return torch.device(next(there, "cpu"))
     try:
         device = torch.device(text)
@@ -78,21 +83,21 @@ def choose_device(text: str) -> torch.device:
     return device
 
 
-class Stopper:
+class GracefulShutdown:
     """Ends the training after the current step when a signal tells this process to end; the same once more ends it at
     once."""
 
     def __init__(self) -> None:
-        self.asked = False
+        self.requested = False
         self._session: Session | None = None
         self._joining = False
 
     def install(self) -> None:
-        EndSignals(self._on_signal).listen()
+        ShutdownSignalHandler(self._on_signal).install()
 
-    def join(self, join: Callable[[], Session]) -> Session:
+    def join_interruptibly(self, join: Callable[[], Session]) -> Session:
         """Call `join`. Raises InterruptedRunError when a signal comes before it returns."""
-        if not self.asked:
+        if not self.requested:
             self._joining = True
             try:
                 self._session = join()
@@ -107,9 +112,9 @@ class Stopper:
     def _on_signal(self, number: signal.Signals, again: bool) -> None:
         if again:
             os._exit(128 + number)
-        if self.asked:
+        if self.requested:
             return
-        self.asked = True
+        self.requested = True
         when = "" if self._session is None else " after this step"
         with contextlib.suppress(OSError):  # the log's reader may be gone, and its disk full
             os.write(2, _log_line(f"leaving{when}; once more to stop at once"))
@@ -130,18 +135,18 @@ class StepTimer:
     """Slows steps down as the options ask, and records their durations.
 
     Args:
-        floor_s: least time of a step, to be multiplied by `slowdown`; 0 multiplies the step's own time.
+        min_step_s: least time of a step, to be multiplied by `slowdown`; 0 multiplies the step's own time.
         slowdown: at least 1.
-        note: called with every step's seconds, or None.
+        on_step: called with every step's seconds, or None.
     """
 
-    def __init__(self, floor_s: float, slowdown: float, note: Callable[[float], None] | None = None) -> None:
-        self._floor_s = floor_s * slowdown
+    def __init__(self, min_step_s: float, slowdown: float, on_step: Callable[[float], None] | None = None) -> None:
+        self._floor_s = min_step_s * slowdown
         self._slowdown = slowdown
-        self._note = note
-        self.durations_s: deque[float] = deque(maxlen=DURATIONS_KEPT)
+        self._note = on_step
+        self.durations_s: deque[float] = deque(maxlen=MAX_STEP_DURATIONS)
 
-    def finish(self, started: float) -> None:
+    def finish_step(self, started: float) -> None:
         """Sleep until the step that began at `started` (`perf_counter`) has lasted long enough."""
         took = time.perf_counter() - started
         wanted = max(self._floor_s, took * self._slowdown if self._floor_s == 0 else 0.0)
@@ -161,7 +166,7 @@ def run_worker(
     options: WorkerOptions,
     metrics: WorkerMetrics | None = None,
     on_join: Callable[[Session], None] | None = None,
-    books_of: Callable[[torch.nn.Module, dict[str, Any] | None], Booked] | None = None,
+    make_audit_log: Callable[[torch.nn.Module, dict[str, Any] | None], StatefulObserver] | None = None,
 ) -> int:
     """Train until the run is over or a signal asks to leave; returns the exit status.
 
@@ -169,7 +174,7 @@ def run_worker(
         options: see `WorkerOptions`.
         metrics: gets the session's events and figures.
         on_join: called once the run has been joined.
-        books_of: for an audit: makes the worker's observer, from its model and the books in its saved state.
+        make_audit_log: for an audit: makes the worker's observer, from its model and the books in its saved state.
 
     Raises:
         LoscarError: see `loscar.join` and `Session.step`.
@@ -179,30 +184,30 @@ def run_worker(
     _check_outputs(options)
     if options.threads is not None:
         torch.set_num_threads(options.threads)
-    saved = load_state(options.checkpoint)
+    saved = load_worker_checkpoint(options.checkpoint)
     over = b"" if saved is None else bytes.fromhex(saved.get("over", ""))
     if over:
         saved = None
     if options.save_model is not None:  # if it was taken away, the run's end has to be seen again
-        over = bytes.fromhex(run_ended_with(options.save_model))
+        over = bytes.fromhex(read_end_marker(options.save_model))
     has_seen_end = bool(options.run_id) and over.startswith(options.run_id)
     if has_seen_end:  # Only a server that has extended the run has work for this worker.
         options = replace(options, connect_timeout_s=min(options.connect_timeout_s, EXTENSION_TIMEOUT_S))
-    stopper = Stopper()
+    stopper = GracefulShutdown()
     stopper.install()
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
     # Checked here, before this worker takes a slot in the run.
     partition(task.labels(), options.partition, options.num_partitions, options.slot or 0, options.seed)
     model = task.make_model(options.seed).to(choose_device(options.device))
     task.make_optimizer(model)  # torch's first one imports its compiler for seconds: before the run, not in it
-    books = None if books_of is None else books_of(model, None if saved is None else saved["books"])
-    timer = StepTimer(options.step_time_s, options.slowdown, None if metrics is None else metrics.stepped)
+    books = None if make_audit_log is None else make_audit_log(model, None if saved is None else saved["books"])
+    timer = StepTimer(options.step_time_s, options.slowdown, None if metrics is None else metrics.record_step)
     try:
-        session = stopper.join(lambda: _join(options, model, saved, over, metrics, books))
-    except (ConnectError, WrongRunError) as error:
+        session = stopper.join_interruptibly(lambda: _join(options, model, saved, over, metrics, books))
+    except (ConnectError, RunMismatchError) as error:
         if has_seen_end:
             return _stay_away(options, "the run of this --run-name is over: this worker has been there")
-        if not (isinstance(error, RunOverError) and error.been_there):
+        if not (isinstance(error, RunFinishedError) and error.participated):
             raise  # it has come for another run than the one that this server still has
         return _stay_away(options, str(error))
     with session:
@@ -212,37 +217,39 @@ def run_worker(
             _load_optimizer(options, trainer.optimizer, saved)
             log.info("%s goes on from %s after %d steps", session.name, options.checkpoint, session.steps)
         if metrics is not None:
-            metrics.joined(session)
+            metrics.set_session(session)
         if options.save_local_model is not None:
-            session.keep_last()
+            session.keep_last_local_values()
         if on_join is not None:
             on_join(session)
         log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
-        saver = StateSaver(options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, books)
+        saver = WorkerCheckpointer(
+            options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, books
+        )
         _train(session, model, trainer, timer, stopper, saver)
         if not session.finished:
             saver.save()
             if options.drain_timeout_s > 0:
-                if not session.part(options.drain_timeout_s):
+                if not session.drain(options.drain_timeout_s):
                     log.info("left after %g s; the last progress was not sent", options.drain_timeout_s)
                 saver.save()
     final_of = session.end_marker if session.finished else ""
     for output, values, run in (
-        ("save_model", session.live_values, final_of),
-        ("save_local_model", session.last_values, ""),
+        ("save_model", session.copy_local_values, final_of),
+        ("save_local_model", session.last_local_values, ""),
     ):
         if getattr(options, output) is not None:
             with _writing(options, output) as path:
                 found, layout = values(), session.layout
-                size = found.size - layout.statistics_size
+                size = found.size - layout.buffer_size
                 save_model(path, layout, found[:size], found[size:], run)
             log.info("saved the model in %s", path)
     if final_of and options.checkpoint is not None:  # after the model, which would be lost if this were all there is
         with _expendable(options, "checkpoint"):
-            write_state(options.checkpoint, {"over": final_of})
+            save_worker_checkpoint(options.checkpoint, {"over": final_of})
     if options.result is not None:
         with _expendable(options, "result"):
-            write_json(options.result, figures(session, timer))
+            write_json(options.result, collect_results(session, timer))
     return 0
 
 
@@ -255,17 +262,17 @@ def _stay_away(options: WorkerOptions, why: str) -> int:
 
 @contextlib.contextmanager
 def _writing(options: WorkerOptions, output: str) -> Iterator[Path]:
-    """The path of an output. A failed write raises SystemRefusedError with the option and the file."""
+    """The path of an output. A failed write raises ResourceError with the option and the file."""
     path: Path = getattr(options, output)
     try:
         yield path
     except OSError as error:
-        raise SystemRefusedError(f"{_named(output)} {path} cannot be written: {error.strerror or error}") from None
+        raise ResourceError(f"{_named(output)} {path} cannot be written: {error.strerror or error}") from None
 
 
-def _expendable(options: WorkerOptions, output: str) -> Expendable:
+def _expendable(options: WorkerOptions, output: str) -> BestEffortWrites:
     """For an output that only records what happened."""
-    return Expendable(f"{_named(output)} {getattr(options, output)}")
+    return BestEffortWrites(f"{_named(output)} {getattr(options, output)}")
 
 
 def _named(output: str) -> str:
@@ -274,7 +281,7 @@ def _named(output: str) -> str:
 
 def _check_outputs(options: WorkerOptions) -> None:
     """Raises ConfigError if an output file cannot be written, before the training rather than after it."""
-    for output in OUTPUTS:
+    for output in OUTPUT_OPTIONS:
         option, path = _named(output), getattr(options, output)
         if path is None:
             continue
@@ -315,7 +322,7 @@ def _join(
     observer: Observer | None,
 ) -> Session:
     """Join the run with the callbacks that the options ask for."""
-    told: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.merged]
+    told: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.record_round]
     if options.rounds_log is not None:
         path, expendable = options.rounds_log, _expendable(options, "rounds_log")
         is_first = True
@@ -334,39 +341,39 @@ def _join(
         for tell in told:
             tell(record)
 
-    writer: EvaluationWriter | None = None
+    writer: EvalSnapshotWriter | None = None
     evaluation = options.evaluation
 
     def on_evaluation(session: Session, round_: int) -> None:
         nonlocal writer, evaluation
         if evaluation is None:
             return
-        values = session.live_values()
+        values = session.copy_local_values()
         try:
-            writer = writer or EvaluationWriter(evaluation, values.size)
+            writer = writer or EvalSnapshotWriter(evaluation, values.size)
         except OSError as error:
             log.error("%s cannot be written: %s; training goes on without live evaluations", evaluation, error.strerror)
             evaluation = None
         else:
-            writer.write(LiveVector(round_, session.run_s, session.steps, values))
+            writer.write(EvalSnapshot(round_, session.elapsed_s, session.steps, values))
 
     return join(
         options.servers,
         model,
-        **{name: getattr(options, name) for name in JOINING},
+        **{name: getattr(options, name) for name in JOIN_OPTIONS},
         run_name=options.run_id.hex(),
         on_round=on_round if told else None,
         on_evaluation=None if options.evaluation is None else on_evaluation,
-        state=None if saved is None else saved["session"],
-        over=over,
+        state_dict=None if saved is None else saved["session"],
+        seen_end_marker=over,
         observer=observer,
         metadata=parse_metadata(options.metadata),
         tune_allocator=True,
-        group=None,  # tasks do not average gradients over processes
+        process_group=None,  # tasks do not average gradients over processes
     )
 
 
-def _batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> Batches:
+def _batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
     slot = session.slot
     indices = partition(task.labels(), options.partition, options.num_partitions, slot, options.seed)
     # A worker that takes over a slot later must not repeat the data order of the slot's first worker.
@@ -379,7 +386,7 @@ def _batches(options: WorkerOptions, task: Task, session: Session, saved: dict[s
         kept = None
     if kept is not None:
         incarnation = kept["incarnation"]
-    batches = Batches(task.train, indices, task.batch_size, seed=options.seed, slot=slot, incarnation=incarnation)
+    batches = BatchIterator(task.train, indices, task.batch_size, seed=options.seed, slot=slot, incarnation=incarnation)
     if kept is not None:
         try:
             batches.load_state_dict(kept)
@@ -397,16 +404,16 @@ def _train(
     model: torch.nn.Module,
     trainer: Trainer,
     timer: StepTimer,
-    stopper: Stopper,
-    saver: StateSaver,
+    stopper: GracefulShutdown,
+    saver: WorkerCheckpointer,
 ) -> None:
     model.train()
-    while not session.finished and not stopper.asked:
+    while not session.finished and not stopper.requested:
         if trainer.mixvr is not None:
-            trainer.mixvr.synchronise(session)
+            trainer.mixvr.synchronize(session)
         started = time.perf_counter()
         loss = trainer.step()
-        timer.finish(started)
+        timer.finish_step(started)
         try:
             session.step(loss=loss)
         except ServerLostError:
@@ -415,17 +422,17 @@ def _train(
         saver.save_if_due()
 
 
-def figures(session: Session, timer: StepTimer) -> dict[str, Any]:
+def collect_results(session: Session, timer: StepTimer) -> dict[str, Any]:
     """The worker's final figures, for --result."""
     return {
         "name": session.name,
         "slot": session.slot,
         "finished": session.finished,
         "steps": session.steps,
-        "run_seconds": session.run_s,
+        "run_seconds": session.elapsed_s,
         "idle_seconds": session.idle_s,
         "idle_fraction": session.idle_fraction,
-        "overhead_seconds": session.service_s,
+        "overhead_seconds": session.overhead_s,
         "step_seconds_median": timer.median_s,
         "bytes_up": session.bytes_up,
         "bytes_down": session.bytes_down,

@@ -8,9 +8,9 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from loscar.optim.mixvr import MixVrOptimizer
+from loscar.optim.mixvr import MixVR
 from loscar.tasks.base import Task
-from loscar.tasks.partition import Batches
+from loscar.tasks.partition import BatchIterator
 from loscar_core.methods import Method
 from loscar_core.methods.mixvr import MixVr
 
@@ -24,13 +24,13 @@ class Trainer:
         mixvr: the same if the method is Local MixVR, whose averages are due between two steps; else None.
     """
 
-    def __init__(self, task: Task, model: nn.Module, method: Method, batches: Batches) -> None:
+    def __init__(self, task: Task, model: nn.Module, method: Method, batches: BatchIterator) -> None:
         self._task = task
         self._model = model
         self.batches = batches
-        self.mixvr: MixVrOptimizer | None = None
+        self.mixvr: MixVR | None = None
         if isinstance(method, MixVr):
-            self.mixvr = MixVrOptimizer(model, lr=task.lr, method=method, minibatch=self._loss)
+            self.mixvr = MixVR(model, lr=task.lr, method=method, minibatch=self._loss)
         self.optimizer: torch.optim.Optimizer = self.mixvr or task.make_optimizer(model)
 
     def step(self) -> Tensor:

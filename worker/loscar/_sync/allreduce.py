@@ -11,7 +11,7 @@ import grpc
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.errors import MalformedError, RefusedError
+from loscar_core.errors import MalformedMessageError, RejectedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_proto.rpc.errors import from_status
 
@@ -59,10 +59,10 @@ class AllReduce:
         if result.error:
             self.future.set_exception(from_status(grpc.StatusCode.INVALID_ARGUMENT, result.error))
         elif result.offset != len(self._mean) or result.offset + len(result.values) > request.total_bytes:
-            self.future.set_exception(MalformedError(f"{name}: the result does not have {request.size} values"))
+            self.future.set_exception(MalformedMessageError(f"{name}: the result does not have {request.size} values"))
         elif result.num_workers < request.at_least:
             count = f"{result.num_workers} of at least {request.at_least} workers"
-            self.future.set_exception(RefusedError(f"{name}: only {count} called within {request.timeout_s:g} s"))
+            self.future.set_exception(RejectedError(f"{name}: only {count} called within {request.timeout_s:g} s"))
         else:
             self._mean += result.values
             if len(self._mean) == request.total_bytes:

@@ -12,59 +12,59 @@ from typing import Any
 from numpy.typing import NDArray
 
 from loscar._sync.allreduce import AllReduce
-from loscar._sync.communicator import LoopHalf
+from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
-from loscar._sync.event_loop import shared_loop
+from loscar._sync.event_loop import get_shared_loop
 from loscar._sync.observer import Observer
-from loscar._torch.flat_model import ModelView
+from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.replica import Floats
 from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.machine import WorkerEngine
-from loscar_proto.formats.checkpoint import encode_worker
+from loscar_proto.formats.checkpoint import encode_worker_state
 
 log = logging.getLogger("loscar.worker")
 
-COPY_S = 600.0
+COPY_TIMEOUT_S = 600.0
 """How long to wait for copies of the engine's arrays, which the loop makes between other work on a large model. Only in
 a forked process, which has no loop, they never come."""
 
-CLOSE_S = 15.0
+CLOSE_TIMEOUT_S = 15.0
 """How long closing waits for the connection, whose own waits are all shorter."""
 
 
-class Background:
+class ConnectionRunner:
     """Runs the connection; its methods are for the training thread.
 
     Args:
         engine: the protocol's state; belongs to the loop once started.
-        view: the model.
+        flat_model: the model.
         options: where to connect.
-        report: the worker's figures; called on the loop.
-        changed, observer: see `LoopHalf`.
+        make_report: the worker's figures; called on the loop.
+        condition, observer: see `Communicator`.
     """
 
     def __init__(
         self,
         engine: WorkerEngine,
-        view: ModelView,
+        flat_model: FlatModel,
         options: ConnectionOptions,
-        report: Callable[[], WorkerReport],
-        changed: threading.Condition,
+        make_report: Callable[[], WorkerReport],
+        condition: threading.Condition,
         observer: Observer | None,
     ) -> None:
-        self.connection = Connection(engine, options, report)
-        self._loop = shared_loop()
-        self.half = LoopHalf(
+        self.connection = Connection(engine, options, make_report)
+        self._loop = get_shared_loop()
+        self.communicator = Communicator(
             engine,
-            view,
+            flat_model,
             self.connection.send,
             self._post,
             self._later,
             observer=observer,
-            changed=changed,
+            condition=condition,
         )
         self._running: concurrent.futures.Future[None] | None = None
         self._all_reduce_calls = 0
@@ -74,11 +74,11 @@ class Background:
 
     async def _run(self) -> None:
         try:
-            await self.connection.run(self.half.deliver)
+            await self.connection.run(self.communicator.deliver)
         except BaseException as error:
             if not isinstance(error, LoscarError):
                 log.debug("the background task failed", exc_info=error)
-            self.half.fail(error)
+            self.communicator.fail(error)
             if not isinstance(error, Exception):
                 raise
 
@@ -94,35 +94,39 @@ class Background:
         try:
             what()
         except Exception as error:
-            self.half.fail(error)
+            self.communicator.fail(error)
             self.connection.leave(Reason.FAILED, str(error))
 
-    def report_now(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send the worker's figures at once."""
         self._post(self.connection.send_heartbeat)
 
-    def exported(self, version: int) -> dict[str, NDArray[Any]] | None:
+    def export_state(self, version: int) -> dict[str, NDArray[Any]] | None:
         """The engine's state as arrays; None if the mailbox is newer than this version."""
 
         async def on_loop() -> dict[str, NDArray[Any]] | None:
-            self.half.look_for_copies()  # what they contribute belongs to the state
-            return encode_worker(export_worker(self.half.engine)) if self.half.mailbox.version == version else None
+            self.communicator.poll_host_copies()  # what they contribute belongs to the state
+            return (
+                encode_worker_state(export_worker(self.communicator.engine))
+                if self.communicator.mailbox.version == version
+                else None
+            )
 
-        return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_S)
+        return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_TIMEOUT_S)
 
-    def consensus(self) -> tuple[Floats, Floats]:
+    def copy_global_model(self) -> tuple[Floats, Floats]:
         """Copies of the anchor's parameters and statistics, both float32."""
 
         async def on_loop() -> tuple[Floats, Floats]:
-            anchor = self.half.engine.anchor
-            return anchor.vector.copy(), anchor.statistics.copy()
+            anchor = self.communicator.engine.anchor
+            return anchor.vector.copy(), anchor.buffers.copy()
 
-        return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_S)
+        return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_TIMEOUT_S)
 
     def all_reduce(
         self, label: str, values: NDArray[Any], timeout_s: float, at_least: int
     ) -> concurrent.futures.Future[NDArray[Any]]:
-        """Start an all-reduce of a flat array and return the future mean. Raises MalformedError for bad arguments."""
+        """Start an all-reduce of a flat array and return the future mean. Raises MalformedMessageError for bad arguments."""
         self._all_reduce_calls += 1
         request = AllReduceChunk(self._all_reduce_calls, label, values.size, values.dtype.name, timeout_s, at_least)
         request.validate()
@@ -143,7 +147,7 @@ class Background:
             return
         self._loop.call_soon_threadsafe(self.connection.leave, reason, detail)
         try:
-            self._running.result(CLOSE_S)
+            self._running.result(CLOSE_TIMEOUT_S)
         except TimeoutError:
-            log.warning("the connection did not close within %g s", CLOSE_S)
+            log.warning("the connection did not close within %g s", CLOSE_TIMEOUT_S)
             self._running.cancel()

@@ -9,9 +9,9 @@ import numpy as np
 from torch import Tensor
 
 from loscar._sync.mailbox import Mailbox
-from loscar._sync.model_sync import TrainingHalf
-from loscar._sync.training_stats import TrainingLog
-from loscar._torch.flat_model import ModelView
+from loscar._sync.model_sync import ModelSync
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
 from loscar_core.methods import Method
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
@@ -19,7 +19,7 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action
 
-Looks = Sequence[tuple[Mailbox, int]]
+MailboxVersions = Sequence[tuple[Mailbox, int]]
 """Mailboxes, with the versions in which there was nothing to do."""
 
 
@@ -27,43 +27,43 @@ class BaseSession:
     """One worker's membership of a run. It never waits; subclasses do.
 
     Args:
-        view: the whole model.
-        halves: see below.
-        training: the worker's training log, which the halves share.
+        flat_model: the whole model.
+        model_syncs: see below.
+        stats: the worker's training log, which the halves share.
 
     Attributes:
         halves: one per shard. Shard 0 is the first; its server assigns the slot and ends the run.
         finished: whether the run is over, and the model has its final values.
     """
 
-    def __init__(self, view: ModelView, halves: Sequence[TrainingHalf], training: TrainingLog) -> None:
-        self.halves = tuple(halves)
-        for half in halves:
-            half.loop.first = halves[0].engine
+    def __init__(self, flat_model: FlatModel, model_syncs: Sequence[ModelSync], stats: TrainingStats) -> None:
+        self.model_syncs = tuple(model_syncs)
+        for half in model_syncs:
+            half.communicator.primary_engine = model_syncs[0].engine
         self.finished = False
-        self._view = view
-        self._training = training
+        self._view = flat_model
+        self._training = stats
         self._asked_to_stop = False
 
-    def begin(self) -> None:
+    def start_training(self) -> None:
         """Training begins. Raises ConfigError if this worker's settings do not fit the run."""
-        self._training.begin(self.engine)
-        for half in self.halves:
-            half.begin()
+        self._training.start_training(self.engine)
+        for half in self.model_syncs:
+            half.start_training()
 
-    def advance(self) -> tuple[Action, Looks]:
+    def advance(self) -> tuple[Action, MailboxVersions]:
         """Merge updates and take snapshots that are due between two steps, on all shards.
 
         Returns:
             TRAIN if the next step may be taken, or the run is over; WAIT if something has to arrive in one of the
             mailboxes first.
         """
-        first, *further = self.halves
+        first, *further = self.model_syncs
         action, version = first.advance()
         looks = [(first.mailbox, version)]
         for half in further:
             if first.finished:
-                half.hurry()  # no more steps
+                half.stop_stepping()  # no more steps
             own, version = half.advance()
             looks.append((half.mailbox, version))
             action = Action.WAIT if own is Action.WAIT else action
@@ -71,37 +71,37 @@ class BaseSession:
             return action, looks
         unfinished = [half for half in further if not half.finished]
         for half in unfinished:  # R16: its server may have missed or forgotten the request
-            half.loop.stop_run("the run is over at shard 0")
+            half.communicator.stop_run("the run is over at shard 0")
         if unfinished:
             return Action.WAIT, looks
-        for half in self.halves:
-            half.settle()
-        self._training.end()
+        for half in self.model_syncs:
+            half.load_final_model()
+        self._training.end_training()
         self.finished = True
         return Action.TRAIN, looks
 
     # --- the training log -----------------------------------------------------------------------------------
 
-    def note_step(self) -> None:
+    def record_step(self) -> None:
         """Count an optimizer step; after --max-steps, ask for the run's end."""
         self._training.steps += 1
-        for half in self.halves:
-            half.note_step()
+        for half in self.model_syncs:
+            half.record_step()
         config = self.engine.config
         most = None if config is None else config.max_steps
         if most is not None and self.steps >= most and not self._asked_to_stop:
             self._asked_to_stop = True
-            self.halves[0].loop.stop_run(f"{self.engine.name} has taken {self.steps} steps")
+            self.model_syncs[0].communicator.stop_run(f"{self.engine.name} has taken {self.steps} steps")
 
-    def note_loss(self, loss: Tensor | float) -> None:
+    def report_loss(self, loss: Tensor | float) -> None:
         """A step's training loss, for the next report; a tensor is not looked at before."""
-        self._training.note_loss(loss)
+        self._training.report_loss(loss)
 
-    def note_wait(self, waited_s: float) -> None:
+    def record_wait(self, waited_s: float) -> None:
         """The training thread has waited for the service."""
-        self._training.note_wait(waited_s)
+        self._training.record_wait(waited_s)
 
-    def pool(self, tensors: Iterable[Tensor]) -> None:
+    def average_over_ranks(self, tensors: Iterable[Tensor]) -> None:
         """Replace each tensor by its mean over the processes that are this worker."""
 
     # --- figures --------------------------------------------------------------------------------------------
@@ -109,7 +109,7 @@ class BaseSession:
     @property
     def engine(self) -> WorkerEngine:
         """Shard 0's half of the protocol."""
-        return self.halves[0].engine
+        return self.model_syncs[0].engine
 
     @property
     def layout(self) -> Layout:
@@ -119,12 +119,12 @@ class BaseSession:
     @property
     def method(self) -> Method:
         """The run's method, once it has begun."""
-        return self.halves[0].method
+        return self.model_syncs[0].method
 
     @property
     def round(self) -> int:
         """The last round whose average was merged into the model; 0 before the first."""
-        return self.halves[0].round
+        return self.model_syncs[0].round
 
     @property
     def position(self) -> Position:
@@ -134,22 +134,22 @@ class BaseSession:
     @property
     def joined_at_start(self) -> bool:
         """Whether no round was committed before this worker joined."""
-        return self.halves[0].joined_at_start
+        return self.model_syncs[0].joined_at_start
 
     @property
-    def begun(self) -> bool:
+    def started(self) -> bool:
         """Whether the run has started for this worker."""
-        return self._training.begun
+        return self._training.started
 
     @property
-    def done(self) -> bool:
+    def draining(self) -> bool:
         """Whether the worker takes no more steps, and waits for the run's end."""
-        return self._training.done
+        return self._training.draining
 
     @property
     def in_final_round(self) -> bool:
         """Whether the worker waits for the final round."""
-        return any(half.in_final_round for half in self.halves)
+        return any(half.in_final_round for half in self.model_syncs)
 
     @property
     def steps(self) -> int:
@@ -162,9 +162,9 @@ class BaseSession:
         return self._training.loss
 
     @property
-    def run_s(self) -> float:
+    def elapsed_s(self) -> float:
         """Seconds of run time; those before this worker joined count."""
-        return self._training.run_s
+        return self._training.elapsed_s
 
     @property
     def progress(self) -> float | None:
@@ -183,9 +183,9 @@ class BaseSession:
         return self._training.idle_s
 
     @property
-    def service_s(self) -> float:
+    def overhead_s(self) -> float:
         """Seconds that the training thread spent on averaging, without waits."""
-        return self._training.service_s
+        return self._training.overhead_s
 
     @property
     def idle_fraction(self) -> float:
@@ -195,30 +195,30 @@ class BaseSession:
     @property
     def bytes_up(self) -> int:
         """Payload sent so far, to all shards."""
-        return sum(half.engine.bytes_up for half in self.halves)
+        return sum(half.engine.bytes_up for half in self.model_syncs)
 
     @property
     def bytes_down(self) -> int:
         """Payload received so far, from all shards."""
-        return sum(half.engine.bytes_down for half in self.halves)
+        return sum(half.engine.bytes_down for half in self.model_syncs)
 
     @property
     def contributions(self) -> dict[str, int]:
         """The ledgers' counters, of all shards together: sent = included + deferred + outstanding."""
         counts: Counter[str] = Counter()
-        for half in self.halves:
-            counts.update(half.engine.ledger.counts())
+        for half in self.model_syncs:
+            counts.update(half.engine.contribution_log.counts())
         return dict(counts)
 
-    def live_values(self) -> Floats:
+    def copy_local_values(self) -> Floats:
         """The model's live parameters in logical order, then the statistics; a new float32 array."""
-        return np.concatenate([self._view.vector(), self._view.statistics()])
+        return np.concatenate([self._view.read_parameters(), self._view.read_buffers()])
 
-    def keep_last(self) -> None:
-        """Remember the live model that goes into the final round, for `last_values`."""
-        self.halves[0].keep_last = self.live_values
+    def keep_last_local_values(self) -> None:
+        """Remember the live model that goes into the final round, for `last_local_values`."""
+        self.model_syncs[0].capture_local_values = self.copy_local_values
 
-    def last_values(self) -> Floats:
-        """Like `live_values`, for the model that went into the final round, or the present one if there was none."""
-        last = self.halves[0].last
-        return self.live_values() if last is None else last
+    def last_local_values(self) -> Floats:
+        """Like `copy_local_values`, for the model that went into the final round, or the present one if there was none."""
+        last = self.model_syncs[0].last_local_values
+        return self.copy_local_values() if last is None else last

@@ -19,47 +19,62 @@ from typing import Any, TypeVar
 import grpc
 
 from loscar._sync.allreduce import AllReduce
-from loscar._sync.data_assignments import Shares
-from loscar._sync.event_loop import note_server
+from loscar._sync.data_assignments import DataCursorTable
+from loscar._sync.event_loop import register_server_address
 from loscar_core.errors import (
     AuthenticationError,
     ConnectError,
     InterruptedRunError,
     LoscarError,
-    RefusedError,
+    ModelMismatchError,
+    RejectedError,
     ReplicaDivergedError,
+    RoundMismatchError,
+    RunMismatchError,
     ServerLostError,
     SupersededError,
     TicketRevokedError,
     VersionMismatchError,
-    WrongModelError,
-    WrongRoundError,
-    WrongRunError,
 )
 from loscar_core.protocol.allreduce import AllReduceResult
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import (
-    COMEBACK,
+    RECONNECT_REASONS,
     Contribution,
     Goodbye,
     Heartbeat,
     Leave,
     Reason,
+    SnapshotChunk,
     StopRun,
-    VectorChunk,
     Welcome,
     WorkerMessage,
     WorkerReport,
 )
-from loscar_core.worker.anchor import PASS_VALUES
-from loscar_core.worker.effects import Averaged, Dismissed, Emit, RoundTrip, RunEnded, Warn, WorkerEffect
+from loscar_core.worker.anchor import CHECKSUM_BLOCK_SIZE
+from loscar_core.worker.effects import (
+    AggregateUpdate,
+    GoodbyeReceived,
+    HeartbeatAcked,
+    LogWarning,
+    RunEnded,
+    SendMessage,
+    WorkerEffect,
+)
 from loscar_core.worker.machine import WorkerEngine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
-from loscar_proto.rpc.channel import STATUS, TRAIN, ClientSecurity, Opened, connect, parse_address
+from loscar_proto.rpc.channel import (
+    STATUS_METHOD,
+    TRAIN_METHOD,
+    ChannelAndMetadata,
+    ClientSecurity,
+    connect,
+    parse_address,
+)
 from loscar_proto.rpc.errors import from_status
-from loscar_proto.rpc.outbox import Later, Outbox, RateMeter
+from loscar_proto.rpc.outbox import LazyMessage, Outbox, RateMeter
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -69,13 +84,13 @@ log = logging.getLogger("loscar.worker")
 _JITTER = random.Random()
 """A separate generator, since reconnecting must not change the random numbers of a training loop."""
 
-FIRST_BACKOFF_S = 0.25
+INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 10.0
 DEFAULT_HEARTBEAT_S = 2.0
 DEFAULT_LEASE_S = 15.0
-LEAVE_FLUSH_S = 5.0
+LEAVE_FLUSH_TIMEOUT_S = 5.0
 MIN_WAIT_S = 0.05
-LOOK_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 """How long a new process waits for what the other addresses say."""
 
 
@@ -102,26 +117,28 @@ class Connection:
     Args:
         engine: the worker's half of the protocol; touched by this object's event loop only.
         options: where and how long.
-        report: returns the worker's figures for heartbeats.
+        make_report: returns the worker's figures for heartbeats.
 
     Attributes:
         servers: the addresses, tried in turn; any thread may replace them, for the next connection.
         target: the one that was tried last.
         connected: a server has welcomed this worker on a stream that is still open.
-        round_trip_s: of the last heartbeat that was answered; None before.
-        shares: this worker's part of the data sets, told with the heartbeats.
+        rtt_s: of the last heartbeat that was answered; None before.
+        data_cursors: this worker's part of the data sets, told with the heartbeats.
     """
 
-    def __init__(self, engine: WorkerEngine, options: ConnectionOptions, report: Callable[[], WorkerReport]) -> None:
+    def __init__(
+        self, engine: WorkerEngine, options: ConnectionOptions, make_report: Callable[[], WorkerReport]
+    ) -> None:
         self.engine = engine
         self.servers = options.servers
         self.target = options.servers[0]
         self.connected = False
-        self.round_trip_s: float | None = None
-        self.shares = Shares()
+        self.rtt_s: float | None = None
+        self.data_cursors = DataCursorTable()
         self._options = options
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
-        self._report = report
+        self._report = make_report
         self._outbox: Outbox | None = None
         self._leaving = asyncio.Event()
         self._welcomes = 0
@@ -149,8 +166,8 @@ class Connection:
 
     def send_heartbeat(self) -> None:
         if self._outbox is not None:
-            beat = self.engine.heartbeat(time.monotonic_ns(), self._figures())
-            self._send(replace(beat, data=self.shares.report(beat.stamp_ns)))
+            beat = self.engine.make_heartbeat(time.monotonic_ns(), self._figures())
+            self._send(replace(beat, data=self.data_cursors.make_report(beat.timestamp_ns)))
 
     def start_all_reduce(self, call: AllReduce) -> None:
         """Start a call in place of any unfinished one. It is sent on every new stream until its reply has arrived."""
@@ -171,12 +188,12 @@ class Connection:
                 self._all_reduce = None
 
     def _figures(self) -> WorkerReport:
-        return replace(self._report(), rtt_s=self.round_trip_s)
+        return replace(self._report(), rtt_s=self.rtt_s)
 
     def leave(self, reason: Reason, detail: str = "") -> None:
         """Tell the server that the worker leaves, and end `run`."""
         if self._outbox is not None and not self._outbox.closing:
-            self.shares.lost()  # so that this heartbeat tells all that is trained
+            self.data_cursors.on_disconnect()  # so that this heartbeat tells all that is trained
             self.send_heartbeat()
             self._send(Leave(reason, detail))
             self._outbox.close(None)
@@ -187,18 +204,18 @@ class Connection:
             self.send_heartbeat()  # The server accepts the request if the reported steps have reached --max-steps.
         if self._outbox is not None:
             round_ = message.round if isinstance(message, Contribution) else None
-            payload: bytes | Later
-            if isinstance(message, VectorChunk):
-                payload = Later(len(message.values), partial(self._encode, message, self._outbox.rate))
+            payload: bytes | LazyMessage
+            if isinstance(message, SnapshotChunk):
+                payload = LazyMessage(len(message.values), partial(self._encode, message, self._outbox.rate_meter))
             elif isinstance(message, Contribution):
-                payload = Later(len(message.values), partial(encode_worker_message, message))
+                payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
             else:
                 payload = encode_worker_message(message)
             urgent = isinstance(message, Heartbeat) and self.connected  # none may overtake the hello
             self._outbox.put(payload, urgent=urgent, round_=round_)
 
-    def _encode(self, chunk: VectorChunk, rate: RateMeter) -> bytes:
-        return encode_worker_message(chunk.packed() if rate.is_slow else chunk)
+    def _encode(self, chunk: SnapshotChunk, rate: RateMeter) -> bytes:
+        return encode_worker_message(chunk.compressed() if rate.is_slow else chunk)
 
     # --- the loop -------------------------------------------------------------------------------------------
 
@@ -210,28 +227,28 @@ class Connection:
 
         Raises:
             ConnectError: no server answered within `connect_timeout_s`.
-            RefusedError: the server was full all the time, or the slot is taken.
+            RejectedError: the server was full all the time, or the slot is taken.
             ServerLostError: none came back within `server_timeout_s`.
             LoscarError: the server refused this worker for good.
         """
         self._deliver = deliver
-        since, pause_s, attempt = time.monotonic(), FIRST_BACKOFF_S, 0
+        since, pause_s, attempt = time.monotonic(), INITIAL_BACKOFF_S, 0
         while not self._leaving.is_set():
             servers = self.servers  # another thread may replace them
             self.target = servers[attempt % len(servers)]
-            self.engine.other_servers, self.engine.further_address = len(servers) > 1, self.target != servers[0]
+            self.engine.has_other_servers, self.engine.is_fallback_address = len(servers) > 1, self.target != servers[0]
             attempt, welcomes = attempt + 1, self._welcomes
             cause: LoscarError = ConnectError("the server ended the stream")
             try:
                 await self._one_stream(max(MIN_WAIT_S, since + self._limit_s - time.monotonic()))
             except LoscarError as error:
-                if not may_retry(error, joined=welcomes > 0):
+                if not may_retry(error, has_joined=welcomes > 0):
                     raise
                 cause = error
             if self._leaving.is_set():
                 return
             if self._welcomes > welcomes:
-                since, pause_s = time.monotonic(), FIRST_BACKOFF_S
+                since, pause_s = time.monotonic(), INITIAL_BACKOFF_S
             left_s = since + self._limit_s - time.monotonic()
             self._report_missing(cause, left_s)
             with contextlib.suppress(TimeoutError):
@@ -254,7 +271,7 @@ class Connection:
             elif self._reported is not type(cause):
                 log.warning("not back at %s yet (%s): training on, reconnecting", self.target, cause)
         else:
-            refused = isinstance(cause, RefusedError)
+            refused = isinstance(cause, RejectedError)
             if left_s <= 0:
                 missed = ConnectError(f"no server at {where} within {limit_s:g} s: {cause}").with_hint(cause.hint)
                 raise cause if refused else missed
@@ -270,14 +287,16 @@ class Connection:
         Args:
             patience_s: how long to wait for the server's first message.
         """
-        if self.engine.layout.dimension > PASS_VALUES:  # the hello needs them, and heartbeats of other sessions go on
+        if (
+            self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE
+        ):  # the hello needs them, and heartbeats of other sessions go on
             await asyncio.to_thread(self.engine.anchor.checksums)
         for address in self.target.split(","):  # of a ticket there may be several
-            await note_server(*parse_address(address, "server"))
+            await register_server_address(*parse_address(address, "server"))
         opened, metadata = await self._connect()
-        call = opened.stream_stream(TRAIN)(metadata=metadata)
+        call = opened.stream_stream(TRAIN_METHOD)(metadata=metadata)
         outbox = self._outbox = Outbox()
-        self._send(self.engine.hello())
+        self._send(self.engine.make_hello())
         tasks = [
             asyncio.create_task(self._read(call, min(patience_s, DEFAULT_LEASE_S)), name="read"),
             asyncio.create_task(self._write(call, outbox), name="write"),
@@ -289,28 +308,28 @@ class Connection:
             reached = opened.get_state() is grpc.ChannelConnectivity.READY  # the hello may be there, or nearly
             if outbox.closing and (self.connected or reached):
                 # The server ends the stream once it has read our last message; cancelling now could lose that.
-                await asyncio.wait(set(tasks[:2]), timeout=LEAVE_FLUSH_S)
+                await asyncio.wait(set(tasks[:2]), timeout=LEAVE_FLUSH_TIMEOUT_S)
             await self._raise_cause(call, tasks)
         finally:
             self._outbox = None
             self.connected = False
-            self.engine.disconnected()
+            self.engine.on_disconnect()
             if self._all_reduce is not None:
                 self._all_reduce.restart()
-            self.shares.lost()
+            self.data_cursors.on_disconnect()
             for task in (*tasks, leaving):
                 task.cancel()
             await asyncio.gather(*tasks, leaving, return_exceptions=True)
             call.cancel()
             await opened.close()
 
-    async def _connect(self) -> Opened:
+    async def _connect(self) -> ChannelAndMetadata:
         """`connect`, which takes a while with a ticket, and after a look at the other addresses; unless this worker
         leaves."""
 
-        async def look_and_connect() -> Opened:
-            has_to_look = self.engine.is_new and len(self.servers) > 1
-            self.engine.looked = await self._look_around() if has_to_look else None
+        async def look_and_connect() -> ChannelAndMetadata:
+            has_to_look = self.engine.has_never_contributed and len(self.servers) > 1
+            self.engine.probed_position = await self._look_around() if has_to_look else None
             return await connect(self.target, self._options.security)
 
         connecting = asyncio.create_task(look_and_connect(), name="connect")
@@ -325,18 +344,18 @@ class Connection:
             leaving.cancel()
 
     async def _look_around(self) -> Position | None:
-        """Where the run is at the other addresses, see `Hello.looked`."""
+        """Where the run is at the other addresses, see `Hello.probed_position`."""
         others = [self._running_at(server) for server in self.servers if server != self.target]
         try:
-            return max(await asyncio.wait_for(asyncio.gather(*others), LOOK_S))
+            return max(await asyncio.wait_for(asyncio.gather(*others), PROBE_TIMEOUT_S))
         except (LoscarError, grpc.RpcError, OSError):  # a time-out is an OSError
             return None
 
     async def _running_at(self, server: str) -> Position:
         opened, metadata = await connect(server, self._options.security)
         async with opened:
-            ask = opened.unary_unary(STATUS, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
-            reply = await ask(pb.StatusRequest(), metadata=metadata, timeout=LOOK_S)
+            ask = opened.unary_unary(STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
+            reply = await ask(pb.StatusRequest(), metadata=metadata, timeout=PROBE_TIMEOUT_S)
             is_other = self.engine.run_id not in (b"", reply.run_id)
             return Position() if is_other else position_from_pb(reply.running)
 
@@ -346,7 +365,7 @@ class Connection:
             return
         if writing.done() and not reading.done():
             # A failed write only says that the stream is over; the reader knows why.
-            await asyncio.wait({reading}, timeout=LEAVE_FLUSH_S)
+            await asyncio.wait({reading}, timeout=LEAVE_FLUSH_TIMEOUT_S)
         for task in (reading, beating, writing):
             if task.done():
                 task.result()
@@ -384,7 +403,7 @@ class Connection:
             if isinstance(message, AllReduceResult):
                 self._on_all_reduce_result(message)
                 continue
-            effects = await self._accept(call, self.engine.received, message)
+            effects = await self._accept(call, self.engine.on_message, message)
             if isinstance(message, Welcome) and not self.connected:  # after a recovery there is another one
                 self.connected, self._reported = True, None
                 self._welcomes += 1
@@ -399,22 +418,22 @@ class Connection:
         """Send the messages among the effects, and deliver the others; returns the same as `_take`."""
         for effect in effects:
             match effect:
-                case Emit(message):
+                case SendMessage(message):
                     self._send(message)
-                case RoundTrip(stamp_ns, data):
-                    self.round_trip_s = (time.monotonic_ns() - stamp_ns) / 1e9
-                    if self.shares.hear(stamp_ns, data):
+                case HeartbeatAcked(stamp_ns, data):
+                    self.rtt_s = (time.monotonic_ns() - stamp_ns) / 1e9
+                    if self.data_cursors.on_reply(stamp_ns, data):
                         self.send_heartbeat()
-                case Averaged(plan=plan) if self._outbox is not None:
-                    self._outbox.discard(plan.round)
-                case Warn(text):
+                case AggregateUpdate(plan=plan) if self._outbox is not None:
+                    self._outbox.discard_through_round(plan.round)
+                case LogWarning(text):
                     log.warning("%s", text)
                 case RunEnded():
                     self._run_ended = True
         self._deliver(effects)
         for effect in effects:
             match effect:
-                case Dismissed(goodbye):
+                case GoodbyeReceived(goodbye):
                     self._dismissed(goodbye)
                     return True
         return False
@@ -435,7 +454,7 @@ class Connection:
             self._send(Leave(reason, str(error)))
             self._outbox.close(None)
         ended = asyncio.ensure_future(call.code())
-        await asyncio.wait({ended}, timeout=LEAVE_FLUSH_S)
+        await asyncio.wait({ended}, timeout=LEAVE_FLUSH_TIMEOUT_S)
         ended.cancel()
 
     async def _ended(self, call: Any) -> None:
@@ -443,7 +462,7 @@ class Connection:
         raise from_status(code, await call.details() or "the server ended the stream")
 
     def _dismissed(self, goodbye: Goodbye) -> None:
-        if goodbye.reason in COMEBACK:
+        if goodbye.reason in RECONNECT_REASONS:
             raise ConnectError(goodbye.detail or goodbye.reason.value)
         if goodbye.reason is Reason.SUPERSEDED:
             raise SupersededError(goodbye.detail)
@@ -452,7 +471,7 @@ class Connection:
 
     async def _write(self, call: Any, outbox: Outbox) -> None:
         def on_drained() -> None:
-            self.engine.message_bytes = outbox.rate.message_bytes(self.engine.sizes.message_bytes)
+            self.engine.message_bytes = outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes)
             self._send_all_reduce_chunk()
 
         try:
@@ -468,15 +487,15 @@ class Connection:
             self.send_heartbeat()
 
 
-def may_retry(error: LoscarError, *, joined: bool = False) -> bool:
+def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
     """Whether a worker connects again after this error.
 
     Args:
-        joined: whether it was a member of the run, and so holds the run's state.
+        has_joined: whether it was a member of the run, and so holds the run's state.
     """
     # If this server has an earlier term, the right one may be at another address (R4).
-    if error.retriable or isinstance(error, WrongRoundError):
+    if error.retriable or isinstance(error, RoundMismatchError):
         return True
     # A server that was restarted with another run, model, token or certificate may be restarted once more.
-    others = (AuthenticationError, VersionMismatchError, WrongModelError, WrongRunError)
-    return joined and isinstance(error, others) and not isinstance(error, TicketRevokedError)
+    others = (AuthenticationError, VersionMismatchError, ModelMismatchError, RunMismatchError)
+    return has_joined and isinstance(error, others) and not isinstance(error, TicketRevokedError)

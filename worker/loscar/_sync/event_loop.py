@@ -22,7 +22,7 @@ import uvloop
 _STOP_S = 5.0
 
 
-class LoopThread:
+class EventLoopThread:
     """An event loop that runs on a daemon thread until stopped."""
 
     def __init__(self) -> None:
@@ -44,22 +44,22 @@ class LoopThread:
 
 
 _lock = threading.Lock()
-_shared: LoopThread | None = None
+_shared: EventLoopThread | None = None
 
 
-def shared_loop() -> asyncio.AbstractEventLoop:
+def get_shared_loop() -> asyncio.AbstractEventLoop:
     """The process's loop, started if necessary; a forked child gets a new one."""
     global _shared
     with _lock:
         if _shared is None or _shared.pid != os.getpid():
-            _shared = LoopThread()
+            _shared = EventLoopThread()
         return _shared.loop
 
 
 _connected_to: set[tuple[str, int]] = set()
 
 
-async def note_server(host: str, port: int) -> None:
+async def register_server_address(host: str, port: int) -> None:
     """Remember the address of a server, whose connections a forked child has to close."""
     with contextlib.suppress(OSError):  # connecting will report the error
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -7,7 +7,7 @@ import sys
 from contextlib import nullcontext
 
 
-class LogLines(logging.StreamHandler):  # type: ignore[type-arg]
+class TqdmLogHandler(logging.StreamHandler):  # type: ignore[type-arg]
     """Writes to standard error. Bars of tqdm make room for each line, and come back below it."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -17,7 +17,7 @@ class LogLines(logging.StreamHandler):  # type: ignore[type-arg]
             super().emit(record)
 
 
-class _DefaultHandler(LogLines):
+class _DefaultHandler(TqdmLogHandler):
     """Takes the place of `logging.lastResort` for LOSCAR's own records, so that they do not break progress bars."""
 
     def emit(self, record: logging.LogRecord) -> None:

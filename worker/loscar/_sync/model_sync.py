@@ -16,33 +16,40 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from loscar._sync.communicator import NOTHING, LoopHalf
-from loscar._sync.mailbox import Copies, ReadyUpdate, Snapshot, WaitingRound
+from loscar._sync.communicator import EMPTY_ARRAY, Communicator
+from loscar._sync.mailbox import PendingRound, PreparedUpdate, Snapshot, StagedSnapshot
 from loscar._sync.observer import Observer
-from loscar._sync.training_stats import TrainingLog
-from loscar._torch.flat_model import ModelView
-from loscar._torch.indexing import HostCopy, uploaded
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.indexing import HostCopy, copy_to_device
 from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
 from loscar_core.methods.merge import projection
-from loscar_core.protocol.config import INTERVAL_S
+from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import Where
-from loscar_core.worker.effects import Averaged, Corrected, Moved, Reset, RunEnded, Settled
+from loscar_core.selection.selectors import Indexer
+from loscar_core.worker.effects import (
+    AggregateUpdate,
+    CatchUpUpdate,
+    CorrectionUpdate,
+    ResetUpdate,
+    RoundResolved,
+    RunEnded,
+)
 from loscar_core.worker.machine import WorkerEngine
-from loscar_core.worker.sync_schedule import Action, Cycle
+from loscar_core.worker.sync_schedule import Action, SyncSchedule
 
 log = logging.getLogger("loscar.worker")
 
-SLICE_S, SLICE = 0.01, 0.05
+MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION = 0.01, 0.05
 """With automatic overlap, how long a merge may hold up the next step, and a copy as long again: in seconds, or as a
 share of a step if that is longer. The rest follows after that step."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class SyncOverrides:
     """Overrides of the pace that the server offers; None takes the server's.
 
     Attributes:
@@ -57,12 +64,12 @@ class Pace:
 
 
 @dataclass(frozen=True, slots=True)
-class Hooks:
+class SessionHooks:
     """Callbacks of a session, called in the training thread.
 
     Attributes:
         on_round: called after every merged round.
-        on_evaluation: called with the round right after each `evaluate_every`-th one was merged.
+        on_evaluation: called with the round right after each `eval_every`-th one was merged.
         observer: see there.
     """
 
@@ -71,52 +78,52 @@ class Hooks:
     observer: Observer | None = None
 
 
-class TrainingHalf:
+class ModelSync:
     """The training half of a session with one server.
 
     Args:
-        view: the live model, or the shard's range of it.
-        loop: brings updates and takes snapshots.
-        pace: overrides of the server's pace.
-        training: the worker's training log, which all halves share.
+        flat_model: the live model, or the shard's range of it.
+        communicator: brings updates and takes snapshots.
+        overrides: overrides of the server's pace.
+        stats: the worker's training log, which all halves share.
         hooks: see there.
 
     Attributes:
         finished: whether no round follows for this half; its model is the run's once `settle` was called.
-        ended: the run's end, with its model if all workers end with that; None before.
+        run_end: the run's end, with its model if all workers end with that; None before.
         joined_at_start: whether no round was committed before this worker joined.
         round: the last round whose average was merged into the model; 0 before the first.
-        keep_last: returns the live model, to keep it as `last` when it goes into the final round; or None.
-        in_slices: whether steps may come before the rest of a merge.
+        capture_local_values: returns the live model, to keep it as `last` when it goes into the final round; or None.
+        merges_incrementally: whether steps may come before the rest of a merge.
     """
 
     def __init__(
         self,
-        view: ModelView,
-        loop: LoopHalf,
-        pace: Pace,
-        training: TrainingLog,
-        hooks: Hooks = Hooks(),
+        flat_model: FlatModel,
+        communicator: Communicator,
+        overrides: SyncOverrides,
+        stats: TrainingStats,
+        hooks: SessionHooks = SessionHooks(),
     ) -> None:
-        self.loop = loop
-        self.mailbox = loop.mailbox
+        self.communicator = communicator
+        self.mailbox = communicator.mailbox
         self.finished = False
         self.joined_at_start = True
         self.round = 0
-        self.keep_last: Callable[[], Floats] | None = None
-        self.last: Floats | None = None
-        self.in_slices = True
-        self._view = view
-        self._pace = pace
-        self._training = training
+        self.capture_local_values: Callable[[], Floats] | None = None
+        self.last_local_values: Floats | None = None
+        self.merges_incrementally = True
+        self._view = flat_model
+        self._pace = overrides
+        self._training = stats
         self._hooks = hooks
-        self._cycle = Cycle(1, 1.0, None, 0.0)
+        self._cycle = SyncSchedule(1, 1.0, None, 0.0)
         self._snapshot_s: float | None = None
         self._snapshot_steps = 0
         self._copied_steps = 0  # steps when the copies for the last contribution were made
-        self.ended: RunEnded | None = None
+        self.run_end: RunEnded | None = None
         self._unsent: NDArray[np.bool_] | None = None  # after the last step: coordinates still to contribute
-        self._going_out: Where | None = None
+        self._going_out: Indexer | None = None
         self._leaves = False  # whether it stops taking part once everything is contributed
         self._merging: Iterator[None] | None = None  # the rest of a merge
         self._copying: Iterator[None] | None = None  # the rest of a copy
@@ -128,12 +135,12 @@ class TrainingHalf:
 
     @property
     def engine(self) -> WorkerEngine:
-        return self.loop.engine
+        return self.communicator.engine
 
     @property
     def method(self) -> Method:
         """The run's method, once it is known."""
-        return self.loop.method
+        return self.communicator.method
 
     @property
     def in_final_round(self) -> bool:
@@ -142,7 +149,7 @@ class TrainingHalf:
 
     # --- the beginning and the end --------------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def start_training(self) -> None:
         """Training begins: start the pace.
 
         Raises:
@@ -150,59 +157,61 @@ class TrainingHalf:
         """
         config = self.engine.config
         assert config is not None
-        require_pace(self.method, self._pace)
+        check_sync_overrides(self.method, self._pace)
         now = self._training.clock()
-        self._cycle = cycle_of(self._pace, config.local_steps, config.sync_interval_s, config.overlap_steps, now)
+        self._cycle = make_sync_schedule(
+            self._pace, config.local_steps, config.sync_interval_s, config.overlap_steps, now
+        )
         self.engine.unsent_steps.restart(self._training.steps)  # A resumed worker does not start at step 0.
         self.joined_at_start = self.engine.anchor.position.round == 0
-        if self._cycle.prompt:
-            self.loop.answer_at_once(self._pace.sync_interval_s)
+        if self._cycle.is_automatic:
+            self.communicator.enable_prefetch(self._pace.sync_interval_s)
 
-    def note_step(self) -> None:
+    def record_step(self) -> None:
         """One optimizer step was taken."""
-        self._cycle.stepped()
+        self._cycle.on_step()
         self._has_fresh_buffers = True
         self._overwritten_buffers = None
 
-    def hurry(self) -> None:
+    def stop_stepping(self) -> None:
         """There are no more steps: take part in every round at once."""
-        self._cycle.part()
-        self.loop.answer_between_steps()
+        self._cycle.drain()
+        self.communicator.disable_prefetch()
 
-    def start_parting(self, *, leaves: bool) -> None:
+    def start_drain(self, *, leave_when_drained: bool) -> None:
         """There are no more steps: contribute the remaining progress round by round.
 
         Args:
-            leaves: whether to stop taking part once all is contributed. Otherwise go on, since rounds wait for this
+            leave_when_drained: whether to stop taking part once all is contributed. Otherwise go on, since rounds wait for this
                 worker.
         """
-        self.hurry()
-        self._leaves = leaves
-        self._unsent = np.ones(self.engine.layout.dimension, np.bool_)
+        self.stop_stepping()
+        self._leaves = leave_when_drained
+        self._unsent = np.ones(self.engine.layout.num_parameters, np.bool_)
 
     @property
-    def parting(self) -> bool:
-        """`start_parting` was called."""
+    def drain_started(self) -> bool:
+        """`start_drain` was called."""
         return self._unsent is not None
 
     @property
-    def parted(self) -> bool:
-        """Whether all progress was included in rounds since `start_parting`, or the run is over."""
+    def drained(self) -> bool:
+        """Whether all progress was included in rounds since `start_drain`, or the run is over."""
         return self.finished or (self._unsent is not None and not self._unsent.any())
 
-    def settle(self) -> None:
+    def load_final_model(self) -> None:
         """The run is over: load the consensus into the model, if the run ends with it."""
-        ended = self.ended
-        if ended is not None and ended.vector is not None and ended.statistics is not None:
-            self._view.load_vector(ended.vector)
-            self._view.load_statistics(ended.statistics)
+        ended = self.run_end
+        if ended is not None and ended.vector is not None and ended.buffers is not None:
+            self._view.load_parameters(ended.vector)
+            self._view.load_buffers(ended.buffers)
 
-    def forget(self) -> None:
+    def free_final_model(self) -> None:
         """The run is over and the session closed: free the copy of the run's model, which the live one is now, before
         each parameter gets memory of its own."""
-        if self.ended is not None and self.ended.vector is not None:
-            self.ended = self.mailbox.ended = None
-            self.engine.anchor.vector = NOTHING
+        if self.run_end is not None and self.run_end.vector is not None:
+            self.run_end = self.mailbox.run_end = None
+            self.engine.anchor.vector = EMPTY_ARRAY
 
     # --- at a step boundary ---------------------------------------------------------------------------------
 
@@ -216,27 +225,27 @@ class TrainingHalf:
         box, slice_s = self.mailbox, self._slice_s()
         behind = len(box.updates) + (self._merging is not None)
         until_s = self._training.clock() + slice_s * max(1, behind)  # so that merges keep up with the rounds
-        while not (self.finished or (self._leaves and self.parted)):
-            box.raise_failure()
+        while not (self.finished or (self._leaves and self.drained)):
+            box.raise_if_failed()
             if self._merging is not None:
-                if self.merge_on(until_s):
+                if self.continue_merge(until_s):
                     continue  # nothing may be left to take part for
                 self._copy_ahead(slice_s)
                 break
-            with box.changed:  # read together: the round may build on an update that is not merged yet
+            with box.condition:  # read together: the round may build on an update that is not merged yet
                 ready = box.updates[0] if box.updates else None
-                opened, ended, version = box.open, box.ended, box.version
-                rejected, box.rejected = box.rejected, None
+                opened, ended, version = box.pending_round, box.run_end, box.version
+                rejected, box.rejected_round = box.rejected_round, None
             if ended is not None and ready is None:
-                self.finished, self.ended = True, ended
+                self.finished, self.run_end = True, ended
                 break
             if rejected is not None:
-                self._cycle.rejected(rejected)
-            if ready is None and self.engine.over:
+                self._cycle.on_snapshot_rejected(rejected)
+            if ready is None and self.engine.run_finished:
                 return Action.WAIT, version  # further steps would be lost
             update = None if ready is None else ready.update
-            announced = None if opened is None else opened.announced
-            match self._cycle.next(update, announced, self._training.clock()):
+            announced = None if opened is None else opened.announcement
+            match self._cycle.next_action(update, announced, self._training.clock()):
                 case Action.TRAIN:
                     self._copy_ahead(slice_s)
                     break
@@ -252,16 +261,16 @@ class TrainingHalf:
 
     def _slice_s(self) -> float:
         """How long a merge, or a copy, may take now. No limit where training waits for it, or runs are reproducible."""
-        if not self.in_slices or self._cycle.overlap_steps is not None or self._cycle.in_final_round:
+        if not self.merges_incrementally or self._cycle.overlap_steps is not None or self._cycle.in_final_round:
             return math.inf
-        return max(SLICE_S, SLICE * (self._training.clock() - self._left_at))
+        return max(MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION * (self._training.clock() - self._left_at))
 
-    def merge_on(self, until_s: float = math.inf) -> bool:
+    def continue_merge(self, deadline_s: float = math.inf) -> bool:
         """Go on with a merge that has begun, by one slice at least, until that time. Returns whether none is left."""
         merging, self._merging = self._merging, None  # none for callbacks, which may ask for the model
         if merging is None:
             return True
-        self._until_s = until_s
+        self._until_s = deadline_s
         for _ in merging:
             self._merging = merging
             return False
@@ -272,46 +281,56 @@ class TrainingHalf:
         return self._training.clock() >= self._until_s
 
     @property
-    def idle(self) -> bool:
+    def is_fully_merged(self) -> bool:
         """Whether there is nothing to merge."""
         return not self.mailbox.updates and self._merging is None
 
     @property
-    def undisturbed(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether there is nothing to do at step boundaries until something arrives."""
-        return self._cycle.prompt and self.mailbox.empty and not self.loop.wanted and self._merging is None
+        return (
+            self._cycle.is_automatic
+            and self.mailbox.is_empty
+            and not self.communicator.prefetch_requests
+            and self._merging is None
+        )
 
-    def merge_waiting(self) -> int:
+    def merge_pending(self) -> int:
         """Merge all waiting updates, regardless of the pace; returns the version of the mailbox, which is then
         empty."""
         while True:
-            self.merge_on()
-            with self.mailbox.changed:
+            self.continue_merge()
+            with self.mailbox.condition:
                 ready = self.mailbox.updates[0] if self.mailbox.updates else None
                 version = self.mailbox.version
             if ready is None:
                 return version
             self._merging = self._merge()
 
-    def _snapshot(self, opened: WaitingRound) -> None:
-        box, plan, cycle = self.mailbox, opened.announced.plan, self._cycle
-        with box.changed:
-            if box.open is opened:
-                box.open = None
-        if plan.kind.ends and self.keep_last is not None and self.last is None:
-            self.last = self.keep_last()
-        copy = self._view.gather(opened.selected, self.engine.buffers, self.engine.anchor_for(plan))
+    def _snapshot(self, opened: PendingRound) -> None:
+        box, plan, cycle = self.mailbox, opened.announcement.plan, self._cycle
+        with box.condition:
+            if box.pending_round is opened:
+                box.pending_round = None
+        if plan.kind.ends_training and self.capture_local_values is not None and self.last_local_values is None:
+            self.last_local_values = self.capture_local_values()
+        copy = self._view.gather(opened.selection, self.engine.array_pool, self.engine.anchor_reader(plan))
         statistics = self._take_buffers()
-        self.loop.snapshot(
+        self.communicator.submit_snapshot(
             Snapshot(
-                opened.announced, copy, statistics, cycle.steps_since_merge, cycle.last_overlap, self._training.steps
+                opened.announcement,
+                copy,
+                statistics,
+                cycle.steps_since_merge,
+                cycle.last_overlap_steps,
+                self._training.steps,
             )
         )
         self._snapshot_steps = cycle.steps_since_merge
-        cycle.took_snapshot(plan)
+        cycle.on_snapshot(plan)
         if self._unsent is not None:
-            self._going_out = opened.announced.where
-        self._snapshot_s = self._training.run_s
+            self._going_out = opened.announcement.indexer
+        self._snapshot_s = self._training.elapsed_s
 
     def _take_buffers(self) -> HostCopy:
         """Return a copy of the buffers as the last step left them.
@@ -319,7 +338,7 @@ class TrainingHalf:
         A merge replaces the buffers by their mean, and it comes before the next copy. If rounds are as frequent as
         steps, BatchNorm statistics would never leave the worker, so the merge keeps the values that it overwrites.
         """
-        buffers = self._overwritten_buffers or self._view.copy_statistics()
+        buffers = self._overwritten_buffers or self._view.copy_buffers()
         self._overwritten_buffers = None
         self._has_fresh_buffers = False
         return buffers
@@ -335,114 +354,118 @@ class TrainingHalf:
     def _copy(self) -> Iterator[None]:
         """Copy for one round with pauses in which steps may be taken, since each coordinate is averaged by itself. Or
         for several without pauses, as far as there is time."""
-        wanted, merged = self.loop.wanted, self.mailbox.merged - (self._merging is not None)
+        wanted, merged = self.communicator.prefetch_requests, self.mailbox.num_merged - (self._merging is not None)
         copies: dict[RoundPlan, HostCopy | None] = {}
         for plan, selected in wanted.items():
             if copies and self._is_time():
                 break
-            copies[plan] = copy = HostCopy(selected.size, self.engine.buffers, self.engine.anchor_for(plan))
-            yield from self._view.gathering(selected, copy, lambda: len(wanted) == 1 and self._is_time())
+            copies[plan] = copy = HostCopy(selected.size, self.engine.array_pool, self.engine.anchor_reader(plan))
+            yield from self._view.gather_incrementally(selected, copy, lambda: len(wanted) == 1 and self._is_time())
         if wanted:
-            steps, overlap, statistics = self._training.steps, self._cycle.last_overlap, self._take_buffers()
-            copied = Copies(copies, statistics, merged, steps, overlap, self._training.run_s, self._copied_at)
-            self.loop.copied(copied)
+            steps, overlap, statistics = self._training.steps, self._cycle.last_overlap_steps, self._take_buffers()
+            copied = StagedSnapshot(
+                copies, statistics, merged, steps, overlap, self._training.elapsed_s, self._copied_at
+            )
+            self.communicator.submit_staged_snapshot(copied)
 
     def _merge(self) -> Iterator[None]:
         """Apply the first update to the model, and remove it from the mailbox; with pauses in which steps may be
         taken."""
         started = self._training.clock()
-        with self.mailbox.changed:
+        with self.mailbox.condition:
             ready = self.mailbox.updates.popleft()
         observer, update = self._hooks.observer, ready.update
         if observer is not None:
-            observer.merging(update)
-        if isinstance(update, Moved) and update.long_absence:
+            observer.before_merge(update)
+        if isinstance(update, CatchUpUpdate) and update.long_absence:
             self._rejoin_after_absence(ready)
-        elif not (isinstance(update, Moved | Corrected) and self.method.stays):
-            overwritten = isinstance(update, Reset) or (
-                isinstance(update, Averaged) and update.plan.kind is RoundKind.FINAL
+        elif not (isinstance(update, CatchUpUpdate | CorrectionUpdate) and self.method.ignores_catch_up):
+            overwritten = isinstance(update, ResetUpdate) or (
+                isinstance(update, AggregateUpdate) and update.plan.kind is RoundKind.FINAL
             )
             # Steps taken in the middle of overwriting would be half lost.
-            for _ in self._view.changing(ready.selected, ready.applied, lambda: not overwritten and self._is_time()):
+            for _ in self._view.update_incrementally(
+                ready.selection, ready.apply_to, lambda: not overwritten and self._is_time()
+            ):
                 paused = self._training.clock()
                 yield
                 started += self._training.clock() - paused
             if overwritten:
-                self._view.copies.level(self._view.storages)
+                self._view.shadow_weights.reset_to_model(self._view.storages)
         match update:
-            case Averaged(plan=plan):
+            case AggregateUpdate(plan=plan):
                 self.round = plan.round
-                if not plan.kind.ends:
-                    self.last = None  # the run goes on, perhaps from before its end
-            case Corrected(indices) if self._unsent is not None:
+                if not plan.kind.ends_training:
+                    self.last_local_values = None  # the run goes on, perhaps from before its end
+            case CorrectionUpdate(indices) if self._unsent is not None:
                 self._unsent[slice(None) if indices is None else indices] = True
-            case Reset(statistics=statistics) if statistics is not None:
-                self._view.load_statistics(statistics)
+            case ResetUpdate(buffers=statistics) if statistics is not None:
+                self._view.load_buffers(statistics)
                 self._has_fresh_buffers, self._overwritten_buffers = False, None
                 self._training.restart_progress()
-            case Reset():
+            case ResetUpdate():
                 log.info(
                     "%s goes on from the consensus, which may hold the progress that it had not sent: that is left out",
                     self.engine.name,
                 )
-            case Settled(round_):
+            case RoundResolved(round_):
                 self._settle(round_)
-        if isinstance(update, Averaged | Moved) and update.statistics is not None:
+        if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
             if self._has_fresh_buffers:
                 self._overwritten_buffers = self._take_buffers()
-            self._view.load_statistics(update.statistics, only_changed=True)
+            self._view.load_buffers(update.buffers, only_changed=True)
         if observer is not None:
-            observer.merged(update)
-        if isinstance(update, Averaged):
+            observer.after_merge(update)
+        if isinstance(update, AggregateUpdate):
             own = update.contributed and self._settle(update.plan.round, update)
-            if ready.taken is not None:
-                self._note_copies(ready.taken)
+            if ready.staged_snapshot is not None:
+                self._note_copies(ready.staged_snapshot)
             self._note_round(ready, update, own, self._training.clock() - started)
 
-    def _settle(self, round_: int, average: Averaged | None = None) -> bool:
+    def _settle(self, round_: int, average: AggregateUpdate | None = None) -> bool:
         """The outcome of the snapshots up to this round is known; returns whether one was in flight."""
-        own = self._cycle.settled(round_, self._training.clock())
+        own = self._cycle.on_round_resolved(round_, self._training.clock())
         if own and self._unsent is not None and self._going_out is not None:
-            if average is not None and average.whole:
-                self._unsent[self._going_out if average.covers is None else average.covers] = False
+            if average is not None and average.fully_included:
+                self._unsent[self._going_out if average.covered_indexer is None else average.covered_indexer] = False
             self._going_out = None
         return own
 
-    def _note_copies(self, taken: Copies) -> None:
+    def _note_copies(self, taken: StagedSnapshot) -> None:
         """A contribution that was made from copies is merged."""
-        self._snapshot_s, self._cycle.last_overlap = taken.run_s, self._training.steps - taken.steps
+        self._snapshot_s, self._cycle.last_overlap_steps = taken.elapsed_s, self._training.steps - taken.steps
         self._snapshot_steps, self._copied_steps = max(0, taken.steps - self._copied_steps), taken.steps
 
-    def _rejoin_after_absence(self, ready: ReadyUpdate) -> None:
+    def _rejoin_after_absence(self, ready: PreparedUpdate) -> None:
         """x = c + u − β(c − a), so that progress that other workers have made too is not added twice."""
         dot = norm = 0.0
-        for live, piece, here in self._view.read(ready.selected):
-            anchor, gain = ready.moved(piece, here)
+        for live, piece, here in self._view.read_chunks(ready.selection):
+            anchor, gain = ready.anchor_and_delta(piece, here)
             gain = gain.double()  # on the host, since not all devices have float64
             dot += float(((live.cpu() - anchor).double() * gain).sum())
             norm += float(gain.square().sum())
         beta = projection(dot, norm)
 
         def rejoined(live: Tensor, piece: int, here: slice) -> Tensor:
-            anchor, gain = (uploaded(each, live.device) for each in ready.moved(piece, here))
+            anchor, gain = (copy_to_device(each, live.device) for each in ready.anchor_and_delta(piece, here))
             return anchor + gain * (1 - beta) + (live - anchor)
 
-        self._view.change(ready.selected, rejoined)
+        self._view.update_values(ready.selection, rejoined)
         log.info("%s is back after a long absence (projection beta %.3f)", self.engine.name, beta)
 
-    def _note_round(self, ready: ReadyUpdate, average: Averaged, own: bool, merge_s: float) -> None:
+    def _note_round(self, ready: PreparedUpdate, average: AggregateUpdate, own: bool, merge_s: float) -> None:
         training, plan, shard = self._training, average.plan, self.engine.shard.index
-        waits = training.take_waits() if shard == 0 else ()
+        waits = training.pop_waits() if shard == 0 else ()
         if self._hooks.on_round is not None:
             record = RoundRecord(
                 round=plan.round,
                 kind=plan.kind.name.lower(),
                 steps=training.steps,
                 local_steps=self._snapshot_steps if own else 0,
-                overlap_steps=self._cycle.last_overlap if own else 0,
+                overlap_steps=self._cycle.last_overlap_steps if own else 0,
                 snapshot_s=self._snapshot_s if own else None,
-                received_s=training.run_time(ready.at_s),
-                merged_s=training.run_s,
+                received_s=training.elapsed_at(ready.ready_s),
+                merged_s=training.elapsed_s,
                 merge_s=merge_s,
                 waited_s=sum(end - start for start, end in waits),
                 waits=waits,
@@ -453,21 +476,27 @@ class TrainingHalf:
                 shard=shard,
             )
             self._hooks.on_round(record)
-        every = 0 if self.engine.config is None else self.engine.config.evaluate_every
-        due = every > 0 and plan.round % every == 0 and not (plan.kind.ends or plan.kind.aside)
+        every = 0 if self.engine.config is None else self.engine.config.eval_every
+        due = every > 0 and plan.round % every == 0 and not (plan.kind.ends_training or plan.kind.is_async)
         if due and self._hooks.on_evaluation is not None and shard == 0:
             self._hooks.on_evaluation(plan.round)
 
 
-def require_pace(method: Method, pace: Pace) -> None:
+def check_sync_overrides(method: Method, overrides: SyncOverrides) -> None:
     """Raises ConfigError if the method does not allow this worker's pace."""
-    for name, own in (("local_steps", pace.local_steps), ("overlap_steps", pace.overlap_steps)):
-        fixed = method.demands()
+    for name, own in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
+        fixed = method.required_config()
         if own is not None and name in fixed and own != fixed[name]:
             raise ConfigError(f"{name.replace('_', ' ')} {own}: method {method.name} has {fixed[name]}")
 
 
-def cycle_of(pace: Pace, local: int | None, interval: float | None, overlap: int | None, now: float) -> Cycle:
+def make_sync_schedule(
+    overrides: SyncOverrides,
+    local_steps: int | None,
+    sync_interval_s: float | None,
+    overlap_steps: int | None,
+    now: float,
+) -> SyncSchedule:
     """Combine a worker's pace with the server's. Raises ConfigError for an invalid one."""
 
     def chosen(own: int | str | None, offered: int | None, what: str) -> int | None:
@@ -479,12 +508,14 @@ def cycle_of(pace: Pace, local: int | None, interval: float | None, overlap: int
             raise ConfigError(f"{what} {own!r} is neither a number of steps nor auto")
         return int(own)
 
-    local = chosen(pace.local_steps, local, "local steps")
-    overlap = chosen(pace.overlap_steps, overlap, "overlap steps")
-    if local == 0 and overlap == 0:
+    local_steps = chosen(overrides.local_steps, local_steps, "local steps")
+    overlap_steps = chosen(overrides.overlap_steps, overlap_steps, "overlap steps")
+    if local_steps == 0 and overlap_steps == 0:
         raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
-    if pace.sync_interval_s is None:
-        return Cycle(local, INTERVAL_S if interval is None else interval, overlap, now)
-    if not isinstance(pace.sync_interval_s, int | float) or not 0 <= pace.sync_interval_s < math.inf:
-        raise ConfigError(f"sync_interval_s must be a finite number of seconds >= 0, got {pace.sync_interval_s!r}")
-    return Cycle(local, pace.sync_interval_s, overlap, now)
+    if overrides.sync_interval_s is None:
+        return SyncSchedule(
+            local_steps, DEFAULT_SYNC_INTERVAL_S if sync_interval_s is None else sync_interval_s, overlap_steps, now
+        )
+    if not isinstance(overrides.sync_interval_s, int | float) or not 0 <= overrides.sync_interval_s < math.inf:
+        raise ConfigError(f"sync_interval_s must be a finite number of seconds >= 0, got {overrides.sync_interval_s!r}")
+    return SyncSchedule(local_steps, overrides.sync_interval_s, overlap_steps, now)

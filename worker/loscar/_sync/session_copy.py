@@ -9,7 +9,7 @@ from loscar_core.errors import SessionFailedError
 
 
 @dataclass(frozen=True, slots=True)
-class PastSession:
+class DetachedSession:
     """What a session was when it was copied or pickled, as libraries do with the callbacks of a trained model.
 
     It has no connection and no model, and takes part in no run.

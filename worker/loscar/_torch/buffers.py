@@ -24,39 +24,39 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from loscar._torch.indexing import uploaded
-from loscar_core.compression.integers import DIGITS, digits_of, numbers_of
+from loscar._torch.indexing import copy_to_device
+from loscar_core.compression.integers import DIGITS_PER_DTYPE, join_digits, split_digits
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.layout import SAMPLES, Segment, offsets
+from loscar_core.protocol.layout import FINGERPRINT_SAMPLES, TensorSpec, tensor_offsets
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
 
 log = logging.getLogger("loscar.worker")
 
-ROW, ROWS = 1 << 12, 1 << 8
+FINGERPRINT_ROW_SIZE, FINGERPRINT_ROWS_PER_CHUNK = 1 << 12, 1 << 8
 """Values that a sketch multiplies by the same directions, and how many such rows it takes at a time: so it needs no
 copy of a large model."""
 
-MOST = 1e15
+MAX_FINGERPRINT_VALUE = 1e15
 """Stands for NaN, infinity and larger values in sketches."""
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class TensorRef:
     """A tensor by its module and name, since a module may assign a new one at any time."""
 
     owner: nn.Module
     key: str
-    segment: Segment
+    spec: TensorSpec
 
     @property
     def tensor(self) -> Tensor | None:
         """The tensor; None if the module has none of this shape any more, as where a cache has grown."""
         found = getattr(self.owner, self.key, None)
         found = _real(found.detach()) if isinstance(found, Tensor) else None
-        return found if found is not None and found.shape == self.segment.shape else None
+        return found if found is not None and found.shape == self.spec.shape else None
 
-    def set(self, tensor: Tensor, values: Tensor) -> None:
+    def assign(self, tensor: Tensor, values: Tensor) -> None:
         """Give its `tensor` other values, of the same shape and device."""
         if any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
             setattr(self.owner, self.key, values.to(tensor))  # expanded: several of its values share their memory
@@ -64,41 +64,41 @@ class Kept:
             tensor.copy_(values)
 
 
-class Statistics:
+class BufferSync:
     """The tensors that travel beside the parameters, as one float32 vector.
 
     Args:
-        kept: in the vector's order.
+        refs: in the vector's order.
 
     Attributes:
         size: of the vector.
     """
 
-    def __init__(self, kept: Sequence[Kept] = ()) -> None:
-        starts = offsets(kept.segment for kept in kept)
+    def __init__(self, refs: Sequence[TensorRef] = ()) -> None:
+        starts = tensor_offsets(kept.spec for kept in refs)
         self.size = starts[-1]
-        self._kept = [(each, slice(*place)) for each, place in zip(kept, pairwise(starts), strict=True)]
+        self._kept = [(each, slice(*place)) for each, place in zip(refs, pairwise(starts), strict=True)]
         self._run = np.zeros(self.size, np.float32)  # what the tensors were last given
         self._warned = False
 
-    def copy(self, add: Callable[[Tensor, slice], None]) -> None:
+    def copy_to(self, add: Callable[[Tensor, slice], None]) -> None:
         """Hand over all values: float32 vectors on their devices, with their places."""
         start = 0
         for alike, digits in self._groups(self._kept):
             flat = _flat(alike, digits)
             if digits > 1:
-                flat = torch.stack(digits_of(flat, digits), -1).reshape(-1).float()
+                flat = torch.stack(split_digits(flat, digits), -1).reshape(-1).float()
             add(flat, slice(start, start + flat.numel()))
             start += flat.numel()
 
-    def load(self, values: Floats, *, run: Floats | None = None, only_changed: bool = False) -> None:
+    def load(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
         """Give the tensors these values.
 
         Args:
-            run: what the run has, if these values are this worker's own.
+            global_values: what the run has, if these values are this worker's own.
             only_changed: those that the run has not changed since the last call keep what training has made of them.
         """
-        before, self._run = self._run, values if run is None else run
+        before, self._run = self._run, values if global_values is None else global_values
 
         def same(place: slice) -> bool:
             return np.array_equal(values[place].view(np.int32), before[place].view(np.int32))
@@ -106,22 +106,22 @@ class Statistics:
         places = {id(kept): place for kept, place in self._kept if not (only_changed and same(place))}
         for alike, digits in self._groups([each for each in self._kept if id(each[0]) in places]):
             new = np.concatenate([values[places[id(kept)]] for kept, _ in alike])
-            host = torch.from_numpy(new if digits == 1 else numbers_of(new, digits))
-            _write(alike, uploaded(host, alike[0][1].device))
+            host = torch.from_numpy(new if digits == 1 else join_digits(new, digits))
+            _write(alike, copy_to_device(host, alike[0][1].device))
 
-    def share(self, share: Callable[[Tensor], None]) -> None:
+    def broadcast(self, broadcast: Callable[[Tensor], None]) -> None:
         """Let `share` replace all values: vectors on their devices."""
         for alike, digits in self._groups(self._kept):
             flat = _flat(alike, digits)
-            share(flat)
+            broadcast(flat)
             _write(alike, flat)
 
-    def _groups(self, some: Sequence[tuple[Kept, slice]]) -> Iterator[tuple[list[tuple[Kept, Tensor]], int]]:
+    def _groups(self, some: Sequence[tuple[TensorRef, slice]]) -> Iterator[tuple[list[tuple[TensorRef, Tensor]], int]]:
         """Some of the tensors in their order, in groups of the same device and number of digits. Where a module has
         none of its tensor's shape any more, the run's values stand for it."""
         now = []
         for kept, place in some:
-            tensor, digits = kept.tensor, DIGITS.get(kept.segment.dtype, 1)
+            tensor, digits = kept.tensor, DIGITS_PER_DTYPE.get(kept.spec.dtype, 1)
             if tensor is None:
                 self._miss(kept)
                 tensor, digits = torch.from_numpy(self._run[place].copy()), 1
@@ -129,17 +129,17 @@ class Statistics:
         for (_, digits), group in groupby(now, lambda each: (each[1].device, each[2])):
             yield [(kept, tensor) for kept, tensor, _ in group], digits
 
-    def _miss(self, kept: Kept) -> None:
+    def _miss(self, kept: TensorRef) -> None:
         """A tensor has another shape now: that is usual for caches, but not for what belongs to the saved model."""
-        if kept.segment.saved and not self._warned and isinstance(getattr(kept.owner, kept.key, None), Tensor):
+        if kept.spec.persistent and not self._warned and isinstance(getattr(kept.owner, kept.key, None), Tensor):
             self._warned = True
             log.warning(
                 "the buffer %s has another shape than when this worker joined, and is not averaged. If buffers get "
                 "their shapes in the first step, run the model once before joining",
-                kept.segment.name,
+                kept.spec.name,
             )
 
-    def keep(self) -> Callable[[], None]:
+    def back_up(self) -> Callable[[], None]:
         """Copy the tensors; returns what puts the copies back."""
         run, own = self._run, [kept.tensor for kept, _ in self._kept]
         copies = [(tensor, tensor.to("cpu", copy=True)) for tensor in own if tensor is not None]
@@ -153,21 +153,21 @@ class Statistics:
         return put_back
 
 
-def _flat(alike: Sequence[tuple[Kept, Tensor]], digits: int) -> Tensor:
+def _flat(alike: Sequence[tuple[TensorRef, Tensor]], digits: int) -> Tensor:
     return torch.cat([tensor.reshape(-1).to(torch.int64 if digits > 1 else torch.float32) for _, tensor in alike])
 
 
-def _write(alike: Sequence[tuple[Kept, Tensor]], values: Tensor) -> None:
+def _write(alike: Sequence[tuple[TensorRef, Tensor]], values: Tensor) -> None:
     start = 0
     with torch.no_grad():
         for kept, tensor in alike:
-            kept.set(tensor, values[start : start + tensor.numel()].view(tensor.shape))
+            kept.assign(tensor, values[start : start + tensor.numel()].view(tensor.shape))
             start += tensor.numel()
 
 
-def sort_out(
-    module: nn.Module, named: set[str], sizes: Sizes, *, own_base: bool = False
-) -> tuple[list[Kept], list[Kept]]:
+def classify_tensors(
+    module: nn.Module, extra_buffers: set[str], sizes: Sizes, *, own_base: bool = False
+) -> tuple[list[TensorRef], list[TensorRef]]:
     """The untrained tensors that travel, in their order, and those that are compared.
 
     Those that change come first: running means and variances, and those in `named`. The others follow by their size, so
@@ -178,33 +178,33 @@ def sort_out(
         ConfigError: a name in `named` is that of no untrained tensor.
     """
     trained = sum(p.numel() for p in module.parameters() if p.requires_grad)
-    first: list[Kept] = []
-    state: list[tuple[Kept, Tensor]] = []
-    frozen: list[tuple[Kept, Tensor]] = []
+    first: list[TensorRef] = []
+    state: list[tuple[TensorRef, Tensor]] = []
+    frozen: list[tuple[TensorRef, Tensor]] = []
     for owner, key, name, tensor, is_state in _untrained(module):
         saved = is_state and key not in owner._non_persistent_buffers_set and not tensor.is_complex()
         real = _real(tensor)
-        kept = Kept(owner, key, describe(name, real, saved=saved))
-        if name in named or (isinstance(owner, _NormBase) and key in ("running_mean", "running_var")):
-            named = named - {name}
+        kept = TensorRef(owner, key, make_tensor_spec(name, real, saved=saved))
+        if name in extra_buffers or (isinstance(owner, _NormBase) and key in ("running_mean", "running_var")):
+            extra_buffers = extra_buffers - {name}
             first.append(kept)
         else:
             (state if is_state else frozen).append((kept, real))
-    if named:
-        raise ConfigError(f"the model has no buffer {min(named)!r} to average")
+    if extra_buffers:
+        raise ConfigError(f"the model has no buffer {min(extra_buffers)!r} to average")
     if own_base:
         return first, []
     compared = list(frozen)
     travel = []
-    for group, room in ((state, max(sizes.buffers, trained)), (frozen, trained)):
-        for kept, tensor in sorted(group, key=lambda each: each[0].segment.size):
-            room -= kept.segment.size
+    for group, room in ((state, max(sizes.synced_buffer_budget, trained)), (frozen, trained)):
+        for kept, tensor in sorted(group, key=lambda each: each[0].spec.size):
+            room -= kept.spec.size
             plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-            if room >= 0 and plain and (tensor.is_floating_point() or tensor.numel() <= sizes.whole_buffer):
+            if room >= 0 and plain and (tensor.is_floating_point() or tensor.numel() <= sizes.max_integer_buffer_size):
                 travel.append(kept)
             elif group is state:
                 compared.append((kept, tensor))
-    travel.sort(key=lambda kept: kept.segment.size)
+    travel.sort(key=lambda kept: kept.spec.size)
     return first + travel, [kept for kept, _ in compared]
 
 
@@ -219,7 +219,9 @@ def _untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Tensor,
             if tensor is None or id(tensor) in seen or (key in owner._parameters and tensor.requires_grad):
                 continue
             seen.add(id(tensor))
-            counter = tensor.dim() < 2 and DIGITS.get(_dtype(tensor), 0) > 1  # quantised weights have narrow types
+            counter = (
+                tensor.dim() < 2 and DIGITS_PER_DTYPE.get(_dtype(tensor), 0) > 1
+            )  # quantised weights have narrow types
             is_state = key in owner._buffers or id(tensor) in variables or counter
             yield owner, key, f"{prefix}.{key}".lstrip("."), tensor, is_state
 
@@ -232,37 +234,39 @@ def _dtype(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def describe(name: str, tensor: Tensor, *, saved: bool = True, sketch: Sequence[float] = ()) -> Segment:
+def make_tensor_spec(name: str, tensor: Tensor, *, saved: bool = True, fingerprint: Sequence[float] = ()) -> TensorSpec:
     """A tensor as layouts describe it."""
-    return Segment(name, tuple(tensor.shape), _dtype(tensor), saved, tuple(sketch))
+    return TensorSpec(name, tuple(tensor.shape), _dtype(tensor), saved, tuple(fingerprint))
 
 
 # --- sketches -----------------------------------------------------------------------------------------------
 
 
-def sketched(frozen: Sequence[Kept], known: Sequence[Segment] = ()) -> tuple[Segment, ...]:
+def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:
     """The tensors' descriptions with their sketches. Tensors that consist of others, as quantised ones, give those.
 
     Args:
-        known: earlier results; they stand for tensors whose samples are still the same.
+        previous: earlier results; they stand for tensors whose samples are still the same.
     """
-    plain = list(_plain([(kept.segment.name, kept.tensor) for kept in frozen]))
+    plain = list(_plain([(kept.spec.name, kept.tensor) for kept in frozen]))
     with torch.no_grad():
-        if known:
+        if previous:
             now = [_samples(tensor) for _, tensor in plain]
             return tuple(
-                before if before.sketch[2:] == tuple(samples.tolist()) else _described(name, tensor, _sketch(tensor))
-                for before, (name, tensor), samples in zip(known, plain, now, strict=True)
+                before
+                if before.fingerprint[2:] == tuple(samples.tolist())
+                else _described(name, tensor, _sketch(tensor))
+                for before, (name, tensor), samples in zip(previous, plain, now, strict=True)
             )
         found = [_sketch(tensor) for _, tensor in plain]  # first all, since each result waits for a GPU
         return tuple(_described(name, tensor, each) for (name, tensor), each in zip(plain, found, strict=True))
 
 
-def _described(name: str, tensor: Tensor, sketch: Tensor) -> Segment:
+def _described(name: str, tensor: Tensor, sketch: Tensor) -> TensorSpec:
     values = sketch.tolist()
     if not np.isfinite(values[:2]).all():
         values = _sketch(tensor, clean=True).tolist()
-    return describe(name, tensor, sketch=values)
+    return make_tensor_spec(name, tensor, fingerprint=values)
 
 
 def _plain(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[str, Tensor]]:
@@ -287,32 +291,44 @@ def _sketch(tensor: Tensor, *, clean: bool = False) -> Tensor:
     """
     flat, signs = tensor.reshape(-1), _signs(tensor.device)
     here: dict[str, Any] = {"device": tensor.device, "dtype": torch.float32}
-    memory = torch.empty(min(ROW * ROWS, flat.numel()), **here)  # new pages would cost more than the sums
+    memory = torch.empty(
+        min(FINGERPRINT_ROW_SIZE * FINGERPRINT_ROWS_PER_CHUNK, flat.numel()), **here
+    )  # new pages would cost more than the sums
     squares, projection = torch.zeros(2, **here)
-    for number, start in enumerate(range(0, flat.numel(), ROW * ROWS)):
-        values = flat[start : start + ROW * ROWS]
+    for number, start in enumerate(range(0, flat.numel(), FINGERPRINT_ROW_SIZE * FINGERPRINT_ROWS_PER_CHUNK)):
+        values = flat[start : start + FINGERPRINT_ROW_SIZE * FINGERPRINT_ROWS_PER_CHUNK]
         if clean or values.dtype is not torch.float32:
             values = memory[: values.numel()].copy_(values)
         if clean:
-            values = values.nan_to_num_(MOST, MOST, -MOST).clamp_(-MOST, MOST)
-        whole = values.numel() // ROW
-        rows, rest = values[: whole * ROW].view(whole, ROW), values[whole * ROW :]
+            values = values.nan_to_num_(MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE, -MAX_FINGERPRINT_VALUE).clamp_(
+                -MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE
+            )
+        whole = values.numel() // FINGERPRINT_ROW_SIZE
+        rows, rest = (
+            values[: whole * FINGERPRINT_ROW_SIZE].view(whole, FINGERPRINT_ROW_SIZE),
+            values[whole * FINGERPRINT_ROW_SIZE :],
+        )
         squares = squares + torch.linalg.vector_norm(values).square()
         part = (rows.mv(signs) * signs[:whole]).sum() + (rest * signs[: rest.numel()]).sum()
-        projection = projection + part * signs[number % ROW]
+        projection = projection + part * signs[number % FINGERPRINT_ROW_SIZE]
     return torch.cat((torch.stack((squares.sqrt(), projection)), _samples(tensor)))
 
 
 def _samples(tensor: Tensor) -> Tensor:
     """Evenly spaced values of a tensor, float32; all if there are few."""
-    last, count = tensor.numel() - 1, min(SAMPLES, tensor.numel())
+    last, count = tensor.numel() - 1, min(FINGERPRINT_SAMPLES, tensor.numel())
     at = torch.arange(count, device=tensor.device) * last // max(1, count - 1)
-    return tensor.reshape(-1)[at].float().nan_to_num(MOST, MOST, -MOST).clamp(-MOST, MOST)
+    return (
+        tensor.reshape(-1)[at]
+        .float()
+        .nan_to_num(MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE, -MAX_FINGERPRINT_VALUE)
+        .clamp(-MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE)
+    )
 
 
 @cache
 def _signs(device: torch.device) -> Tensor:
     """The fixed direction: a pseudo-random sign for each place."""
-    mixed: NDArray[Any] = np.arange(ROW, dtype=np.uint64) * 0x9E3779B1 % 2**32
+    mixed: NDArray[Any] = np.arange(FINGERPRINT_ROW_SIZE, dtype=np.uint64) * 0x9E3779B1 % 2**32
     mixed = (mixed ^ mixed >> 15) * 0x85EBCA77 % 2**32
     return torch.from_numpy(np.where(mixed >> 31, -1, 1).astype(np.float32)).to(device)

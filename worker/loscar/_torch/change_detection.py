@@ -18,21 +18,21 @@ from loscar_core.errors import ModelChangedError
 
 log = logging.getLogger("loscar.worker")
 
-INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+INT_DTYPE_BY_ITEMSIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Types that show a value's bits, by its size in bytes."""
 
 
-class ModelWatch:
+class ModelChangeDetector:
     """Compares a module with what it was when it joined.
 
     Args:
         module: without wrappers.
-        averaged: the parameters that it trained then, by name.
+        synced_parameters: the parameters that it trained then, by name.
     """
 
-    def __init__(self, module: nn.Module, averaged: Mapping[str, Tensor]) -> None:
+    def __init__(self, module: nn.Module, synced_parameters: Mapping[str, Tensor]) -> None:
         self._module = module
-        self._averaged = averaged
+        self._averaged = synced_parameters
         self._with_buffers: dict[str, nn.Module | None] = {  # None once they are not averaged, which was said
             name: part for name, part in module.named_modules() if _saved_buffers(part)
         }
@@ -54,7 +54,7 @@ class ModelWatch:
                 return False
         return self._lengths == list(map(len, self._tables))
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Takes a fraction of a microsecond for each tensor and layer, and longer only if something has changed.
 
         Raises:
@@ -114,4 +114,4 @@ def _saved_buffers(part: nn.Module) -> bool:
 def _checksum(parameter: Tensor) -> int:
     """The sum of its values' bits. On a GPU this waits for the training."""
     values = torch.view_as_real(parameter.detach()) if parameter.is_complex() else parameter.detach()
-    return int(values.view(INTEGERS[values.itemsize]).sum())
+    return int(values.view(INT_DTYPE_BY_ITEMSIZE[values.itemsize]).sum())

@@ -1,7 +1,7 @@
 """Keeps the constraints of training loops that clamp, normalize or restore weights after the optimizer's step.
 
 A merge can move a weight out of the range that such a loop maintains. The session therefore merges before the loop's
-own correction if it finds one. No correction follows the final round or `consensus()`, so there it calls the user's
+own correction if it finds one. No correction follows the final round or `global_model()`, so there it calls the user's
 `project` function, or else applies the bounds to which it has seen the loop clamp. This runs in the training thread.
 """
 
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from loscar._torch.optimizer_hooks import after_steps, before_steps
+from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 
 BOUNDS_CHECK_INTERVAL = 8
 """Optimizer steps between two observations of the edited parameters' extreme values."""
@@ -127,13 +127,13 @@ class WeightConstraints:
         self._project = project
         self._expects_session_step = expects_session_step
         if project is None:
-            before_steps.tell(self._before_optimizer_step)
-            after_steps.tell(self._after_optimizer_step)
+            pre_step_hook.add_listener(self._before_optimizer_step)
+            post_step_hook.add_listener(self._after_optimizer_step)
 
     def close(self) -> None:
         """Stop watching the loop."""
-        before_steps.leave(self._before_optimizer_step)
-        after_steps.leave(self._after_optimizer_step)
+        pre_step_hook.remove_listener(self._before_optimizer_step)
+        post_step_hook.remove_listener(self._after_optimizer_step)
         self._end_probe()
 
     def apply(self) -> None:

@@ -16,11 +16,11 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-WRAPPER = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
+STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """The function in which PyTorch calls an optimizer's `step` and the hooks."""
 
 
-class Steps:
+class OptimizerStepHook:
     """Whose methods are called with the optimizer at each step. They may come and go at any time, in any thread."""
 
     def __init__(self, register: Callable[[Callable[..., None]], object]) -> None:
@@ -32,12 +32,12 @@ class Steps:
 
         register(hook)
 
-    def tell(self, method: Callable[[Optimizer], None]) -> None:
+    def add_listener(self, method: Callable[[Optimizer], None]) -> None:
         """Until `leave`, or until its object is gone: one method of each."""
         assert isinstance(method, MethodType)
         self._told[ref(method.__self__, lambda gone: self._told.pop(gone, None))] = method.__func__
 
-    def leave(self, method: Callable[[Optimizer], None]) -> None:
+    def remove_listener(self, method: Callable[[Optimizer], None]) -> None:
         assert isinstance(method, MethodType)
         self._told.pop(ref(method.__self__), None)
 
@@ -59,11 +59,11 @@ def _is_part_of_a_step(optimizer: Optimizer) -> bool:
     steps = 0
     while frame is not None:
         code = frame.f_code
-        if (code.co_name, code.co_filename) == WRAPPER and frame.f_locals["self"] is optimizer:
+        if (code.co_name, code.co_filename) == STEP_WRAPPER_LOCATION and frame.f_locals["self"] is optimizer:
             steps += 1
         frame = frame.f_back
     return steps > 1
 
 
-before_steps = Steps(register_optimizer_step_pre_hook)
-after_steps = Steps(register_optimizer_step_post_hook)
+pre_step_hook = OptimizerStepHook(register_optimizer_step_pre_hook)
+post_step_hook = OptimizerStepHook(register_optimizer_step_post_hook)

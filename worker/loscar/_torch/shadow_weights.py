@@ -13,38 +13,38 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from loscar._torch.indexing import HostCopy, fetched
-from loscar._torch.optimizer_hooks import after_steps, before_steps
+from loscar._torch.indexing import HostCopy, copy_to_host
+from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 from loscar_core.errors import ConfigError
 
-NEAR = 0.5
+MAX_SHADOW_RELATIVE_DISTANCE = 0.5
 """A tensor of an optimizer's state is a copy of a parameter if it differs from it by less than this share of its norm,
 when it is first seen. Moments and other states are far away."""
 
-SAMPLED = 1 << 12
+NUM_COMPARED_VALUES = 1 << 12
 """Values of a tensor that are compared for that."""
 
-WITHOUT_COPIES = ("FTRL", "TRAC")
+UNSUPPORTED_OPTIMIZERS = ("FTRL", "TRAC")
 """Classes that compute the weights anew from sums of gradients."""
 
 
-def innermost(optimizer: Optimizer) -> Optimizer:
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     """Without wrappers, such as accelerate's, which skips steps while gradients are accumulated."""
     while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
         optimizer = inner
     return optimizer
 
 
-class OptimizerCopies:
+class ShadowWeights:
     """The copies of a model's parameters in the states of its optimizers, as flat tensors like the model's storages.
 
     Args:
         parameters: the model's.
-        places: for each of them the number of its storage, and where it begins there.
+        storage_offsets: for each of them the number of its storage, and where it begins there.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], places: Sequence[tuple[int, int]]) -> None:
-        self._parameters, self._places = parameters, places
+    def __init__(self, parameters: Sequence[Tensor], storage_offsets: Sequence[tuple[int, int]]) -> None:
+        self._parameters, self._places = parameters, storage_offsets
         self._known = {id(p) for p in parameters}
         self._optimizers: dict[int, Optimizer] = {}
         self._strangers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -53,21 +53,21 @@ class OptimizerCopies:
         self._distances: dict[tuple[int, str], HostCopy] = {}  # that a GPU may still compute: a step does not wait
         self._flat: dict[tuple[int, str], tuple[Tensor, ...]] = {}
 
-    def watch(self) -> None:
+    def register_hooks(self) -> None:
         """Find the model's optimizers by their steps, until `close`."""
-        before_steps.tell(self._steps)
-        after_steps.tell(self._stepped)
+        pre_step_hook.add_listener(self._steps)
+        post_step_hook.add_listener(self._stepped)
 
     def close(self) -> None:
         """Follow the model no longer."""
-        before_steps.leave(self._steps)
-        after_steps.leave(self._stepped)
+        pre_step_hook.remove_listener(self._steps)
+        post_step_hook.remove_listener(self._stepped)
         self._flat.clear()
         self._optimizers.clear()
 
     def _steps(self, optimizer: Optimizer) -> None:
         if self._is_new(optimizer):
-            self.lay_out(optimizer)
+            self.make_state_contiguous(optimizer)
 
     def _is_new(self, optimizer: Optimizer) -> bool:
         """Whether this one trains the model, and has not taken a step yet.
@@ -81,7 +81,7 @@ class OptimizerCopies:
         self._strangers.add(optimizer)
         return False
 
-    def lay_out(self, optimizer: Optimizer) -> None:
+    def make_state_contiguous(self, optimizer: Optimizer) -> None:
         """Let gradients and states from before joining lie in memory as the parameters do now. Those of a model in the
         format `channels_last` do not, and fused steps would take one value for another."""
         for p in self._parameters:
@@ -97,7 +97,7 @@ class OptimizerCopies:
         if not self._is_new(optimizer):
             return
         name = type(optimizer).__name__
-        if name in WITHOUT_COPIES:
+        if name in UNSUPPORTED_OPTIMIZERS:
             raise ConfigError(f"{name} computes the weights anew at each step, so averages would have no effect")
         if isinstance(optimizer, LBFGS) and optimizer.param_groups[0]["line_search_fn"] is None:
             raise ConfigError("after an average, a step of LBFGS may go far astray").with_hint(
@@ -105,11 +105,11 @@ class OptimizerCopies:
             )
         self._optimizers[id(optimizer)] = optimizer
 
-    def follows(self, optimizer: Optimizer) -> bool:
+    def is_tracking(self, optimizer: Optimizer) -> bool:
         """Whether this one has trained the model."""
         return id(optimizer) in self._optimizers
 
-    def look(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
+    def scan(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
         """Find new copies, and those that an optimizer has replaced; call it before a merge.
 
         Args:
@@ -129,10 +129,10 @@ class OptimizerCopies:
             for name, those in names.items():
                 key = number, name
                 if key not in self._is_copy and key not in self._distances:
-                    self._distances[key] = fetched(self._distance(optimizer, name, those))
-                if key in self._distances and (wait or self._distances[key].arrived):
+                    self._distances[key] = copy_to_host(self._distance(optimizer, name, those))
+                if key in self._distances and (wait or self._distances[key].is_ready):
                     distance, norm = self._distances.pop(key).values()
-                    self._is_copy[key] = bool(distance < NEAR**2 * norm)
+                    self._is_copy[key] = bool(distance < MAX_SHADOW_RELATIVE_DISTANCE**2 * norm)
                 if self._is_copy.get(key):
                     self._gather(key, optimizer, those, storages)
 
@@ -141,7 +141,7 @@ class OptimizerCopies:
         sums = []
         for at in those:
             pair = self._parameters[at].detach(), optimizer.state[self._parameters[at]][name]
-            parameter, other = (each.reshape(-1)[:SAMPLED].float() for each in pair)
+            parameter, other = (each.reshape(-1)[:NUM_COMPARED_VALUES].float() for each in pair)
             sums.append(torch.stack([(other.to(parameter) - parameter).square().sum(), parameter.square().sum()]))
         return torch.stack([each.to(sums[0].device, non_blocking=True) for each in sums]).sum(0)
 
@@ -158,7 +158,7 @@ class OptimizerCopies:
                 part.copy_(own)
                 state[key[1]] = part
 
-    def of(self, storage: int) -> Iterator[Tensor]:
+    def for_storage(self, storage: int) -> Iterator[Tensor]:
         """The copies of one storage."""
         return (flat[storage] for flat in self._flat.values())
 
@@ -167,8 +167,8 @@ class OptimizerCopies:
         """All of them."""
         return [tensor for flat in self._flat.values() for tensor in flat]
 
-    def level(self, storages: Sequence[Tensor]) -> None:
+    def reset_to_model(self, storages: Sequence[Tensor]) -> None:
         """Give the copies the model's values: those of the run, which all workers have."""
         for number, storage in enumerate(storages):
-            for copy in self.of(number):
+            for copy in self.for_storage(number):
                 copy.copy_(storage)

@@ -17,11 +17,11 @@ from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from loscar._attach.loaders import SharedLoaders
+from loscar._attach.loaders import DataLoaderSplitter
 from loscar._join import join
-from loscar._runner.checkpoint import write_state
+from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
-from loscar.session import PARTING_S, Session
+from loscar.session import DRAIN_TIMEOUT_S, Session
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
@@ -52,7 +52,7 @@ class LoscarCallback(TrainerCallback):
 
     Args:
         servers: as for `join`.
-        split_data: all machines have the same data set, and each trains its share. See `Session.batches`.
+        split_data: all machines have the same data set, and each trains its share. See `Session.batch_sampler`.
         options: further arguments of `join`. A `state` is used for the first `train()`, instead of a checkpoint's.
 
     Attributes:
@@ -67,7 +67,7 @@ class LoscarCallback(TrainerCallback):
     def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
-        self._state: Mapping[str, Any] | None = options.pop("state", None)
+        self._state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
         self._split_data = split_data
         self._lent = ExitStack()  # while the model has the run's values
@@ -77,7 +77,7 @@ class LoscarCallback(TrainerCallback):
 
     @property
     def progress(self) -> float | None:
-        """As `Session.progress`, and 0 before there is a session: `loscar.schedule` takes this callback."""
+        """As `Session.progress`, and 0 before there is a session: `loscar.lr_scheduler` takes this callback."""
         return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
@@ -106,14 +106,14 @@ class LoscarCallback(TrainerCallback):
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
         metadata |= self._options.get("metadata") or {}
-        self.session = join(self._servers, model, state=saved, **{**self._options, "metadata": metadata})
+        self.session = join(self._servers, model, state_dict=saved, **{**self._options, "metadata": metadata})
         self._over = False
         self._began, self._bar = (state.global_step, self.progress or 0.0), None
         sampler = get_sampler(loader)
         if self._split_data:
-            shared = SharedLoaders(lambda: self.session, only_training=True)
-            shared.share(loader)
-            shared.require()
+            shared = DataLoaderSplitter(lambda: self.session, assume_training=True)
+            shared.install_sampler(loader)
+            shared.require_shuffled_loader()
             args.ignore_data_skip = True  # the server knows what is trained
         elif isinstance(sampler, SeedableRandomSampler):  # the seed is the same in all workers
             sampler.initial_seed += 1_000_003 * self.session.slot  # the epoch's number is added, too
@@ -169,7 +169,7 @@ class LoscarCallback(TrainerCallback):
         if control.should_training_stop:
             self._finish()
         if control.should_evaluate or control.should_save:
-            self._lent.enter_context(self.session.consensus())
+            self._lent.enter_context(self.session.global_model())
 
     def _finish(self) -> None:
         """Take part until the run's end, before the best model is loaded: that must not count as progress."""
@@ -178,7 +178,7 @@ class LoscarCallback(TrainerCallback):
             return
         self._over = True
         if self.session.progress is None:
-            self.session.part(PARTING_S)
+            self.session.drain(DRAIN_TIMEOUT_S)
         else:
             self.session.finish()
 
@@ -188,14 +188,14 @@ class LoscarCallback(TrainerCallback):
             self._finish()
         loss = kwargs["logs"].get("loss")
         if loss is not None and self.session is not None:
-            self.session.note_loss(float(loss))
+            self.session.report_loss(float(loss))
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._lent.close()  # the session's state has this worker's own model
         if self.session is not None and not self.session.finished:
             saved = self.session.state_dict()
             if saved:  # of several processes, one has it
-                write_state(_checkpoint(args, state) / STATE_FILE, saved)
+                save_worker_checkpoint(_checkpoint(args, state) / STATE_FILE, saved)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

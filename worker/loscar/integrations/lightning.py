@@ -11,8 +11,8 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 
-from loscar._attach.loaders import SharedLoaders
-from loscar._group_session import GroupSession
+from loscar._attach.loaders import DataLoaderSplitter
+from loscar._group_session import MultiRankSession
 from loscar._join import join
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
@@ -34,7 +34,7 @@ class LoscarCallback(Callback):
 
     Args:
         servers: as for `join`.
-        split_data: all machines have the same data set, and each trains its share. See `Session.batches`.
+        split_data: all machines have the same data set, and each trains its share. See `Session.batch_sampler`.
         options: further arguments of `join`. A `state` is used for the first `fit` without a checkpoint.
 
     Attributes:
@@ -49,9 +49,9 @@ class LoscarCallback(Callback):
     def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
-        self._state: Mapping[str, Any] | None = options.pop("state", None)
+        self._state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
-        self._shared = SharedLoaders(lambda: self.session, only_training=True) if split_data else None
+        self._shared = DataLoaderSplitter(lambda: self.session, assume_training=True) if split_data else None
         self._sharing = ExitStack()
         self._optimizer_steps = 0
         self._lent = ExitStack()  # while the model has the run's values
@@ -59,12 +59,12 @@ class LoscarCallback(Callback):
 
     @property
     def progress(self) -> float | None:
-        """As `Session.progress`, and 0 before there is a session: `loscar.schedule` takes this callback."""
+        """As `Session.progress`, and 0 before there is a session: `loscar.lr_scheduler` takes this callback."""
         return 0.0 if self.session is None else self.session.progress
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if self._shared is not None and stage == TrainerFn.FITTING:
-            self._sharing.enter_context(self._shared.watched())
+            self._sharing.enter_context(self._shared.patch_data_loaders())
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.world_size > 1 and not isinstance(trainer.strategy, DDPStrategy):
@@ -72,13 +72,13 @@ class LoscarCallback(Callback):
                 f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
             )
         if self._shared is not None:
-            self._shared.require()
+            self._shared.require_shuffled_loader()
         state, self._state = self._state, None
         owners = (pl_module, getattr(trainer, "datamodule", None))
         metadata = dataset_metadata(trainer.train_dataloader)
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
         metadata |= self._options.get("metadata") or {}
-        self.session = join(self._servers, pl_module, state=state, **{**self._options, "metadata": metadata})
+        self.session = join(self._servers, pl_module, state_dict=state, **{**self._options, "metadata": metadata})
         self._optimizer_steps = trainer.global_step
         trainer.should_stop = trainer.should_stop or self.session.finished
 
@@ -97,7 +97,7 @@ class LoscarCallback(Callback):
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is not None and trainer.state.fn == TrainerFn.FITTING and not trainer.sanity_checking:
-            self._lent.enter_context(self.session.consensus())
+            self._lent.enter_context(self.session.global_model())
             self._validates = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -107,7 +107,7 @@ class LoscarCallback(Callback):
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if self.session is not None and self._can_save:
             # The checkpoint has the module's own tensors.
-            with nullcontext() if self._validates else self.session.consensus():
+            with nullcontext() if self._validates else self.session.global_model():
                 checkpoint["state_dict"] = {name: value.clone() for name, value in checkpoint["state_dict"].items()}
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -132,7 +132,7 @@ class LoscarCallback(Callback):
     def _can_save(self) -> bool:
         """Whether there is more to save than the module. Once closed, a session of several processes has no state."""
         session = self.session
-        return not (session is None or session.finished or (isinstance(session, GroupSession) and session.closed))
+        return not (session is None or session.finished or (isinstance(session, MultiRankSession) and session.closed))
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state for Lightning's checkpoint; empty if there is none."""
@@ -141,7 +141,7 @@ class LoscarCallback(Callback):
         self._lent.close()  # the state has this worker's own model
         state = self.session.state_dict()
         if self._validates:
-            self._lent.enter_context(self.session.consensus())
+            self._lent.enter_context(self.session.global_model())
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 from loscar_core.errors import ConfigError
 
 
-def freeze_a(model: nn.Module, seed: int = 0) -> None:
+def freeze_lora_a(model: nn.Module, seed: int = 0) -> None:
     """Freeze the matrix A of each LoRA adapter, so that only B is trained (FFA-LoRA, arXiv 2403.12313).
 
     A layer learns the product BA. The mean of B times the mean of A is the mean of the products only if all workers
@@ -44,4 +44,4 @@ def freeze_a(model: nn.Module, seed: int = 0) -> None:
         )
 
 
-__all__ = ["freeze_a"]
+__all__ = ["freeze_lora_a"]

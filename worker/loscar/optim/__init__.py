@@ -1,5 +1,5 @@
 """Optimizers and learning rate schedulers for distributed runs."""
 
-from loscar.optim.mixvr import MixVrOptimizer
+from loscar.optim.mixvr import MixVR
 
-__all__ = ["MixVrOptimizer"]
+__all__ = ["MixVR"]

@@ -17,25 +17,25 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from loscar._sync.base_session import BaseSession
-from loscar._torch.flat_model import unwrapped
+from loscar._torch.flat_model import iter_wrapped_modules
 from loscar.session import Session
-from loscar_core.errors import ConfigError, InterruptedRunError, RefusedError, ServerLostError
+from loscar_core.errors import ConfigError, InterruptedRunError, RejectedError, ServerLostError
 from loscar_core.methods.mixvr import MixVr
 
 log = logging.getLogger("loscar.worker")
 
-Loss = Callable[[], Tensor]
+LossClosure = Callable[[], Tensor]
 """The loss of some samples at the model's present parameters; two calls must use the same samples."""
 
 AVERAGE_S = 120.0
 """How long a synchronisation waits for the vectors of the slowest worker."""
 
 
-class MixVrOptimizer(torch.optim.Optimizer):
+class MixVR(torch.optim.Optimizer):
     """Local MixVR for any model and loss, in a run of `--method mixvr`:
 
         with loscar.join(server, model) as session:
-            optimizer = MixVrOptimizer(model, lr=0.05, minibatch=lambda: loss_of(next(batches)))
+            optimizer = MixVR(model, lr=0.05, minibatch=lambda: loss_of(next(batches)))
             while not session.finished:
                 optimizer.synchronise(session)
                 session.step(loss=optimizer.take_step(loss_of(next(batches))))
@@ -51,7 +51,7 @@ class MixVrOptimizer(torch.optim.Optimizer):
     """
 
     def __init__(
-        self, model: nn.Module, *, lr: float, minibatch: Callable[[], Loss], method: MixVr | None = None
+        self, model: nn.Module, *, lr: float, minibatch: Callable[[], LossClosure], method: MixVr | None = None
     ) -> None:
         self._parameters = [p for p in model.parameters() if p.requires_grad]
         if {(p.dtype, p.device) for p in self._parameters} != {(torch.float32, self._parameters[0].device)}:
@@ -62,7 +62,9 @@ class MixVrOptimizer(torch.optim.Optimizer):
         self._minibatch = minibatch
         self._round: int | None = None  # the round of the last synchronisation; None before the first
         # DistributedDataParallel averages the gradients of `backward` only, and would wait for them.
-        self._alone = next((m.no_sync for m in unwrapped(model) if isinstance(m, DistributedDataParallel)), nullcontext)
+        self._alone = next(
+            (m.no_sync for m in iter_wrapped_modules(model) if isinstance(m, DistributedDataParallel)), nullcontext
+        )
         self._pool: Callable[[list[Tensor]], None] = lambda _: None  # over the processes that are one worker
         for p in self._parameters:  # d estimates the gradient at `place`
             self.state[p] = {"w": p.detach().clone(), "d": torch.zeros_like(p), "place": p.detach().clone()}
@@ -75,7 +77,7 @@ class MixVrOptimizer(torch.optim.Optimizer):
             raise TypeError("MixVR computes two gradients on the same samples: step(closure) needs the closure")
         return self.take_step(closure)
 
-    def take_step(self, loss: Loss) -> Tensor:
+    def take_step(self, loss: LossClosure) -> Tensor:
         """One local step; returns the loss at the point before it, detached."""
         self._move()
         value = self._follow([loss])
@@ -88,19 +90,19 @@ class MixVrOptimizer(torch.optim.Optimizer):
     def _move(self) -> None:
         """w ← w − η t d, x ← γ w + (1 − γ) x, t ← t + 1"""
         group = self.param_groups[0]
-        factor, gamma, _ = self._method.weights(group["t"])
+        factor, gamma, _ = self._method.step_coefficients(group["t"])
         for x, own in self._values():
             own["w"].sub_(own["d"], alpha=group["lr"] * factor)
             x.lerp_(own["w"], gamma)
         group["t"] += 1
 
-    def _follow(self, losses: list[Loss]) -> Tensor:
+    def _follow(self, losses: list[LossClosure]) -> Tensor:
         """d ← ∇f(x) + (1 − β)(d − ∇f(place)), place ← x, with the mean gradients of these samples.
 
         Afterwards d estimates the gradient at x again, wherever the model has moved. Returns the mean loss at the old
         place.
         """
-        beta = self._method.weights(self.param_groups[0]["t"])[2]
+        beta = self._method.step_coefficients(self.param_groups[0]["t"])[2]
         here = [x.detach().clone() for x in self._parameters]
         self._place([own["place"] for _, own in self._values()])
         value, old = self._gradients(losses)
@@ -112,7 +114,7 @@ class MixVrOptimizer(torch.optim.Optimizer):
                 own["place"].copy_(x)
         return value
 
-    def _gradients(self, losses: list[Loss]) -> tuple[Tensor, list[Tensor]]:
+    def _gradients(self, losses: list[LossClosure]) -> tuple[Tensor, list[Tensor]]:
         """Mean loss and mean gradients; these over all processes of the worker."""
         mean, total = torch.zeros((), dtype=torch.float32), [torch.zeros_like(p) for p in self._parameters]
         for loss in losses:
@@ -136,7 +138,7 @@ class MixVrOptimizer(torch.optim.Optimizer):
 
     # --- synchronisations -----------------------------------------------------------------------------------
 
-    def synchronise(self, session: Session) -> None:
+    def synchronize(self, session: Session) -> None:
         """Average w and d over the workers, if that is due: at the run's start and after each round. Call it before
         every step. A worker that misses an average goes on with its own w and d until the next one.
 
@@ -144,21 +146,21 @@ class MixVrOptimizer(torch.optim.Optimizer):
             ConfigError: the run's method is another one.
             NonFiniteError: the training has diverged.
         """
-        vector = self.offer(session)
+        vector = self.prepare_sync(session)
         if vector is None:
             return
         try:
-            self.take(session.all_reduce(vector, f"mixvr {session.round}", timeout_s=AVERAGE_S))
-        except RefusedError as error:
+            self.load_average(session.all_reduce(vector, f"mixvr {session.round}", timeout_s=AVERAGE_S))
+        except RejectedError as error:
             log.warning("%s goes on with its own gradient estimate: %s", session.name, error)
         except (InterruptedRunError, ServerLostError) as error:  # the training loop sees it at its next step
             log.debug("%s: %s", session.name, error)
 
-    def offer(self, session: BaseSession) -> Tensor | None:
+    def prepare_sync(self, session: BaseSession) -> Tensor | None:
         """This worker's vector for the average that is due, w and d as 2d float32; None if none is due."""
         if session.round == self._round:
             return None
-        joined, self._round, self._pool = self._round is None, session.round, session.pool
+        joined, self._round, self._pool = self._round is None, session.round, session.average_over_ranks
         group = self.param_groups[0]
         if joined:
             if not isinstance(session.method, MixVr):
@@ -179,7 +181,7 @@ class MixVrOptimizer(torch.optim.Optimizer):
         return parameters_to_vector(self._averaged())
 
     @torch.no_grad()
-    def take(self, mean: Tensor) -> None:
+    def load_average(self, mean: Tensor) -> None:
         """Take over the average of the workers' vectors."""
         start = 0
         for values in self._averaged():

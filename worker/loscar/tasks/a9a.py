@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from loscar.tasks.base import ArrayDataset, Task
-from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.download import DataFile, corrupt_file_error, read_bytes
 
-FEATURES = 123
-SOURCE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
+NUM_FEATURES = 123
+BASE_URL = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 
 
 class A9a(Task):
@@ -25,18 +25,20 @@ class A9a(Task):
     """
 
     files = (
-        DataFile("a9a", SOURCE + "a9a", "sha256:f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"),
-        DataFile("a9a.t", SOURCE + "a9a.t", "sha256:1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"),
+        DataFile("a9a", BASE_URL + "a9a", "sha256:f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"),
+        DataFile(
+            "a9a.t", BASE_URL + "a9a.t", "sha256:1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"
+        ),
     )
     l2 = 1e-4
-    evaluation_chunk = 20_000
+    eval_batch_size = 20_000
 
     def __init__(self, data_dir: Path | None = None) -> None:
         train, test = (read_libsvm(file.find(data_dir)) for file in self.files)
         super().__init__("a9a", train, test, batch_size=32, lr=0.1)
 
     def build_model(self) -> nn.Module:
-        return nn.Linear(FEATURES, 1)
+        return nn.Linear(NUM_FEATURES, 1)
 
     def criterion(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return functional.binary_cross_entropy_with_logits(outputs.squeeze(-1), targets)
@@ -52,15 +54,15 @@ class A9a(Task):
 def read_libsvm(path: Path) -> ArrayDataset:
     """Rows of the form `LABEL INDEX:VALUE …`, with labels -1 and +1. Raises ConfigError for other files."""
     lines = [line.split() for line in read_bytes(path).decode(errors="replace").splitlines() if line.strip()]
-    rows = np.zeros((len(lines), FEATURES), np.float32)
+    rows = np.zeros((len(lines), NUM_FEATURES), np.float32)
     try:
         for row, (_, *pairs) in zip(rows, lines, strict=True):
             for pair in pairs:
                 index, value = pair.split(":")
-                row[range(1, FEATURES + 1).index(int(index))] = float(value)
+                row[range(1, NUM_FEATURES + 1).index(int(index))] = float(value)
         if not np.isfinite(rows).all():
             raise ValueError("a value is not finite")
         targets = torch.tensor([(-1, 1).index(int(line[0])) for line in lines], dtype=torch.float32)
         return ArrayDataset(torch.from_numpy(rows), targets)
     except (IndexError, ValueError) as error:
-        raise corrupt(path, f"it is not LIBSVM's a9a ({error})") from error
+        raise corrupt_file_error(path, f"it is not LIBSVM's a9a ({error})") from error

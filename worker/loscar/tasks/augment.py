@@ -24,7 +24,7 @@ class ImageTransform:
         self._shift = (-torch.tensor(mean) / torch.tensor(std)).view(1, -1, 1, 1)
         self._pad = pad
         self._flip = flip
-        self.random = flip or pad > 0
+        self.is_random = flip or pad > 0
 
     def __call__(self, images: Tensor, generator: torch.Generator | None) -> Tensor:
         if self._pad:

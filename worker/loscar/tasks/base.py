@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
-from loscar._torch.indexing import uploaded
+from loscar._torch.indexing import copy_to_device
 from loscar.tasks.download import DataFile
 from loscar_core.errors import ConfigError
 
@@ -48,18 +48,18 @@ class ArrayDataset:
         inputs: (n, …), in any compact dtype: images stay uint8.
         targets: (n,) or (n, …).
         transform: applied by `take` to the inputs of a batch.
-        random: `transform` draws from its generator.
+        has_random_transform: `transform` draws from its generator.
     """
 
     def __init__(
-        self, inputs: Tensor, targets: Tensor, transform: Transform | None = None, *, random: bool = False
+        self, inputs: Tensor, targets: Tensor, transform: Transform | None = None, *, has_random_transform: bool = False
     ) -> None:
         if not len(inputs) == len(targets) > 0:
             raise ValueError(f"a data set of {len(inputs)} inputs and {len(targets)} targets")
         self.inputs = inputs
         self.targets = targets
         self.transform = transform
-        self.random = random
+        self.has_random_transform = has_random_transform
 
     def __len__(self) -> int:
         return len(self.inputs)
@@ -71,7 +71,7 @@ class ArrayDataset:
             inputs = self.transform(inputs, generator)
         return inputs, self.targets.index_select(0, indices)
 
-    def chunks(self, size: int) -> Iterator[Batch]:
+    def iter_batches(self, size: int) -> Iterator[Batch]:
         """All samples in order, `size` at a time; the last chunk may be smaller."""
         for start in range(0, len(self), size):
             yield self.take(torch.arange(start, min(start + size, len(self))))
@@ -89,13 +89,13 @@ class Task(ABC):
     Attributes:
         files: the data files that `--download` fetches.
         momentum, weight_decay: of the default SGD optimizer.
-        evaluation_chunk: how many samples `evaluate` passes through the model at once.
+        eval_batch_size: how many samples `evaluate` passes through the model at once.
     """
 
     files: ClassVar[tuple[DataFile, ...]] = ()
     momentum: float = 0.0
     weight_decay: float = 0.0
-    evaluation_chunk: int = 1000
+    eval_batch_size: int = 1000
 
     def __init__(self, name: str, train: ArrayDataset, test: ArrayDataset, *, batch_size: int, lr: float) -> None:
         self.name = name
@@ -170,7 +170,7 @@ class Task(ABC):
         total_loss, correct, count = 0.0, 0, 0
         classes = type(self).predictions is not Task.predictions or not self.test.targets.is_floating_point()
         try:
-            for batch in self.test.chunks(self.evaluation_chunk):
+            for batch in self.test.iter_batches(self.eval_batch_size):
                 inputs, targets = _to_device_of(model, batch)
                 outputs = model(inputs)
                 total_loss += float(self.criterion(outputs, targets)) * targets.numel()
@@ -195,5 +195,5 @@ def _to_device_of(model: nn.Module, batch: Batch) -> Batch:
     parameter = next(model.parameters(), None)
     if parameter is None:
         return batch
-    inputs, targets = (uploaded(each, parameter.device) for each in batch)
+    inputs, targets = (copy_to_device(each, parameter.device) for each in batch)
     return inputs, targets

@@ -10,12 +10,12 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from loscar.tasks.base import ArrayDataset, Batch, Task
-from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.download import DataFile, corrupt_file_error, read_bytes
 from loscar.tasks.models import Gpt
 
-CONTEXT = 128
-TRAIN_SHARE = 0.9
-SECTIONS = 10
+CONTEXT_LENGTH = 128
+TRAIN_FRACTION = 0.9
+NUM_SECTIONS = 10
 
 
 class WindowDataset(ArrayDataset):
@@ -30,14 +30,16 @@ class WindowDataset(ArrayDataset):
     """
 
     def __init__(self, codes: Tensor, context: int, *, jitter: bool) -> None:
-        super().__init__(codes[:-1].unfold(0, context, context), codes[1:].unfold(0, context, context), random=jitter)
+        super().__init__(
+            codes[:-1].unfold(0, context, context), codes[1:].unfold(0, context, context), has_random_transform=jitter
+        )
         self._codes = codes
         self._span = torch.arange(context + 1)
 
     def take(self, indices: Tensor, generator: torch.Generator | None = None) -> Batch:
         context = len(self._span) - 1
         starts = indices * context
-        if self.random:
+        if self.has_random_transform:
             starts = starts + torch.randint(0, context, starts.shape, generator=generator)
             starts = starts.clamp_(max=len(self._codes) - context - 1)
         windows = self._codes[starts[:, None] + self._span]
@@ -59,26 +61,26 @@ class CharLm(Task):
         ),
     )
     weight_decay = 0.1
-    evaluation_chunk = 64
+    eval_batch_size = 64
 
     def __init__(self, data_dir: Path | None = None) -> None:
         path = self.files[0].find(data_dir)
         try:
             text = read_bytes(path).decode("utf-8")
         except UnicodeDecodeError as error:
-            raise corrupt(path, f"it is not UTF-8 ({error.reason} at byte {error.start})") from error
+            raise corrupt_file_error(path, f"it is not UTF-8 ({error.reason} at byte {error.start})") from error
         vocabulary, codes = np.unique(np.frombuffer(text.encode("utf-32-le"), np.uint32), return_inverse=True)
-        split = int(len(codes) * TRAIN_SHARE)
-        if len(codes) - split <= CONTEXT:
-            raise corrupt(path, f"its {len(codes)} characters are too few for windows of {CONTEXT}")
+        split = int(len(codes) * TRAIN_FRACTION)
+        if len(codes) - split <= CONTEXT_LENGTH:
+            raise corrupt_file_error(path, f"its {len(codes)} characters are too few for windows of {CONTEXT_LENGTH}")
         self.vocabulary_size = len(vocabulary)
         tokens = torch.from_numpy(codes.astype(np.int64))
-        train = WindowDataset(tokens[:split], CONTEXT, jitter=True)
-        test = WindowDataset(tokens[split:], CONTEXT, jitter=False)
+        train = WindowDataset(tokens[:split], CONTEXT_LENGTH, jitter=True)
+        test = WindowDataset(tokens[split:], CONTEXT_LENGTH, jitter=False)
         super().__init__("charlm", train, test, batch_size=16, lr=1e-3)
 
     def build_model(self) -> nn.Module:
-        return Gpt(self.vocabulary_size, context=CONTEXT, width=128, layers=4, heads=4)
+        return Gpt(self.vocabulary_size, context=CONTEXT_LENGTH, width=128, layers=4, heads=4)
 
     def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """AdamW; the decay acts on matrices only, not on biases and normalisation gains."""
@@ -91,4 +93,4 @@ class CharLm(Task):
 
     def labels(self) -> NDArray[np.generic]:
         """The tenth of the training text that a window lies in, 0 to 9: other plays, other speakers."""
-        return np.arange(len(self.train), dtype=np.int64) * SECTIONS // len(self.train)
+        return np.arange(len(self.train), dtype=np.int64) * NUM_SECTIONS // len(self.train)

@@ -11,13 +11,13 @@ from torch import Tensor, nn
 
 from loscar.tasks.augment import ImageTransform
 from loscar.tasks.base import ArrayDataset, Task
-from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.download import DataFile, corrupt_file_error, read_bytes
 from loscar.tasks.models import resnet18, resnet20
 from loscar_core.errors import DataMissingError
 
 MEAN = (0.4914, 0.4822, 0.4465)
 STD = (0.2470, 0.2435, 0.2616)
-TRAIN_FILES = 5
+NUM_TRAIN_FILES = 5
 RECORD_BYTES = 1 + 3 * 32 * 32
 
 log = logging.getLogger(__name__)
@@ -39,17 +39,17 @@ class Cifar10(Task):
     )
     momentum = 0.9
     weight_decay = 5e-4
-    evaluation_chunk = 500
+    eval_batch_size = 500
 
     def __init__(self, data_dir: Path | None = None, name: str = "cifar10") -> None:
         folder = self.files[0].find(data_dir)
         paths = sorted(folder.glob("data_batch_*.bin"))
         if not paths:
             raise DataMissingError(f"{folder / 'data_batch_1.bin'} is missing; put it there from {self.files[0].url}")
-        if len(paths) < TRAIN_FILES:
-            log.warning("%s: %d of %d training files in %s", name, len(paths), TRAIN_FILES, folder)
+        if len(paths) < NUM_TRAIN_FILES:
+            log.warning("%s: %d of %d training files in %s", name, len(paths), NUM_TRAIN_FILES, folder)
         images, labels = map(torch.cat, zip(*map(read_binary, paths), strict=True))
-        train = ArrayDataset(images, labels, ImageTransform(MEAN, STD, pad=4, flip=True), random=True)
+        train = ArrayDataset(images, labels, ImageTransform(MEAN, STD, pad=4, flip=True), has_random_transform=True)
         test = ArrayDataset(*read_binary(folder / "test_batch.bin"), ImageTransform(MEAN, STD))
         super().__init__(name, train, test, batch_size=64, lr=0.05)
 
@@ -71,6 +71,6 @@ def read_binary(path: Path) -> tuple[Tensor, Tensor]:
     """The uint8 images (n, 3, 32, 32) and int64 labels (n,) of one file. Raises ConfigError for other files."""
     data = read_bytes(path)
     if not data or len(data) % RECORD_BYTES:
-        raise corrupt(path, f"its size of {len(data)} bytes is not a positive multiple of {RECORD_BYTES}")
+        raise corrupt_file_error(path, f"its size of {len(data)} bytes is not a positive multiple of {RECORD_BYTES}")
     records = torch.from_numpy(np.frombuffer(data, np.uint8).reshape(-1, RECORD_BYTES).copy())
     return records[:, 1:].reshape(-1, 3, 32, 32), records[:, 0].long()

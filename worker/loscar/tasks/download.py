@@ -14,8 +14,8 @@ from loscar_core.errors import ConfigError, DataMissingError
 
 DATA_DIR_VARIABLE = "LOSCAR_DATA_DIR"
 DEFAULT_DATA_DIR = Path(".data")
-RETRIES = 2
-TIMEOUT_S = 30.0
+MAX_DOWNLOAD_RETRIES = 2
+DOWNLOAD_TIMEOUT_S = 30.0
 
 
 def resolve_data_dir(data_dir: Path | str | None) -> Path:
@@ -40,18 +40,18 @@ class DataFile:
     def find(self, data_dir: Path | None) -> Path:
         """Its path. Raises DataMissingError, which names the expected path and the source."""
         folder = resolve_data_dir(data_dir)
-        found = self.look(folder)
+        found = self.find_in(folder)
         if found is None:
             raise DataMissingError(f"{folder / self.path} is missing; put it there from {self.url}")
         return found
 
-    def look(self, folder: Path) -> Path | None:
+    def find_in(self, directory: Path) -> Path | None:
         """Its path in this data folder, or None if it is missing."""
-        places = (folder / self.path, folder / self.path.removesuffix(".gz"))
+        places = (directory / self.path, directory / self.path.removesuffix(".gz"))
         return next((path for path in places if path.exists()), None)
 
 
-def fetch(files: Iterable[DataFile], data_dir: Path | None = None) -> None:
+def download_missing(files: Iterable[DataFile], data_dir: Path | None = None) -> None:
     """Download missing files. Each file or folder appears complete and checked, or not at all.
 
     Processes that do this at the same time take turns, so each file is downloaded once.
@@ -61,7 +61,7 @@ def fetch(files: Iterable[DataFile], data_dir: Path | None = None) -> None:
         ConfigError: a download has another hash than it should, or the data folder cannot be written.
     """
     folder = resolve_data_dir(data_dir)
-    if all(file.look(folder) for file in files):
+    if all(file.find_in(folder) for file in files):
         return
 
     from filelock import FileLock
@@ -70,7 +70,7 @@ def fetch(files: Iterable[DataFile], data_dir: Path | None = None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         with FileLock(folder / ".download.lock"):
             for file in files:
-                if not file.look(folder):
+                if not file.find_in(folder):
                     _download(file, folder)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from error
@@ -83,8 +83,10 @@ def _download(file: DataFile, folder: Path) -> None:
     pooch.get_logger().setLevel("WARNING")
     is_archive = file.url.endswith((".zip", ".tar.gz"))
     name = file.url.rpartition("/")[2] if is_archive else file.path
-    source = pooch.create(folder, "", registry={name: file.known_hash}, urls={name: file.url}, retry_if_failed=RETRIES)
-    downloader = pooch.HTTPDownloader(progressbar=sys.stderr.isatty(), chunk_size=1 << 18, timeout=TIMEOUT_S)
+    source = pooch.create(
+        folder, "", registry={name: file.known_hash}, urls={name: file.url}, retry_if_failed=MAX_DOWNLOAD_RETRIES
+    )
+    downloader = pooch.HTTPDownloader(progressbar=sys.stderr.isatty(), chunk_size=1 << 18, timeout=DOWNLOAD_TIMEOUT_S)
     with tempfile.TemporaryDirectory(dir=folder) as stage:
         unpack = pooch.Unzip if name.endswith(".zip") else pooch.Untar
         try:
@@ -99,7 +101,7 @@ def _download(file: DataFile, folder: Path) -> None:
             (folder / name).unlink()
 
 
-def corrupt(path: Path, reason: object) -> ConfigError:
+def corrupt_file_error(path: Path, reason: object) -> ConfigError:
     """The error for a file with wrong contents."""
     return ConfigError(f"{path}: {reason}; remove it and fetch it again, for example with --download")
 

@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from loscar.tasks.augment import ImageTransform
 from loscar.tasks.base import ArrayDataset, Task
-from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.download import DataFile, corrupt_file_error, read_bytes
 
-SOURCE = "https://ossci-datasets.s3.amazonaws.com/mnist/"
+BASE_URL = "https://ossci-datasets.s3.amazonaws.com/mnist/"
 HASHES = {
     "train-images-idx3-ubyte.gz": "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609",
     "train-labels-idx1-ubyte.gz": "3552534a0a558bbed6aed32b30c495cca23d567ec52cac8be1a0730e8010255c",
@@ -26,7 +26,7 @@ HASHES = {
 class Mnist(Task):
     """Two convolutions and a linear layer, 28,938 parameters; inputs float32 (1, 28, 28), targets int64."""
 
-    files = tuple(DataFile(f"mnist/{name}", SOURCE + name, f"sha256:{value}") for name, value in HASHES.items())
+    files = tuple(DataFile(f"mnist/{name}", BASE_URL + name, f"sha256:{value}") for name, value in HASHES.items())
     momentum = 0.9
 
     def __init__(self, data_dir: Path | None = None) -> None:
@@ -58,4 +58,4 @@ def read_idx(path: Path) -> Tensor:
         shape = values[4:start].view(">u4").astype(np.int64)
         return torch.from_numpy(values[start:].reshape(shape).copy())
     except (OSError, EOFError, zlib.error, IndexError, ValueError) as error:
-        raise corrupt(path, f"it is not an idx file ({error})") from error
+        raise corrupt_file_error(path, f"it is not an idx file ({error})") from error

@@ -25,26 +25,28 @@ _LARGEST_ALPHA = 1e12
 _STREAM_PARTITION, _STREAM_ORDER, _STREAM_AUGMENT = range(3)
 
 
-def partition(labels: NDArray[np.generic], spec: str, workers: int | None, slot: int, seed: int) -> NDArray[np.int64]:
+def partition(
+    labels: NDArray[np.generic], spec: str, num_partitions: int | None, slot: int, seed: int
+) -> NDArray[np.int64]:
     """The samples of worker `slot` of `workers`: ascending int64 indices; see `shares`.
 
     Args:
-        workers: None gives every worker all samples.
+        num_partitions: None gives every worker all samples.
 
     Raises ConfigError for values out of range.
     """
     _parse(spec)
-    if slot < 0 or (workers is not None and slot >= workers):
-        of = "" if workers is None else f" of {workers} workers"
+    if slot < 0 or (num_partitions is not None and slot >= num_partitions):
+        of = "" if num_partitions is None else f" of {num_partitions} workers"
         raise ConfigError(f"partition: there is no slot {slot}{of}; slots count from 0")
-    if workers is None:
+    if num_partitions is None:
         return np.arange(len(labels), dtype=np.int64)
-    if len(labels) < workers:
-        raise ConfigError(f"partition: {len(labels)} samples cannot be shared by {workers} workers")
-    return shares(labels, spec, workers, seed)[slot]
+    if len(labels) < num_partitions:
+        raise ConfigError(f"partition: {len(labels)} samples cannot be shared by {num_partitions} workers")
+    return split_indices(labels, spec, num_partitions, seed)[slot]
 
 
-def shares(labels: NDArray[np.generic], spec: str, workers: int, seed: int) -> list[NDArray[np.int64]]:
+def split_indices(labels: NDArray[np.generic], spec: str, num_partitions: int, seed: int) -> list[NDArray[np.int64]]:
     """The samples of each worker: ascending int64 indices.
 
     The shares are disjoint, cover all samples, and none is empty. If there are more workers than samples, each gets one
@@ -61,7 +63,7 @@ def shares(labels: NDArray[np.generic], spec: str, workers: int, seed: int) -> l
 
     Raises ConfigError for an unknown `spec`.
     """
-    alpha, parts = _parse(spec), min(workers, len(labels))
+    alpha, parts = _parse(spec), min(num_partitions, len(labels))
     rng = np.random.default_rng([_STREAM_PARTITION, seed])
     if alpha is not None:
         found = _dirichlet(labels, alpha, parts, rng)
@@ -69,7 +71,7 @@ def shares(labels: NDArray[np.generic], spec: str, workers: int, seed: int) -> l
         order = rng.permutation(len(labels)) if spec == "iid" else np.argsort(labels, kind="stable")
         found = np.array_split(order.astype(np.int64, copy=False), parts)
     found = [np.sort(share) for share in found]
-    return [found[slot % parts] for slot in range(workers)]
+    return [found[slot % parts] for slot in range(num_partitions)]
 
 
 def _parse(spec: str) -> float | None:
@@ -107,7 +109,7 @@ def _dirichlet(
     return shares
 
 
-class Batches(Iterator[Batch]):
+class BatchIterator(Iterator[Batch]):
     """An endless iterator over one worker's batches; `next(batches)` gives (inputs, targets) on the CPU.
 
     Each pass over the data visits every sample of the share once, in a new random order; its last batch may be smaller.
@@ -134,7 +136,7 @@ class Batches(Iterator[Batch]):
         self.batch_size = batch_size
         self._indices = indices
         self._identity = {"seed": seed, "slot": slot, "incarnation": incarnation, "samples": len(indices)}
-        self._generator = torch.Generator() if dataset.random else None
+        self._generator = torch.Generator() if dataset.has_random_transform else None
         self._start_epoch(0, 0)
 
     def _start_epoch(self, epoch: int, position: int) -> None:
@@ -146,23 +148,23 @@ class Batches(Iterator[Batch]):
         self._augment_seed = int(np.random.SeedSequence([_STREAM_AUGMENT, *key]).generate_state(1)[0])
 
     @property
-    def whole(self) -> Tensor | None:
+    def full_batch_indices(self) -> Tensor | None:
         """The share, if each pass over it is a single batch."""
         return torch.from_numpy(self._indices) if len(self._indices) <= self.batch_size else None
 
     @property
-    def rhythm(self) -> tuple[int, int, int]:
+    def batch_size_key(self) -> tuple[int, int, int]:
         """Iterators with the same one give batches of the same sizes from here on."""
         return len(self._indices), self.batch_size, self._position
 
     def __next__(self) -> Batch:
-        indices = self.draw()
+        indices = self.next_indices()
         if self._generator is not None:
             # torch's generator uses only 32 bits of its seed.
             self._generator.manual_seed((self._augment_seed + self._position - self.batch_size) & 0xFFFFFFFF)
         return self.dataset.take(indices, self._generator)
 
-    def draw(self) -> Tensor:
+    def next_indices(self) -> Tensor:
         """Go on by one batch; returns its samples' indices, int64."""
         if self._position >= len(self._order):
             self._start_epoch(self._epoch + 1, 0)

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from loscar.tasks.base import Task
-from loscar.tasks.download import fetch
+from loscar.tasks.download import download_missing
 from loscar_core.errors import ConfigError, LoscarError, UnknownTaskError
-from loscar_proto.system.plugins import look_up
+from loscar_proto.system.plugins import import_object
 
-BUILT_IN = {
+BUILT_IN_TASKS = {
     "a9a": "loscar.tasks.a9a:A9a",
     "charlm": "loscar.tasks.charlm:CharLm",
     "cifar10": "loscar.tasks.cifar10:Cifar10",
@@ -25,7 +25,7 @@ BUILT_IN = {
 
 def task_names() -> tuple[str, ...]:
     """The built-in tasks' names in alphabetical order."""
-    return tuple(BUILT_IN)
+    return tuple(BUILT_IN_TASKS)
 
 
 def load_task(
@@ -71,20 +71,20 @@ def load_task(
 
 def download_task(spec: str, data_dir: Path | None = None) -> None:
     """Fetch the missing files of a task. Raises the same errors as `load_task`."""
-    fetch(getattr(_factory(spec), "files", ()), data_dir)
+    download_missing(getattr(_factory(spec), "files", ()), data_dir)
 
 
 def _factory(spec: str) -> Callable[..., object]:
     """The factory that `spec` names. Raises UnknownTaskError if there is none."""
-    if ":" not in spec and spec not in BUILT_IN:
-        close = difflib.get_close_matches(spec, BUILT_IN, n=1)
+    if ":" not in spec and spec not in BUILT_IN_TASKS:
+        close = difflib.get_close_matches(spec, BUILT_IN_TASKS, n=1)
         hint = f"; did you mean {close[0]}?" if close else ""
         raise UnknownTaskError(
-            f"there is no task {spec!r}: the built-in ones are {', '.join(BUILT_IN)}, "
+            f"there is no task {spec!r}: the built-in ones are {', '.join(BUILT_IN_TASKS)}, "
             f"your own are package.module:factory{hint}"
         )
     try:
-        found = look_up(BUILT_IN.get(spec, spec))
+        found = import_object(BUILT_IN_TASKS.get(spec, spec))
     except ConfigError:
         raise UnknownTaskError(f"task {spec!r} is not of the form package.module:factory") from None
     except Exception as error:

@@ -16,14 +16,14 @@ from torch import nn
 
 from loscar.tasks.augment import ImageTransform
 from loscar.tasks.base import ArrayDataset, Task
-from loscar.tasks.download import DataFile, corrupt, read_bytes
+from loscar.tasks.download import DataFile, corrupt_file_error, read_bytes
 from loscar.tasks.models import resnet18
 from loscar_core.errors import DataMissingError
-from loscar_proto.system.atomic_files import replacing
+from loscar_proto.system.atomic_files import open_atomic
 
 MEAN = (0.4802, 0.4481, 0.3975)
 STD = (0.2770, 0.2691, 0.2821)
-SIZE = 64
+IMAGE_SIZE = 64
 
 
 class TinyImageNet(Task):
@@ -43,12 +43,12 @@ class TinyImageNet(Task):
     )
     momentum = 0.9
     weight_decay = 5e-4
-    evaluation_chunk = 250
+    eval_batch_size = 250
 
     def __init__(self, data_dir: Path | None = None) -> None:
         root = self.files[0].find(data_dir)
         numbers = {wnid: i for i, wnid in enumerate(read_bytes(root / "wnids.txt").decode().split())}
-        self.classes = len(numbers)
+        self.num_classes = len(numbers)
         train = []
         for wnid, number in numbers.items():
             # Sorted, since partitions go by position and a folder's order differs between machines.
@@ -61,7 +61,7 @@ class TinyImageNet(Task):
             lines = [line.split("\t") for line in read_bytes(annotations).decode().splitlines()]
             test = [(root / "val" / "images" / name, numbers[wnid]) for name, wnid, *_ in lines]
         except (KeyError, ValueError) as error:
-            raise corrupt(annotations, f"its classes are not those of wnids.txt ({error})") from error
+            raise corrupt_file_error(annotations, f"its classes are not those of wnids.txt ({error})") from error
         super().__init__(
             "tiny-imagenet",
             _dataset(root, "train", train, ImageTransform(MEAN, STD, pad=8, flip=True)),
@@ -71,13 +71,16 @@ class TinyImageNet(Task):
         )
 
     def build_model(self) -> nn.Module:
-        return resnet18(self.classes, stem_stride=2)
+        return resnet18(self.num_classes, stem_stride=2)
 
 
 def _dataset(root: Path, split: str, images: list[tuple[Path, int]], transform: ImageTransform) -> ArrayDataset:
     pixels = _pixels(root, split, [path for path, _ in images])
     return ArrayDataset(
-        torch.from_numpy(pixels), torch.tensor([number for _, number in images]), transform, random=transform.random
+        torch.from_numpy(pixels),
+        torch.tensor([number for _, number in images]),
+        transform,
+        has_random_transform=transform.is_random,
     )
 
 
@@ -91,23 +94,25 @@ def _pixels(root: Path, split: str, paths: list[Path]) -> NDArray[np.uint8]:
     with contextlib.suppress(OSError, ValueError, EOFError):
         # Copy on write: torch needs a writable array, and the file must not change.
         return np.asarray(np.load(kept, mmap_mode="c"))
-    pixels = decode(paths)
+    pixels = decode_images(paths)
     part = kept.with_suffix(f".{os.getpid()}.part")  # other workers may do the same
-    with contextlib.suppress(OSError), replacing(kept, part=part) as file:  # or the folder is not writable
+    with contextlib.suppress(OSError), open_atomic(kept, temp_path=part) as file:  # or the folder is not writable
         np.save(file, pixels)
     return pixels
 
 
-def decode(paths: list[Path]) -> NDArray[np.uint8]:
+def decode_images(paths: list[Path]) -> NDArray[np.uint8]:
     """Decode JPEG files of 64 x 64 pixels, grey ones too, into uint8 (n, 3, 64, 64). Raises ConfigError for others."""
     from PIL import Image
 
-    pixels = np.empty((len(paths), 3, SIZE, SIZE), np.uint8)
+    pixels = np.empty((len(paths), 3, IMAGE_SIZE, IMAGE_SIZE), np.uint8)
     console = Console(stderr=True)
     for i, path in enumerate(track(paths, "decoding Tiny ImageNet", console=console, disable=not console.is_terminal)):
         try:
             with Image.open(path) as image:
                 pixels[i] = np.asarray(image.convert("RGB")).transpose(2, 0, 1)
         except (OSError, SyntaxError, ValueError) as error:
-            raise corrupt(path, f"it is not an image of {SIZE} x {SIZE} pixels ({error})") from error
+            raise corrupt_file_error(
+                path, f"it is not an image of {IMAGE_SIZE} x {IMAGE_SIZE} pixels ({error})"
+            ) from error
     return pixels

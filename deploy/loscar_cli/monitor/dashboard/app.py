@@ -15,10 +15,10 @@ from loscar_cli.tls.join_urls import reachable
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.channel import (
     ServerSecurity,
-    cannot_listen,
-    check_exposure,
+    check_server_security,
     format_address,
     is_loopback,
+    make_listen_error,
     parse_address,
 )
 from loscar_server.service import ParameterService
@@ -46,7 +46,7 @@ class Dashboard:
 
     def __init__(self, listen: str, security: ServerSecurity) -> None:
         host, port = parse_address(listen, OPTION)
-        missing = check_exposure(host, security)
+        missing = check_server_security(host, security)
         if missing is not None:
             log.warning("the dashboard on %s is served without %s: anyone who reaches it can read it", host, missing)
         self._token = security.token
@@ -57,7 +57,7 @@ class Dashboard:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             self._socket = socket.create_server((host, port), family=family)
         except OSError as error:
-            raise cannot_listen(OPTION, host, port, error) from None
+            raise make_listen_error(OPTION, host, port, error) from None
         address = reachable(format_address(host, self._socket.getsockname()[1]), None)
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
@@ -75,12 +75,12 @@ class Dashboard:
     async def _serve(self, service: ParameterService, history: History) -> None:
         from loscar_cli.monitor.dashboard.http import Pages, serving
 
-        history.add(service.look(), time.monotonic())
+        history.add(service.current_status(), time.monotonic())
         async with serving(Pages(history, self._token, self._local_only).app(), self._socket, self._tls):
             while True:
                 await asyncio.sleep(EVERY_S)
                 try:
-                    history.add(service.look(), time.monotonic())
+                    history.add(service.current_status(), time.monotonic())
                 except Exception as error:  # the run goes on without the page
                     log.warning("the dashboard could not look at the run: %r", error)
 

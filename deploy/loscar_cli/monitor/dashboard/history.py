@@ -153,14 +153,14 @@ class History:
         elif trace.seen.state != m.state and "suspended" in (trace.seen.state, m.state):
             how = "is suspended: a round was closed without it" if m.state == "suspended" else "takes part again"
             self._event(0.0, "suspended", m.name, f"{m.name} {how}")
-        if m.run_s != trace.seen.run_s:
+        if m.elapsed_s != trace.seen.elapsed_s:
             self._note_report(trace, trace.seen, m)
         trace.seen = m
         trace.marks.append([self.number, self._now_s, upload_state(m, self._status.heartbeat_s)])
 
     def _note_report(self, trace: _Trace, old: MemberStatus, new: MemberStatus) -> None:
-        run_s = new.run_s - old.run_s
-        if old.run_s > 0 and run_s > 0:
+        run_s = new.elapsed_s - old.elapsed_s
+        if old.elapsed_s > 0 and run_s > 0:
             waiting = min(1.0, max(0.0, (new.idle_s - old.idle_s) / run_s))
             merged = max(0, new.merged_round - old.merged_round)
             trace.segments.append([self.number, trace.reported_s, self._now_s, round(waiting, 4), merged])

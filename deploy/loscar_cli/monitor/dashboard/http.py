@@ -23,7 +23,7 @@ from aiohttp.typedefs import Handler
 from loscar_cli.monitor.dashboard.history import History
 from loscar_core.errors import AuthenticationError
 from loscar_proto.rpc.channel import check_token, is_loopback
-from loscar_proto.rpc.join_url import Issuer
+from loscar_proto.rpc.join_url import JoinUrlIssuer
 
 log = logging.getLogger("loscar")
 
@@ -63,7 +63,7 @@ class Pages:
             read what has no token.
     """
 
-    def __init__(self, history: History, token: str | Issuer | None, local_only: bool) -> None:
+    def __init__(self, history: History, token: str | JoinUrlIssuer | None, local_only: bool) -> None:
         self._history = history
         self._token = token
         self._local_only = local_only

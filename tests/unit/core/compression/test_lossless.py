@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from loscar_core.compression.lossless import pack, unpack
-from loscar_core.errors import MalformedError
-from loscar_core.protocol.messages import Purpose, VectorChunk
+from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind
 
 WEIGHTS = np.random.default_rng(0).normal(0, 0.02, 10_000).astype("<f4")
 HALVES = (WEIGHTS.view("<u4") & 0xFFFF0000).view("<f4")
@@ -24,10 +24,10 @@ def test_every_bit_comes_back(values: bytes) -> None:
 @pytest.mark.parametrize(("values", "share"), [(WEIGHTS, 0.84), (HALVES, 0.34), (np.zeros_like(WEIGHTS), 0.04)])
 def test_a_model_takes_less(values: np.ndarray, share: float) -> None:
     """Of random weights, of those that came from bfloat16, and of zeros."""
-    chunk = VectorChunk(Purpose.CATCH_UP, 0, values.size, values.tobytes())
-    packed = chunk.packed()
+    chunk = SnapshotChunk(SnapshotKind.CATCH_UP, 0, values.size, values.tobytes())
+    packed = chunk.compressed()
     assert len(packed.values) < share * values.nbytes
-    assert packed.floats.tobytes() == values.tobytes()
+    assert packed.decoded_values.tobytes() == values.tobytes()
 
 
 PACKED, DEFLATED = pack(WEIGHTS.tobytes())
@@ -45,5 +45,5 @@ PACKED, DEFLATED = pack(WEIGHTS.tobytes())
     ],
 )
 def test_what_was_not_packed_so_is_refused(packed: bytes, deflated: int, most: int) -> None:
-    with pytest.raises(MalformedError):
+    with pytest.raises(MalformedMessageError):
         unpack(packed, deflated, most)

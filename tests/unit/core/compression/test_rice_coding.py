@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from loscar_core.compression.rice_coding import MAX_SPAN, decode_indices, encode_indices
-from loscar_core.errors import MalformedError
+from loscar_core.errors import MalformedMessageError
 
 
 def array(*values: int) -> NDArray[np.int64]:
@@ -112,7 +112,7 @@ def test_blocks_are_coded_as_the_whole(count: int, mean: float) -> None:
     assert payload == written_out(gaps.tolist(), payload[0])
     assert np.array_equal(decode_indices(payload, count, MAX_SPAN), indices)
     for wrong in (payload[: -len(payload) // 4], payload + b"\1"):
-        with pytest.raises(MalformedError):
+        with pytest.raises(MalformedMessageError):
             decode_indices(wrong, count, MAX_SPAN)
 
 
@@ -140,34 +140,34 @@ def test_the_parameter_is_the_best(gaps: list[int]) -> None:
     "indices", [array(-1, 2), array(2, 10), array(3, 3), array(4, 2), array(0, 7, 6, 9), array(1, -2, 3)]
 )
 def test_encoding_refuses_bad_indices(indices: NDArray[np.int64]) -> None:
-    with pytest.raises(MalformedError, match=r"outside|increasing"):
+    with pytest.raises(MalformedMessageError, match=r"outside|increasing"):
         encode_indices(indices, 10)
 
 
 @pytest.mark.parametrize("indices", [np.zeros((1, 1), dtype=np.int64), np.zeros(1, dtype=np.int32), np.zeros(1)])
 def test_encoding_refuses_other_arrays(indices: NDArray[np.int64]) -> None:
-    with pytest.raises(MalformedError, match="1-D int64"):
+    with pytest.raises(MalformedMessageError, match="1-D int64"):
         encode_indices(indices, 10)
 
 
 @pytest.mark.parametrize("span", [0, -1, MAX_SPAN + 1])
 def test_span_out_of_range(span: int) -> None:
-    with pytest.raises(MalformedError, match="span"):
+    with pytest.raises(MalformedMessageError, match="span"):
         encode_indices(array(0), span)
-    with pytest.raises(MalformedError, match="span"):
+    with pytest.raises(MalformedMessageError, match="span"):
         decode_indices(b"\0\1", 1, span)
 
 
 def test_counts_that_cannot_be() -> None:
-    with pytest.raises(MalformedError, match="count"):
+    with pytest.raises(MalformedMessageError, match="count"):
         decode_indices(b"", -1, 10)
-    with pytest.raises(MalformedError, match="count"):
+    with pytest.raises(MalformedMessageError, match="count"):
         decode_indices(bytes(44), 11, 10)
-    with pytest.raises(MalformedError, match="bytes of indices"):
+    with pytest.raises(MalformedMessageError, match="bytes of indices"):
         decode_indices(b"\0", 0, 10)
     payload = encode_indices(array(1, 5, 8), 10)
     for count in (2, 4):
-        with pytest.raises(MalformedError):
+        with pytest.raises(MalformedMessageError):
             decode_indices(payload, count, 10)
 
 
@@ -188,13 +188,13 @@ def test_counts_that_cannot_be() -> None:
 )
 def test_gaps_refuse_malformed_payloads(payload: bytes, message: str) -> None:
     assert decode_indices(bytes([2, 0b001, 0b010, 0b101010]), 3, 18).tolist() == [5, 12, 17]
-    with pytest.raises(MalformedError, match=message):
+    with pytest.raises(MalformedMessageError, match=message):
         decode_indices(payload, 3, 18)
 
 
 def test_gaps_end_with_their_last_index() -> None:
     # The same indices with a byte more would be a second payload for one selection.
-    with pytest.raises(MalformedError, match="empty byte"):
+    with pytest.raises(MalformedMessageError, match="empty byte"):
         decode_indices(bytes([2, 0b001, 0b010, 0b101010, 0]), 3, 2000)
 
 
@@ -210,7 +210,7 @@ def test_gaps_end_with_their_last_index() -> None:
 def test_garbage_is_refused_or_is_valid(payload: bytes, count: int, span: int) -> None:
     try:
         indices = decode_indices(payload, count, span)
-    except MalformedError:
+    except MalformedMessageError:
         return
     assert indices.size == count
     assert np.all(np.diff(indices) > 0)
@@ -228,7 +228,7 @@ def test_a_flipped_bit_never_gives_bad_indices(case: tuple[NDArray[np.int64], in
     payload[bit // 8] ^= 1 << (bit % 8)
     try:
         decoded = decode_indices(bytes(payload), indices.size, span)
-    except MalformedError:
+    except MalformedMessageError:
         return
     assert decoded.tolist() != indices.tolist()
     assert np.all(np.diff(decoded) > 0)
@@ -242,7 +242,7 @@ def test_garbage_takes_little_memory(parameter: int) -> None:
     try:
         for count in (1, 1000, MAX_SPAN):
             for fill in (b"\xff", b"\0", b"\1"):
-                with pytest.raises(MalformedError):
+                with pytest.raises(MalformedMessageError):
                     decode_indices(bytes([parameter]) + fill * 10_000, count, MAX_SPAN)
         _, peak = tracemalloc.get_traced_memory()
     finally:

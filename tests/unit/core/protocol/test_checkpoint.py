@@ -16,24 +16,31 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import ConfigError, LoscarError, MalformedError, ProtocolError, SupersededError, WrongModelError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import (
+    ConfigError,
+    LoscarError,
+    MalformedMessageError,
+    ModelMismatchError,
+    ProtocolError,
+    SupersededError,
+)
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.history import worker_of
-from loscar_core.protocol.layout import Layout, Segment
+from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.machine import WorkerEngine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.formats.checkpoint import (
-    FORMAT,
-    HISTORY_SAVED,
-    decode_state,
-    decode_worker,
-    encode_state,
-    encode_worker,
+    FORMAT_VERSION,
+    MAX_SAVED_HISTORY_ROUNDS,
+    decode_server_state,
+    decode_worker_state,
+    encode_server_state,
+    encode_worker_state,
 )
 
 Arrays = dict[str, NDArray[Any]]
@@ -60,25 +67,25 @@ def at(cluster: Cluster, round_: int) -> bool:
 @pytest.fixture(scope="module")
 def state() -> Arrays:
     """Of a run with all that a state can hold."""
-    cluster = cluster_of(3, value_type=ValueType.INT8, duration_s=1e6, max_steps=10**9, final_round=FinalRound.NONE)
+    cluster = cluster_of(3, wire_dtype=WireDtype.INT8, duration_s=1e6, max_steps=10**9, final_round=FinalRound.NONE)
     cluster.run(until=lambda: at(cluster, 3))
     cluster.kill_server()
     cluster.start_server()
     cluster.connect_all()
     cluster.run(until=lambda: at(cluster, 6))
-    *_, saved = cluster.machine.saved_state()
+    *_, saved = cluster.machine.iter_saved_state()
     assert saved is not None
-    assert saved.remainder is not None
-    return encode_state(saved)
+    assert saved.residual is not None
+    return encode_server_state(saved)
 
 
 def test_a_state_survives(state: Arrays) -> None:
-    saved = decode_state(state)
-    assert_same(encode_state(saved), state)
-    assert len(saved.replica.lineage.spans) == 2
-    assert len(saved.replica.history.last(1000)) == min(HISTORY_SAVED, saved.replica.position.round)
+    saved = decode_server_state(state)
+    assert_same(encode_server_state(saved), state)
+    assert len(saved.replica.term_history.term_starts) == 2
+    assert len(saved.replica.history.last(1000)) == min(MAX_SAVED_HISTORY_ROUNDS, saved.replica.position.round)
     assert len(saved.replica.inclusion.entries()) == 3
-    assert saved.config.value_type is ValueType.INT8
+    assert saved.config.wire_dtype is WireDtype.INT8
     assert saved.config.merge is MergeKind.DELAY_CORRECTED
     assert saved.replica.vector is state["vector"]
 
@@ -129,28 +136,30 @@ def mangled(kind: type[Message], arrays: Arrays, data: st.DataObject) -> Arrays:
 def test_a_state_that_makes_no_sense_is_refused_as_such(state: Arrays, data: st.DataObject) -> None:
     """Whatever is changed in it: it is restored, or refused with a reason, and nothing else."""
     with contextlib.suppress(ProtocolError, ConfigError):
-        decode_state(mangled(pb.SavedState, state, data))
+        decode_server_state(mangled(pb.SavedState, state, data))
 
 
 def test_arrays_of_another_size_or_kind_are_refused(state: Arrays) -> None:
-    with pytest.raises(MalformedError, match="39 values and 0 statistics for a model of 40"):
-        decode_state(state | {"vector": state["vector"][:-1]})
-    with pytest.raises(MalformedError, match="1 statistics for a model of 40 and 0"):
-        decode_state(state | {"statistics": np.zeros(1, np.float32)})
-    with pytest.raises(MalformedError, match="remainder"):
-        decode_state(state | {"residual": np.zeros(3, np.float32)})
-    with pytest.raises(MalformedError, match="without vector, or with another kind of it"):
-        decode_state(state | {"vector": state["vector"].astype(np.float64)})
+    with pytest.raises(MalformedMessageError, match="39 values and 0 statistics for a model of 40"):
+        decode_server_state(state | {"vector": state["vector"][:-1]})
+    with pytest.raises(MalformedMessageError, match="1 statistics for a model of 40 and 0"):
+        decode_server_state(state | {"statistics": np.zeros(1, np.float32)})
+    with pytest.raises(MalformedMessageError, match="remainder"):
+        decode_server_state(state | {"residual": np.zeros(3, np.float32)})
+    with pytest.raises(MalformedMessageError, match="without vector, or with another kind of it"):
+        decode_server_state(state | {"vector": state["vector"].astype(np.float64)})
 
 
 def test_a_state_of_another_format_is_refused(state: Arrays) -> None:
-    later = pb.SavedState(format=FORMAT + 1).SerializeToString()
-    with pytest.raises(MalformedError, match=f"format {FORMAT + 1}; this version reads {FORMAT}"):
-        decode_state(state | {"state": np.frombuffer(later, np.uint8)})
-    with pytest.raises(MalformedError, match="no state that this version saved"):
-        decode_state({"vector": state["vector"]})
-    with pytest.raises(MalformedError, match="damaged"):
-        decode_state(state | {"state": state["state"][:-1]})
+    later = pb.SavedState(format=FORMAT_VERSION + 1).SerializeToString()
+    with pytest.raises(
+        MalformedMessageError, match=f"format {FORMAT_VERSION + 1}; this version reads {FORMAT_VERSION}"
+    ):
+        decode_server_state(state | {"state": np.frombuffer(later, np.uint8)})
+    with pytest.raises(MalformedMessageError, match="no state that this version saved"):
+        decode_server_state({"vector": state["vector"]})
+    with pytest.raises(MalformedMessageError, match="damaged"):
+        decode_server_state(state | {"state": state["state"][:-1]})
 
 
 # --- a worker's state ---------------------------------------------------------------------------------------
@@ -159,11 +168,11 @@ def test_a_state_of_another_format_is_refused(state: Arrays) -> None:
 def save(worker: SimWorker) -> tuple[Arrays, np.ndarray]:
     """As a session does it: between two steps, what waits is merged first."""
     worker.merge()
-    return encode_worker(export_worker(worker.engine)), worker.live.copy()
+    return encode_worker_state(export_worker(worker.engine)), worker.live.copy()
 
 
 def fresh(worker: SimWorker, incarnation: bytes = b"another one.....") -> WorkerEngine:
-    size = worker.engine.layout.dimension
+    size = worker.engine.layout.num_parameters
     return WorkerEngine(
         "whoever", incarnation, worker.engine.layout, np.zeros(size, np.float32), np.zeros(0, np.float32)
     )
@@ -172,38 +181,42 @@ def fresh(worker: SimWorker, incarnation: bytes = b"another one.....") -> Worker
 @pytest.fixture(scope="module")
 def worker() -> SimWorker:
     """In the middle of a run, with contributions that may still matter."""
-    cluster = cluster_of(3, value_type=ValueType.BFLOAT16)
+    cluster = cluster_of(3, wire_dtype=WireDtype.BFLOAT16)
     first = cluster.workers[0]
-    cluster.run(until=lambda: at(cluster, 5) and first.engine.ledger.in_flight(first.engine.anchor.position.round + 1))
+    cluster.run(
+        until=lambda: (
+            at(cluster, 5) and first.engine.contribution_log.in_flight_record(first.engine.anchor.position.round + 1)
+        )
+    )
     return first
 
 
 def test_a_worker_survives(worker: SimWorker) -> None:
     arrays, _ = save(worker)
     engine = fresh(worker)
-    import_worker(engine, decode_worker(arrays))
-    again = encode_worker(export_worker(engine))
+    import_worker(engine, decode_worker_state(arrays))
+    again = encode_worker_state(export_worker(engine))
     assert engine.incarnation != worker.engine.incarnation
-    assert worker_of(engine.incarnation) == worker_of(worker.engine.incarnation)
+    assert worker_id_of(engine.incarnation) == worker_id_of(worker.engine.incarnation)
     assert_same(again, arrays)
     assert not any(np.shares_memory(array, again[name]) for name, array in arrays.items())
     own, other = worker.engine, engine
-    ours, theirs = own.ledger.all(), other.ledger.all()
+    ours, theirs = own.contribution_log.all_records(), other.contribution_log.all_records()
     assert ours
     for record, found in zip(ours, theirs, strict=True):
         assert record.messages == found.messages
-        assert (record.plan, record.parts) == (found.plan, found.parts)
+        assert (record.plan, record.buckets) == (found.plan, found.buckets)
         assert record.indices.tolist() == found.indices.tolist()
         assert record.sent.tobytes() == found.sent.tobytes(), "read from the messages as a server reads them"
     # What its last round replaced is not saved.
-    told = replace(own.hello(), previous_checksum=None)
+    told = replace(own.make_hello(), previous_checksum=None)
     assert told == _with_incarnation(other, own.incarnation)
-    assert own.ledger.outstanding == other.ledger.outstanding == 1
+    assert own.contribution_log.outstanding == other.contribution_log.outstanding == 1
 
 
 def _with_incarnation(engine: WorkerEngine, incarnation: bytes) -> Any:
     told, engine.incarnation = engine.incarnation, incarnation
-    hello = engine.hello()
+    hello = engine.make_hello()
     engine.incarnation = told
     return hello
 
@@ -217,17 +230,17 @@ def test_a_worker_that_has_not_joined_has_no_state(worker: SimWorker) -> None:
 @given(st.data())
 def test_a_worker_s_state_that_makes_no_sense_is_refused_as_such(worker: SimWorker, data: st.DataObject) -> None:
     with contextlib.suppress(LoscarError):
-        import_worker(fresh(worker), decode_worker(mangled(pb.SavedWorker, save(worker)[0], data)))
+        import_worker(fresh(worker), decode_worker_state(mangled(pb.SavedWorker, save(worker)[0], data)))
 
 
 def test_a_worker_s_state_of_another_model_or_format_is_refused(worker: SimWorker) -> None:
     arrays = save(worker)[0]
-    layout = Layout((Segment("w", (41,), "float32"),), ())
+    layout = Layout((TensorSpec("w", (41,), "float32"),), ())
     other = WorkerEngine("x", b"x" * 16, layout, np.zeros(41, np.float32), np.zeros(0, np.float32))
-    with pytest.raises(WrongModelError):
-        import_worker(other, decode_worker(arrays))
-    with pytest.raises(MalformedError, match="no state that this version saved"):
-        decode_worker({"anchor": arrays["vector"]})
+    with pytest.raises(ModelMismatchError):
+        import_worker(other, decode_worker_state(arrays))
+    with pytest.raises(MalformedMessageError, match="no state that this version saved"):
+        decode_worker_state({"anchor": arrays["vector"]})
 
 
 # --- coming back --------------------------------------------------------------------------------------------
@@ -255,12 +268,12 @@ def come_back(cluster: Cluster, dead: SimWorker, saved: tuple[Arrays, np.ndarray
     """The worker's process is replaced by one that starts from a saved state."""
     arrays, live = saved
     heir = cluster.crash(dead, noticed=cluster.random.random() < 0.5)
-    import_worker(heir.engine, decode_worker(arrays))
+    import_worker(heir.engine, decode_worker_state(arrays))
     heir.resumed = True
     heir.live = live.copy()
     assert cluster.book is not None
     for taken in cluster.book.taken.get(dead.engine.incarnation, []):
-        if any(record.plan == taken.plan for record in heir.engine.ledger.all()):
+        if any(record.plan == taken.plan for record in heir.engine.contribution_log.all_records()):
             cluster.book.taken.setdefault(heir.engine.incarnation, []).append(taken)  # it may be sent again as it was
     cluster.connect(heir)
     return heir
@@ -296,16 +309,20 @@ def test_a_worker_that_was_saved_at_its_end_loses_nothing_and_counts_nothing_twi
     dead = cluster.workers[0]
     for _ in range(rng.randrange(25)):
         cluster.step()
-    while not dead.session.started or dead.posted:
+    while not dead.session.has_joined or dead.posted:
         cluster.step()
     saved = save(dead)
     steps = dead.progress.copy()
     heir = come_back(cluster, dead, saved)
     cluster.run(until=lambda: heir.out or heir.engine.anchor.position.round >= dead.engine.anchor.position.round + 6)
     np.testing.assert_allclose(counted(cluster, dead, heir), steps + heir.progress, atol=1e-2)
-    assert heir.engine.ledger.included > 0
-    assert heir.engine.ledger.sent == sum(
-        (heir.engine.ledger.included, heir.engine.ledger.deferred, heir.engine.ledger.outstanding)
+    assert heir.engine.contribution_log.included > 0
+    assert heir.engine.contribution_log.sent == sum(
+        (
+            heir.engine.contribution_log.included,
+            heir.engine.contribution_log.deferred,
+            heir.engine.contribution_log.outstanding,
+        )
     )
 
 
@@ -319,9 +336,9 @@ def test_a_worker_that_comes_back_from_its_saved_state_is_in_the_final_round() -
         cluster.hand_over(dead)
     saved, steps = save(dead), dead.progress.copy()
     cluster.cut(dead)
-    cluster.run(until=lambda: at(cluster, 8) and len(cluster.machine.round.whole()) == 2)  # type: ignore[union-attr]
-    assert cluster.machine.round is not None
-    assert len(cluster.machine.round.slots) == 2
+    cluster.run(until=lambda: at(cluster, 8) and len(cluster.machine.open_round.complete_slots()) == 2)  # type: ignore[union-attr]
+    assert cluster.machine.open_round is not None
+    assert len(cluster.machine.open_round.slots) == 2
     heir = come_back(cluster, dead, saved)
     cluster.run()
     own = cluster.check_server(cluster.machine).own
@@ -330,23 +347,23 @@ def test_a_worker_that_comes_back_from_its_saved_state_is_in_the_final_round() -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value_type", [ValueType.FLOAT32, ValueType.BFLOAT16])
+@pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.BFLOAT16])
 @pytest.mark.parametrize("seed", range(25))
-def test_a_worker_that_lived_on_after_it_was_saved_counts_nothing_twice(seed: int, value_type: ValueType) -> None:
+def test_a_worker_that_lived_on_after_it_was_saved_counts_nothing_twice(seed: int, wire_dtype: WireDtype) -> None:
     """Killed at any moment after its state was saved, with anything under way: no step is in the run twice.
 
     What is lost is what it had not sent when it died, and of what it had saved that which it may have sent.
     """
     rng = random.Random(1000 + seed)
     cluster = cluster_of(
-        rng.choice([1, 2, 3]), seed=seed, kind=Counting, final_round=FinalRound.NONE, value_type=value_type
+        rng.choice([1, 2, 3]), seed=seed, kind=Counting, final_round=FinalRound.NONE, wire_dtype=wire_dtype
     )
     cluster.expected = (SupersededError,)  # by the hello of a dead one that is read when its heir is there already
     lives = [cluster.workers[0]]
     for _ in range(3):
         cluster.run(until=lambda: at(cluster, cluster.workers[0].engine.anchor.position.round + 1))
         dead = lives[-1]
-        while not dead.session.started or dead.posted or dead.engine.former_at_work:
+        while not dead.session.has_joined or dead.posted or dead.engine.predecessor_may_be_active:
             cluster.step()
         saved = save(dead)
         since = dead.progress.copy()
@@ -374,36 +391,36 @@ def test_what_the_dead_one_sent_for_the_open_round_is_not_sent_again_otherwise()
     """It had contributed to the round that is still open when it is back: nobody is refused, and the round closes."""
     cluster = cluster_of(2, kind=Counting, density=1.0, rounds=10, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
-    cluster.run(until=lambda: at(cluster, 3) and not dead.engine.ledger.outstanding and not dead.posted)
+    cluster.run(until=lambda: at(cluster, 3) and not dead.engine.contribution_log.outstanding and not dead.posted)
     saved = save(dead)
     at_save, since = counted(cluster, dead), dead.progress.copy()
-    while not (cluster.machine.round and cluster.machine.round.contributed(0)):
+    while not (cluster.machine.open_round and cluster.machine.open_round.has_all_buckets(0)):
         cluster.deliver_down(dead)
         cluster.train(dead)
         cluster.deliver_up(dead)
-    assert not cluster.machine.round.contributed(1)
-    assert dead.engine.ledger.outstanding == 1
+    assert not cluster.machine.open_round.has_all_buckets(1)
+    assert dead.engine.contribution_log.outstanding == 1
     heir = come_back(cluster, dead, saved)
     cluster.drain(heir)
     assert heir.error is None
     assert heir.open is None, "the round is its predecessor's"
     cluster.run(until=lambda: heir.engine.anchor.position.round >= 6)
-    assert heir.engine.ledger.included >= 1
+    assert heir.engine.contribution_log.included >= 1
     assert (counted(cluster, dead, heir) <= at_save + (dead.progress - since) + heir.progress + 0.5).all()
     cluster.run()
-    assert not cluster.machine.refused
+    assert not cluster.machine.rejection_counts
 
 
 def test_what_was_in_flight_and_is_in_by_a_server_that_the_saved_state_does_not_know() -> None:
     """Saved with a contribution on its way to one server, which dies; the next one takes it; then the worker dies."""
     cluster = cluster_of(1, kind=Counting, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
-    cluster.run(until=lambda: at(cluster, 3) and dead.engine.ledger.outstanding)
+    cluster.run(until=lambda: at(cluster, 3) and dead.engine.contribution_log.outstanding)
     round_ = dead.engine.anchor.position.round + 1
     saved, at_save, since = save(dead), counted(cluster, dead), dead.progress.copy()
     restart_server(cluster)
     cluster.run(until=lambda: dead.engine.anchor.position.round == round_)
-    assert dead.engine.anchor.inclusion.of(dead.engine.incarnation).round == round_
+    assert dead.engine.anchor.inclusion.entry_for(dead.engine.incarnation).round == round_
     at_most = at_save + (dead.progress - since)
     heir = come_back(cluster, dead, saved)
     cluster.run(until=lambda: heir.engine.anchor.position.round >= round_ + 5)
@@ -422,7 +439,7 @@ def test_coming_back_to_a_server_that_has_forgotten_everything() -> None:
     cluster.start_server()
     heir = come_back(cluster, dead, saved)
     cluster.run(until=lambda: heir.finished)
-    assert heir.engine.anchor.lineage.term_of(position.round) == position.term
+    assert heir.engine.anchor.term_history.term_of(position.round) == position.term
     assert heir.engine.anchor.position.term == position.term + 1
     np.testing.assert_allclose(counted(cluster, dead, heir), at_save + heir.progress, atol=1e-2)
 

@@ -15,22 +15,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import ValueType
-from loscar_core.errors import ConfigError, MalformedError, NonFiniteError
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import ConfigError, MalformedMessageError, NonFiniteError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.permutation import derive_key, permute
 from loscar_core.selection.selectors import (
     SelectionKind,
     as_indices,
-    count_for,
+    count_for_density,
+    indexer_size,
     select,
     selection_checksum,
     selection_size,
-    size_of,
     sweep_length,
     union,
 )
-from loscar_core.selection.sweep import one_of_each
+from loscar_core.selection.sweep import sweep_indices
 from loscar_core.selection.topk import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "selection.md"
@@ -52,26 +52,26 @@ def shapes(draw: st.DrawFn, limit: int = 5000) -> tuple[int, int]:
     [(1.0, 7, 7), (0.5, 5, 3), (0.07, 100, 7), (0.01, 25_000_000, 250_000), (1e-9, 10, 1), (0.05, 4810, 241)],
 )
 def test_count_for(density: float, dimension: int, count: int) -> None:
-    assert count_for(density, dimension) == count
+    assert count_for_density(density, dimension) == count
 
 
 @pytest.mark.parametrize("density", [0.0, -0.1, 1.0000001, math.nan, math.inf])
 def test_density_out_of_range(density: float) -> None:
     with pytest.raises(ConfigError, match="density"):
-        count_for(density, 10)
+        count_for_density(density, 10)
 
 
 @pytest.mark.parametrize("dimension", [0, -3, (1 << 40) + 1])
 def test_dimension_out_of_range(dimension: int) -> None:
     with pytest.raises(ConfigError, match="dimension"):
-        count_for(0.5, dimension)
+        count_for_density(0.5, dimension)
 
 
 @given(kind=st.sampled_from(SEEDED), density=st.floats(1e-6, 1), dimension=st.integers(1, 10_000))
 def test_what_is_carried_is_what_is_selected(kind: SelectionKind, density: float, dimension: int) -> None:
-    asked = count_for(density, dimension)
-    count = kind.selector.carried(dimension, asked)
-    assert count == kind.selector.carried(dimension, count)
+    asked = count_for_density(density, dimension)
+    count = kind.selector.effective_count(dimension, asked)
+    assert count == kind.selector.effective_count(dimension, count)
     sizes = {selection_size(kind, 1, round_, dimension, count) for round_ in range(1, 5)}
     assert count - 1 <= min(sizes) <= max(sizes) <= count
     if kind in (SelectionKind.SWEEP, SelectionKind.RANGE):
@@ -81,7 +81,7 @@ def test_what_is_carried_is_what_is_selected(kind: SelectionKind, density: float
 @pytest.mark.parametrize("density", [0.5, 0.25, 0.2, 0.1, 0.05, 0.01])
 def test_a_sweep_carries_the_usual_densities_whatever_the_model(density: float) -> None:
     for dimension in range(1000, 1100):
-        count = SelectionKind.SWEEP.selector.carried(dimension, count_for(density, dimension))
+        count = SelectionKind.SWEEP.selector.effective_count(dimension, count_for_density(density, dimension))
         assert abs(count - density * dimension) < 1
 
 
@@ -228,12 +228,12 @@ def test_a_sweep_equals_the_scalar_algorithm(length: int, seed: int, round: int,
     first = data.draw(st.integers(0, last))
     runs = range(first, min(first + 5, last + 1))
     expected = [run * length + scalar_place(run, length, seed, round) for run in runs]
-    assert one_of_each(runs, length, seed, round).tolist() == expected
+    assert sweep_indices(runs, length, seed, round).tolist() == expected
 
 
 def test_a_sweep_is_the_same_in_several_chunks() -> None:
-    whole = one_of_each(range(40_000), 7, 3, 5)
-    single = np.concatenate([one_of_each(range(i, i + 1000), 7, 3, 5) for i in range(0, 40_000, 1000)])
+    whole = sweep_indices(range(40_000), 7, 3, 5)
+    single = np.concatenate([sweep_indices(range(i, i + 1000), 7, 3, 5) for i in range(0, 40_000, 1000)])
     assert np.array_equal(whole, single)
 
 
@@ -244,7 +244,7 @@ def test_places_are_uniform_and_unrelated(length: int) -> None:
     single, close, across = np.zeros(cells), np.zeros((3, cells, cells)), np.zeros((cells, cells))
     before: NDArray[np.int64] | None = None
     for seed in range(seeds):
-        cell = (one_of_each(range(runs), length, seed, 1) % length) * cells // length
+        cell = (sweep_indices(range(runs), length, seed, 1) % length) * cells // length
         single += np.bincount(cell, minlength=cells)
         for i, distance in enumerate((1, 2, 64)):
             np.add.at(close[i], (cell[:-distance], cell[distance:]), 1)
@@ -329,7 +329,7 @@ def test_top_k_count_out_of_range(count: int) -> None:
 
 @pytest.mark.parametrize("values", [np.zeros(3), np.zeros((1, 3), dtype=np.float32)])
 def test_top_k_of_another_form(values: NDArray[np.float32]) -> None:
-    with pytest.raises(MalformedError, match="float32"):
+    with pytest.raises(MalformedMessageError, match="float32"):
         top_k(values, 1)
 
 
@@ -402,8 +402,8 @@ def test_documented_checksums() -> None:
 
 def test_those_who_ask_for_the_same_selection_share_it() -> None:
     """A process that plays a thousand workers does not make it a thousand times."""
-    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, ValueType.FLOAT32)
-    again = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, ValueType.BFLOAT16)
+    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, WireDtype.FLOAT32)
+    again = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, WireDtype.BFLOAT16)
     first = plan.indices(7, 1000)
     assert again.indices(7, 1000) is first
     np.testing.assert_array_equal(first, select(SelectionKind.RANDOM, 7, 3, 1000, 50))
@@ -413,8 +413,8 @@ def test_those_who_ask_for_the_same_selection_share_it() -> None:
 
 @pytest.mark.parametrize("kind", [SelectionKind.ALL, SelectionKind.RANGE, SelectionKind.RANDOM])
 def test_a_range_is_the_same_selection(kind: SelectionKind) -> None:
-    plan = RoundPlan(3, RoundKind.TRAIN, kind, 1000 if kind is SelectionKind.ALL else 300, ValueType.FLOAT32)
-    where = plan.where(5, 1000)
+    plan = RoundPlan(3, RoundKind.TRAIN, kind, 1000 if kind is SelectionKind.ALL else 300, WireDtype.FLOAT32)
+    where = plan.indexer(5, 1000)
     assert isinstance(where, slice) == (kind is not SelectionKind.RANDOM)
     np.testing.assert_array_equal(as_indices(where), plan.indices(5, 1000))
-    assert size_of(where) == plan.size(5, 1000)
+    assert indexer_size(where) == plan.size(5, 1000)

@@ -83,7 +83,7 @@ def test_tie_between_sizes_fails_all_calls() -> None:
     run = Run(2)
     run.call(1, 1.0, size=1)
     run.call(2, 1.0, size=2)
-    assert all(reply.startswith("MalformedError") for reply in run.replies(1, 2))
+    assert all(reply.startswith("MalformedMessageError") for reply in run.replies(1, 2))
 
 
 def test_dead_worker_is_awaited_for_one_lease() -> None:

@@ -10,12 +10,19 @@ from cluster import cluster_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from loscar_core.compression.dtypes import ValueType, payload_size
+from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.round_plan import RoundKind, fewest_rounds, plan_round
+from loscar_core.protocol.round_plan import RoundKind, min_sweep_length, plan_round
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.aggregation.autotune import KINDS, MOST_ROUNDS, MOST_SERVICE, SHORTEST_S, Speed, Tuning
+from loscar_core.server.aggregation.autotune import (
+    DTYPE_STEP_BUDGETS,
+    MAX_OVERHEAD_FRACTION,
+    MAX_SWEEP_LENGTH,
+    MIN_ROUND_INTERVAL_S,
+    AutoTuner,
+    SpeedEstimator,
+)
 
 HEARTBEAT_S = 2.0
 
@@ -45,20 +52,20 @@ class Link:
     config: RunConfig = field(default_factory=RunConfig)
 
     def __post_init__(self) -> None:
-        self.tuning = Tuning(self.config, self.dimension, Sizes())
-        self.speed = Speed()
+        self.tuning = AutoTuner(self.config, self.dimension, Sizes())
+        self.speed = SpeedEstimator()
         self.now = 0.0
         self.sent = 0
         self.said: list[tuple[float, str]] = []
         self._random = random.Random(1)
         self._beat_s = HEARTBEAT_S
 
-    def run(self, seconds: float) -> Tuning:
+    def run(self, seconds: float) -> AutoTuner:
         until = self.now + seconds
         while self.now < until:
             tuning = self.tuning
-            plan = plan_round(self.config, self.dimension, Sizes(), 1, tuning.count, tuning.value_type, stopping=False)
-            took = self.fixed_s + payload_size(plan.value_type, plan.count) / self.rate
+            plan = plan_round(self.config, self.dimension, Sizes(), 1, tuning.count, tuning.wire_dtype, stopping=False)
+            took = self.fixed_s + payload_size(plan.wire_dtype, plan.count) / self.rate
             took = tuning.pause_s + took * (1 + self.noise * self._random.random())
             self.now += took
             self.sent += 1
@@ -67,11 +74,11 @@ class Link:
                     int(self._beat_s / self.step_s),
                     self.sent * self.overhead_s + self._beat_s * self.overhead_fraction,
                 )
-                report = WorkerReport(steps, run_s=self._beat_s, sent=self.sent, overhead_s=overhead_s)
-                self.speed.hear(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}), self._beat_s)
+                report = WorkerReport(steps, elapsed_s=self._beat_s, sent=self.sent, overhead_s=overhead_s)
+                self.speed.on_report(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}), self._beat_s)
                 self._beat_s += HEARTBEAT_S
-            tuning.committed(plan, took, self.now)
-            if tuning.is_due(self.now) and (text := tuning.adapt([self.speed], self.now)) is not None:
+            tuning.on_commit(plan, took, self.now)
+            if tuning.is_due(self.now) and (text := tuning.autotune([self.speed], self.now)) is not None:
                 self.said.append((self.now, text))
         return self.tuning
 
@@ -82,7 +89,7 @@ class Link:
     @property
     def cycle_s(self) -> float:
         """Time in which every coordinate is sent once."""
-        size = payload_size(self.tuning.value_type, self.tuning.count)
+        size = payload_size(self.tuning.wire_dtype, self.tuning.count)
         return self.length * (self.tuning.pause_s + self.fixed_s + size / self.rate)
 
 
@@ -93,22 +100,22 @@ def _fields(report: WorkerReport) -> dict[str, object]:
 def test_the_laboratory_s_link_is_used_as_was_best_there() -> None:
     link = Link()  # the whole model takes 200 ms in int4
     link.run(60)
-    assert (link.length, link.tuning.value_type) == (4, ValueType.INT4)
+    assert (link.length, link.tuning.wire_dtype) == (4, WireDtype.INT4)
     assert link.cycle_s < 0.5
 
 
 def test_a_fast_link_carries_wide_values_as_often_as_is_useful() -> None:
     link = Link(rate=1e9, fixed_s=0.002, rtt_s=0.001)
     link.run(60)
-    assert (link.length, link.tuning.value_type) == (4, ValueType.FLOAT32)
+    assert (link.length, link.tuning.wire_dtype) == (4, WireDtype.FLOAT32)
     assert 1.5 * link.step_s / 1.6 <= link.cycle_s <= 1.6 * 1.5 * link.step_s
-    assert link.cycle_s >= link.length * SHORTEST_S / 1.6
+    assert link.cycle_s >= link.length * MIN_ROUND_INTERVAL_S / 1.6
 
 
 def test_a_slow_link_carries_the_model_in_many_short_rounds() -> None:
     link = Link(dimension=100_000_000, rate=2.5e6)  # 20 s in int4, 100 steps
     link.run(300)
-    assert link.tuning.value_type is ValueType.INT2
+    assert link.tuning.wire_dtype is WireDtype.INT2
     assert 16 <= link.length <= 64
     assert link.cycle_s < 1.25 * 10
 
@@ -132,24 +139,24 @@ def test_it_settles_within_its_bounds(
     for _ in range(20):
         tuning = link.run(50)
         assert 1 <= tuning.count <= dimension
-        fewest = min(dimension, fewest_rounds(dimension, Sizes()))
-        assert dimension / MOST_ROUNDS - 1 <= tuning.count <= -(-dimension // fewest)
-        assert tuning.value_type in [kind for kind, _ in KINDS]
-        assert 0 <= tuning.pause_s <= max(SHORTEST_S, 1.6 * 1.5 * step_s)
+        fewest = min(dimension, min_sweep_length(dimension, Sizes()))
+        assert dimension / MAX_SWEEP_LENGTH - 1 <= tuning.count <= -(-dimension // fewest)
+        assert tuning.wire_dtype in [kind for kind, _ in DTYPE_STEP_BUDGETS]
+        assert 0 <= tuning.pause_s <= max(MIN_ROUND_INTERVAL_S, 1.6 * 1.5 * step_s)
     assert not [text for at, text in link.said if at > link.now - 300]
 
 
 def test_a_link_that_gets_ten_times_slower_and_back_is_followed_within_seconds() -> None:
     link = Link(dimension=4_000_000, rate=10e6)
     link.run(60)
-    before = link.length, link.tuning.value_type
+    before = link.length, link.tuning.wire_dtype
     link.rate /= 10
     link.run(30)
     slow = link.length
     assert slow >= 2 * before[0]
     link.rate *= 10
     link.run(30)
-    assert (link.length, link.tuning.value_type) == before
+    assert (link.length, link.tuning.wire_dtype) == before
 
 
 @pytest.mark.parametrize("seconds", range(60, 70))
@@ -159,7 +166,7 @@ def test_once_a_thin_link_is_gone_rounds_do_not_race(seconds: int) -> None:
     assert link.run(seconds).pause_s == 0
     before, link.fixed_s, link.rate = link.sent, 0.0001, 1e9
     link.run(1)
-    assert link.sent - before < 1.6 / SHORTEST_S
+    assert link.sent - before < 1.6 / MIN_ROUND_INTERVAL_S
 
 
 @pytest.mark.parametrize("rate", [2.5e5, 2.5e6, 2.5e7])
@@ -181,12 +188,12 @@ def test_what_does_not_depend_on_a_round_s_size_does_not_make_rounds_smaller() -
 def test_training_threads_spend_little_of_their_time_on_averaging() -> None:
     link = Link(rate=1e8, fixed_s=0.005, rtt_s=0.005, overhead_s=0.02)
     link.run(60)
-    assert link.overhead_s / (link.cycle_s / link.length) < 1.6 * MOST_SERVICE
+    assert link.overhead_s / (link.cycle_s / link.length) < 1.6 * MAX_OVERHEAD_FRACTION
 
 
 def test_short_steps_that_each_cost_something_do_not_make_rounds_ever_rarer() -> None:
     link = Link(rate=1e8, fixed_s=0.005, rtt_s=0.005, overhead_fraction=0.1, step_s=0.002)
-    assert link.run(600).pause_s <= SHORTEST_S
+    assert link.run(600).pause_s <= MIN_ROUND_INTERVAL_S
 
 
 def test_its_reasons_repeat_nothing_and_are_in_plain_numbers() -> None:
@@ -195,29 +202,29 @@ def test_its_reasons_repeat_nothing_and_are_in_plain_numbers() -> None:
 
 
 def test_what_the_configuration_fixes_stays() -> None:
-    fixed = RunConfig(density=0.25, value_type=ValueType.BFLOAT16, sync_interval_s=0.1)
+    fixed = RunConfig(density=0.25, wire_dtype=WireDtype.BFLOAT16, sync_interval_s=0.1)
     link = Link(config=fixed, rate=1e4)
     tuning = link.run(300)
-    assert (tuning.count, tuning.value_type, tuning.pause_s) == (250_000, ValueType.BFLOAT16, 0.1)
+    assert (tuning.count, tuning.wire_dtype, tuning.pause_s) == (250_000, WireDtype.BFLOAT16, 0.1)
     assert link.said == []
     alone = Link(config=RunConfig(density=0.25), rate=1e9)
     tuning = alone.run(60)
-    assert (tuning.count, tuning.value_type) == (250_000, ValueType.FLOAT32)
+    assert (tuning.count, tuning.wire_dtype) == (250_000, WireDtype.FLOAT32)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_replicas_stay_equal_whatever_changes_from_round_to_round(seed: int) -> None:
     run, rng = (
-        cluster_of(3, seed=seed, schedule=seed, rounds=40, value_type=None, local_steps=None),
+        cluster_of(3, seed=seed, schedule=seed, rounds=40, wire_dtype=None, local_steps=None),
         random.Random(seed),
     )
 
     def changed() -> bool:
-        rounds = run.machine.rounds
+        rounds = run.machine.aggregator
         if rounds is None:
             return False
-        rounds.tuning.count = rng.randint(1, run.layout.dimension)
-        rounds.tuning.value_type = rng.choice(list(ValueType))
+        rounds.tuner.count = rng.randint(1, run.layout.num_parameters)
+        rounds.tuner.wire_dtype = rng.choice(list(WireDtype))
         return rounds.ended
 
     run.run(until=changed)
@@ -227,8 +234,8 @@ def test_replicas_stay_equal_whatever_changes_from_round_to_round(seed: int) -> 
 
 def test_a_run_that_goes_on_elsewhere_keeps_its_last_settings() -> None:
     link = Link(dimension=100_000_000)
-    count, kind = link.run(100).count, link.tuning.value_type
+    count, kind = link.run(100).count, link.tuning.wire_dtype
     last = plan_round(link.config, link.dimension, Sizes(), 7, count, kind, stopping=False)
     assert last.kind is RoundKind.TRAIN
-    again = Tuning(link.config, link.dimension, Sizes(), last)
-    assert (again.count, again.value_type) == (count, kind)
+    again = AutoTuner(link.config, link.dimension, Sizes(), last)
+    assert (again.count, again.wire_dtype) == (count, kind)

@@ -27,11 +27,11 @@ def test_one_miss_suspends_and_ready_brings_back() -> None:
     desk.tick(t0 + 100)
     assert desk.round == 1
     assert desk.member(3).state is MemberState.SUSPENDED
-    assert desk.member(3).missed == 1
+    assert desk.member(3).rounds_missed == 1
     # It is sent what the others are sent, but neither waited for nor counted.
     assert desk.got(3, Commit) == desk.got(1, Commit)
-    assert desk.machine.round is not None
-    assert desk.machine.round.members == 2
+    assert desk.machine.open_round is not None
+    assert desk.machine.open_round.members == 2
     desk.contribute(1)
     desk.contribute(2)
     assert desk.round == 2
@@ -44,7 +44,7 @@ def test_one_miss_suspends_and_ready_brings_back() -> None:
     desk.contribute(1)
     desk.contribute(2)
     assert desk.member(3).state is MemberState.ACTIVE
-    assert desk.machine.round.members == 3
+    assert desk.machine.open_round.members == 3
     desk.contribute(1)
     desk.contribute(2)
     assert desk.round == 3  # waited for again
@@ -65,8 +65,8 @@ def test_nobody_waits_for_a_newcomer_before_it_contributes() -> None:
     desk.contribute(4)  # too late to be counted in this round
     for peer in (1, 2, 3):
         desk.contribute(peer)
-    assert desk.machine.round is not None
-    assert sorted(desk.machine.round.slots) == [0, 1, 2, 3]
+    assert desk.machine.open_round is not None
+    assert sorted(desk.machine.open_round.slots) == [0, 1, 2, 3]
     desk.contribute(4)
     for peer in (1, 2, 3):
         desk.contribute(peer)
@@ -103,7 +103,7 @@ def test_a_round_of_silent_members_is_closed_for_those_that_wait() -> None:
 
 
 def test_a_deadline_is_four_of_the_member_s_own_cycles() -> None:
-    desk = Desk(limits={"round_timeout_s": 1000.0, "deadline_cycles": 4.0}).start(1, 2)
+    desk = Desk(limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}).start(1, 2)
     for cycle in 20.0, 30.0, 40.0:
         desk.tick(desk.now + 5)
         desk.contribute(1)
@@ -126,13 +126,13 @@ def test_a_deadline_is_four_of_the_member_s_own_cycles() -> None:
 @pytest.mark.parametrize("moves", [True, False])
 def test_a_cycle_is_measured_by_the_parameters_whatever_the_statistics_do(moves: bool) -> None:
     """Buffers that never change, such as masks, are parts without values. They may be most of a round's parts."""
-    desk = Desk(statistics=1 << 14, limits={"round_timeout_s": 1000.0, "deadline_cycles": 4.0}).start(1)
+    desk = Desk(statistics=1 << 14, limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}).start(1)
     for _ in range(3):
         desk.tick(desk.now + 5)
-        assert desk.machine.round is not None
-        for part in desk.machine.round.parts:
+        assert desk.machine.open_round is not None
+        for part in desk.machine.open_round.buckets:
             whole = desk.contribution(part=part.index)
-            desk.send(1, replace(whole, values=b"") if part.statistics == moves else whole)
+            desk.send(1, replace(whole, values=b"") if part.is_buffer == moves else whole)
         desk.drained(1)
     assert desk.member(1).deadline_s(desk.machine.limits) == (20 if moves else 1000)
 
@@ -157,7 +157,7 @@ def test_a_worker_that_became_slower_gets_in_again() -> None:
         desk.drained(1)
         desk.drained(2)
         opened, before = desk.now, desk.round
-        assert desk.machine.round is not None
+        assert desk.machine.open_round is not None
         desk.contribute(1)
         if desk.round > before:
             desk.ready(2)  # it was not waited for
@@ -220,8 +220,8 @@ def test_a_round_that_everybody_has_left_waits_and_begins_anew() -> None:
     assert desk.last(3, OpenRound) is not None
     desk.contribute(3)  # it does not wait to be counted
     desk.ready(3)
-    assert desk.machine.round is not None
-    assert list(desk.machine.round.slots.values()) == [incarnation("w3")]
+    assert desk.machine.open_round is not None
+    assert list(desk.machine.open_round.slots.values()) == [incarnation("w3")]
     # It is told once more, so that it sends again what did not count.
     assert len(desk.got(3, OpenRound)) == 2
     desk.contribute(3)
@@ -254,7 +254,7 @@ def test_a_half_summed_round_that_everybody_has_left_is_closed_for_the_next() ->
     expected = desk.vector.copy()
     expected[:3] += 3
     np.testing.assert_array_equal(desk.machine.replica.vector, expected)
-    assert desk.machine.replica.inclusion.of(incarnation("w1")).parts == 1
+    assert desk.machine.replica.inclusion.entry_for(incarnation("w1")).buckets == 1
     desk.contribute(2)
     assert desk.round == 2
 

@@ -9,8 +9,8 @@ import pytest
 from cluster import cluster_of
 from scripted_server import Desk, incarnation
 
-from loscar_core.errors import ConfigError, MalformedError, RefusedError, SupersededError
-from loscar_core.protocol.history import incarnation_of
+from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
+from loscar_core.protocol.history import make_incarnation
 from loscar_core.protocol.messages import (
     Commit,
     Contribution,
@@ -20,7 +20,7 @@ from loscar_core.protocol.messages import (
     Leave,
     Reason,
     RosterChange,
-    SlotTaken,
+    SlotAssignment,
     Welcome,
 )
 from loscar_core.server import effects as fx
@@ -33,7 +33,7 @@ def test_a_worker_gets_the_smallest_free_slot() -> None:
     desk.hello(3)
     assert [desk.last(p, Welcome).slot for p in (1, 2, 3)] == [0, 5, 1]  # type: ignore[union-attr]
     desk.hello(5, slot=5)
-    assert isinstance(desk.error(5), RefusedError)
+    assert isinstance(desk.error(5), RejectedError)
     assert "w2" in str(desk.error(5))
     for slot in -1, 1 << 20:
         desk.hello(6, slot=slot)
@@ -49,7 +49,7 @@ def test_a_slot_is_kept_for_its_name_for_a_while() -> None:
     desk.hello(3)
     assert desk.member(3).slot == 2
     desk.hello(4, slot=0)
-    assert isinstance(desk.error(4), RefusedError)
+    assert isinstance(desk.error(4), RejectedError)
     desk.hello(5, "w1", incarnation=incarnation("another w1"))
     assert desk.member(5).slot == 0
     desk.drop(5)
@@ -64,7 +64,7 @@ def test_the_slot_of_a_worker_that_comes_back_is_a_wish() -> None:
     desk.hello(2, slot=0, term=3)
     assert desk.member(2).slot == 1
     desk.hello(3, slot=0)
-    assert isinstance(desk.error(3), RefusedError)
+    assert isinstance(desk.error(3), RejectedError)
 
 
 def test_the_newest_incarnation_of_a_name_wins() -> None:
@@ -82,11 +82,11 @@ def test_the_newest_incarnation_of_a_name_wins() -> None:
     state = desk.machine.replica
     assert state is not None
     np.testing.assert_array_equal(state.vector, desk.vector + 4)
-    assert state.inclusion.of(incarnation("w1")).round == 1
-    assert state.inclusion.of(incarnation("new")).round == 0
+    assert state.inclusion.entry_for(incarnation("w1")).round == 1
+    assert state.inclusion.entry_for(incarnation("new")).round == 0
     order = [type(m) for m in desk.sent[2]]
     assert order[-2:] == [Commit, RosterChange]
-    assert desk.last(2, RosterChange) == RosterChange((SlotTaken(0, incarnation("new")),))
+    assert desk.last(2, RosterChange) == RosterChange((SlotAssignment(0, incarnation("new")),))
     # And the old one stays out.
     desk.hello(4, "w1")
     assert isinstance(desk.error(4), SupersededError)
@@ -96,7 +96,7 @@ def test_the_newest_incarnation_of_a_name_wins() -> None:
 def owned(name: str, process: int = 1) -> dict[str, bytes]:
     """What the hello of a worker says that protects its name."""
     secret = incarnation(f"{name}'s secret")
-    return {"secret": secret, "incarnation": incarnation_of(secret, bytes([process]) * 16)}
+    return {"secret": secret, "incarnation": make_incarnation(secret, bytes([process]) * 16)}
 
 
 def test_a_name_belongs_to_the_process_that_has_it() -> None:
@@ -105,12 +105,12 @@ def test_a_name_belongs_to_the_process_that_has_it() -> None:
         desk.hello(peer, **owned(f"w{peer}"))
     # Nobody else gets it, with an incarnation of its own, or with the one that everybody is told.
     desk.hello(11, "w1", **owned("stranger"))
-    assert isinstance(desk.error(11), RefusedError)
+    assert isinstance(desk.error(11), RejectedError)
     assert "belongs to a worker that was heard 0 s ago" in str(desk.error(11))
     for said in ({}, {"secret": b"x" * 16}):
         for name in ("w1", "another"):
             desk.hello(12, name, **{**said, "incarnation": owned("w1")["incarnation"]})
-            assert isinstance(desk.error(12), MalformedError)
+            assert isinstance(desk.error(12), MalformedMessageError)
             del desk.closed[12]
     assert not desk.closed.keys() & {1, 2, 3}
     # With the secret it is the same worker, on another connection or from its saved state.
@@ -166,8 +166,8 @@ def test_a_new_incarnation_does_not_take_the_old_one_s_contribution_for_its_own(
     run.hand_over(other)
     run.drain()
     assert run.machine.replica is not None
-    assert run.machine.replica.inclusion.of(old.engine.incarnation).round == 1
-    assert (new.engine.ledger.included, new.engine.ledger.deferred) == (0, 1)
+    assert run.machine.replica.inclusion.entry_for(old.engine.incarnation).round == 1
+    assert (new.engine.contribution_log.included, new.engine.contribution_log.deferred) == (0, 1)
     run.check()
 
 
@@ -192,7 +192,7 @@ def test_a_worker_whose_slot_has_changed_knows_its_contribution_by_the_roster() 
     other.gather()
     run.hand_over(other)
     run.drain()
-    assert mover.engine.ledger.included == 1
+    assert mover.engine.contribution_log.included == 1
     run.check()
     run.run()
     run.check_end()
@@ -223,8 +223,8 @@ def test_every_departure_has_a_reason() -> None:
     desk.send(2, Leave(Reason.DIVERGED, "bad memory"))
     desk.send(3, Contribution(9, 1, 0, 0, b"", 0))
     desk.tick(100.0)
-    reasons = [d.departure.reason for d in desk.logged(fx.MemberGone)]
-    assert reasons == [Reason.STREAM_CLOSED, Reason.DIVERGED, Reason.REFUSED, Reason.LEASE_EXPIRED]
+    reasons = [d.departure.reason for d in desk.logged(fx.MemberLeft)]
+    assert reasons == [Reason.STREAM_CLOSED, Reason.DIVERGED, Reason.REJECTED, Reason.LEASE_EXPIRED]
     assert desk.closed[2].goodbye == Goodbye(Reason.DIVERGED, "bad memory")
     assert desk.machine.members.departure_counts[Reason.DIVERGED] == 1
 
@@ -234,6 +234,6 @@ def test_a_full_server_refuses() -> None:
     desk.hello(1)
     desk.hello(2)
     desk.hello(3)
-    assert isinstance(desk.error(3), RefusedError)
+    assert isinstance(desk.error(3), RejectedError)
     desk.hello(4, "w1", incarnation=incarnation("again"))  # in the place of its predecessor
     assert 4 not in desk.closed

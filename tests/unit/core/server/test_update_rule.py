@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scripted_server import Desk
 
-from loscar_core.compression.dtypes import ValueType, encode
+from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import Aggregation
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 
@@ -33,7 +33,7 @@ def change(desk: Desk, *sent: np.ndarray, stops: bool = False) -> np.ndarray:
     assert state is not None
     before = state.vector.copy()
     for peer, values in enumerate(sent):
-        desk.send(peer, desk.contribution(values=encode(values, ValueType.FLOAT32)))
+        desk.send(peer, desk.contribution(values=encode(values, WireDtype.FLOAT32)))
     found: np.ndarray = state.vector - before
     return found
 

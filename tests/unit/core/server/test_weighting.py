@@ -11,7 +11,7 @@ from scripted_server import Desk
 
 from loscar_core.protocol.config import Aggregation
 from loscar_core.server import effects as fx
-from loscar_core.server.status import status_of
+from loscar_core.server.status import build_status
 from loscar_core.worker.unsent_steps import UnsentSteps
 
 
@@ -89,7 +89,7 @@ def test_the_final_round_and_the_buffers_are_weighted_by_work() -> None:
     assert workers.play((90, 9.0), (10, 1.0), buffers=(10.0, 20.0)) == pytest.approx(9, rel=0.02)
     assert workers.machine.phase == "finished"
     assert workers.machine.replica is not None
-    np.testing.assert_allclose(workers.machine.replica.statistics, 11, rtol=1e-6)
+    np.testing.assert_allclose(workers.machine.replica.buffers, 11, rtol=1e-6)
 
 
 def test_a_new_server_weighs_by_recent_work_and_not_by_total_steps() -> None:
@@ -114,7 +114,7 @@ def test_a_false_step_count_does_not_hide_a_huge_update() -> None:
 def test_status_and_log_show_the_shares_of_the_work_and_a_quarantined_worker() -> None:
     workers = Workers(3)
     workers.play((75, 1.0), (25, 1.0), (75, 1e4))
-    members = status_of(workers.machine, workers.now).members
+    members = build_status(workers.machine, workers.now).members
     assert [member.state for member in members] == ["active", "active", "quarantined"]
     assert [member.work_fraction for member in members] == pytest.approx([0.75, 0.25, 0])
     assert any(notice.text.startswith("worker w2 sent an update") for notice in workers.logged(fx.Notice))
@@ -134,7 +134,7 @@ def test_the_result_does_not_depend_on_the_order_of_arrival() -> None:
 
 
 def test_unsent_steps_count_from_the_last_round_that_included_the_coordinates() -> None:
-    unsent = UnsentSteps(dimension=40)
+    unsent = UnsentSteps(num_parameters=40)
     counted = []
     for total_steps in range(5, 35, 5):
         counted.append(unsent.steps_in(10, total_steps))

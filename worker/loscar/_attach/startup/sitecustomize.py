@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import NoReturn
 
 
-class AfterTorch:
+class TorchImportHook:
     """Finds torch, as others would, and calls `attach_process` when it has been imported."""
 
     def find_spec(
@@ -43,7 +43,7 @@ def _exit(status: object = None, /) -> NoReturn:
 
 if sys.version_info < (3, 12):
     sys.exit = _exit
-sys.meta_path.insert(0, AfterTorch())
+sys.meta_path.insert(0, TorchImportHook())
 # This module hides the one that a machine may have.
 sys.path[:] = [place for place in sys.path if Path(place or ".").resolve() != Path(__file__).resolve().parent]
 _own = sys.modules.pop(__name__)
