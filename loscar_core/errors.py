@@ -156,7 +156,7 @@ class ModelMismatchError(ProtocolError):
     hint = (
         "every worker builds the same model, and loads the same pretrained weights before it joins; a frozen tensor "
         "that training changes, or that each process makes for itself, has to be named in join(extra_buffers=…); if the "
-        "base of adapters is of other types, all workers join with own_base=True"
+        "base of adapters is of other types, all workers join with sync_frozen=False"
     )
 
 

@@ -41,7 +41,7 @@ def test_bases_of_other_types_train_one_adapter(processes: Processes) -> None:
         model, draw = Adapted(dtype), torch.Generator().manual_seed(number)
         before = model.base.clone()
         optimizer = SGD([p for p in model.parameters() if p.requires_grad], 0.01)
-        with loscar.join(server.address, model, name=f"w{number}", own_base=True, optimizer=optimizer) as session:
+        with loscar.join(server.address, model, name=f"w{number}", sync_frozen=False, optimizer=optimizer) as session:
             while not session.finished:
                 optimizer.zero_grad()
                 model(torch.randn(4, 16, generator=draw)).square().mean().backward()
@@ -61,6 +61,6 @@ def test_bases_of_other_types_train_one_adapter(processes: Processes) -> None:
 def test_all_have_to_say_so(processes: Processes, late: bool) -> None:
     server = processes.server("--min-workers", "1")
     refused = pytest.raises(ModelMismatchError, match="base float16")
-    with loscar.join(server.address, Adapted(torch.float16), own_base=not late), refused as raised:
-        loscar.join(server.address, Adapted(torch.float16), own_base=late)
-    assert "own_base" in raised.value.hint
+    with loscar.join(server.address, Adapted(torch.float16), sync_frozen=late), refused as raised:
+        loscar.join(server.address, Adapted(torch.float16), sync_frozen=not late)
+    assert "sync_frozen" in raised.value.hint

@@ -102,7 +102,7 @@ def join(
     sync_interval_s: float | None = None,
     overlap_steps: int | str | None = None,
     extra_buffers: Iterable[str] = (),
-    own_base: bool = False,
+    sync_frozen: bool = True,
     tls_ca: Path | str | None = None,
     tls_cert: Path | str | None = None,
     tls_key: Path | str | None = None,
@@ -138,7 +138,7 @@ def join(
             server that has lost its memory begins it anew.
         local_steps, sync_interval_s, overlap_steps: see `SyncOverrides`.
         extra_buffers: names of buffers and frozen parameters to average in any case; others are found.
-        own_base: untrained tensors stay as they are here, and are not compared: for adapters whose base is float16 or
+        sync_frozen: If False, frozen tensors stay as they are here, and are not compared: for adapters whose base is float16 or
             quantised on some machines. Either all workers say so, or none.
         tls_ca, tls_cert, tls_key: PEM files; TLS is on when `tls_ca` is given.
         insecure: a token may travel to another machine without TLS.
@@ -241,7 +241,7 @@ def join(
     try:
         ranks = resolve_process_group(model, process_group)
         settings = encode_metadata({**model_metadata(model), **(metadata or {})})
-        whole = FlatModel(model, extra_buffers, own_base=own_base, metadata=settings)
+        whole = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
         whole.shadow_weights.register_hooks()
         session = enter(whole) if ranks is None else MultiRankSession(ranks, whole, enter, connect_timeout_s)
     except BaseException:

@@ -166,13 +166,13 @@ def _write(alike: Sequence[tuple[TensorRef, Tensor]], values: Tensor) -> None:
 
 
 def classify_tensors(
-    module: nn.Module, extra_buffers: set[str], sizes: Sizes, *, own_base: bool = False
+    module: nn.Module, extra_buffers: set[str], sizes: Sizes, *, sync_frozen: bool = True
 ) -> tuple[list[TensorRef], list[TensorRef]]:
     """The untrained tensors that travel, in their order, and those that are compared.
 
     Those that change come first: running means and variances, and those in `named`. The others follow by their size, so
     that a change of small ones does not touch the parts of large ones. All workers come to the same order. With
-    `own_base` the others stay here and are not compared.
+    `sync_frozen=False` the others stay here and are not compared.
 
     Raises:
         ConfigError: a name in `named` is that of no untrained tensor.
@@ -192,7 +192,7 @@ def classify_tensors(
             (state if is_state else frozen).append((kept, real))
     if extra_buffers:
         raise ConfigError(f"the model has no buffer {min(extra_buffers)!r} to average")
-    if own_base:
+    if not sync_frozen:
         return first, []
     compared = list(frozen)
     travel = []

@@ -88,7 +88,7 @@ class FlatModel:
         module: its trainable parameters move to flat storage at once; their values do not change.
         read_buffers: names of untrained tensors that travel in any case.
         sizes: of what is merged and copied at a time, and of the untrained tensors that travel.
-        own_base: whether other untrained tensors stay as they are here, and may differ between workers.
+        sync_frozen: If False, other untrained tensors stay as they are here, and may differ between workers.
         metadata: see `Layout`.
 
     Attributes:
@@ -108,7 +108,7 @@ class FlatModel:
         extra_buffers: Iterable[str] = (),
         sizes: Sizes = Sizes(),
         *,
-        own_base: bool = False,
+        sync_frozen: bool = True,
         metadata: tuple[tuple[str, str], ...] = (),
     ) -> None:
         self._sizes = sizes
@@ -122,7 +122,7 @@ class FlatModel:
                 )
         self.total_parameters = sum(p.numel() for _, p in named)
         self._names, self._parameters = [n for n, _ in named], [p for _, p in named]
-        kept, self._frozen = classify_tensors(module, set(extra_buffers), sizes, own_base=own_base)
+        kept, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
         self._statistics = BufferSync(kept)
         self.layout = Layout(
             tuple(make_tensor_spec(n, p) for n, p in named),
