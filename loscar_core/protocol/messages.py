@@ -19,7 +19,8 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.allreduce import AllReduceChunk as AllReduceChunk
 from loscar_core.protocol.allreduce import AllReduceResult as AllReduceResult
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import InclusionEntry, Position, TermHistory
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import Layout, Shard
 from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS, HistoryEntry, RoundPlan
 

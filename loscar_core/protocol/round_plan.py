@@ -13,7 +13,7 @@ and the others grow: those that change come first, and a part that does not chan
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
@@ -22,8 +22,9 @@ from itertools import takewhile
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, WireDtype
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.sizes import Sizes
@@ -255,55 +256,6 @@ def completes_sweep(plans: Sequence[RoundPlan], num_parameters: int) -> bool:
 def make_end_plan(round_: int) -> RoundPlan:
     """The plan that announces the run's end in place of a round."""
     return RoundPlan(round_, RoundKind.END, SelectionKind.ALL, 0, WireDtype.FLOAT32)
-
-
-@dataclass(frozen=True, slots=True)
-class Bucket:
-    """Positions [start, stop) of a round's selection, or of the statistics vector. Its messages start at multiples of
-    `unit`, see `Sizes`."""
-
-    index: int
-    start: int
-    stop: int
-    is_buffer: bool = False
-    alignment: int = QUANTIZATION_BLOCK_SIZE
-
-    @property
-    def size(self) -> int:
-        return self.stop - self.start
-
-
-def make_buckets(
-    num_selected: int, buffer_size: int = 0, sizes: Sizes = Sizes(), bucket_size: int | None = None
-) -> tuple[Bucket, ...]:
-    """Cut a round of `selected` coordinates, and the statistics.
-
-    Args:
-        bucket_size: size of a part of coordinates; None for a quarter of them, in whole units, within the limits that `sizes`
-            has.
-
-    Returns:
-        The parts by index: those of the selection first, then those of the statistics.
-    """
-    parts: list[Bucket] = []
-    unit = sizes.alignment
-    quarter = -(-num_selected // (4 * unit)) * unit
-    bucket_size = bucket_size or min(sizes.max_bucket_size, max(sizes.min_bucket_size, quarter))
-    for start in range(0, num_selected, bucket_size):
-        parts.append(Bucket(len(parts), start, min(start + bucket_size, num_selected), alignment=unit))
-    start = 0
-    while start < buffer_size:
-        stop = min(start + min(max(sizes.min_buffer_bucket_size, start), sizes.max_bucket_size), buffer_size)
-        parts.append(Bucket(len(parts), start, stop, is_buffer=True, alignment=unit))
-        start = stop
-    return tuple(parts)
-
-
-def chunk_ranges(bucket: Bucket, max_positions: int) -> Iterator[tuple[int, int]]:
-    """Cut a part into messages: (offset, length) in positions within the part, in order."""
-    step = max(bucket.alignment, max_positions // bucket.alignment * bucket.alignment)
-    for offset in range(0, bucket.size, step):
-        yield offset, min(step, bucket.size - offset)
 
 
 @dataclass(frozen=True, slots=True)

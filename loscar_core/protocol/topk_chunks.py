@@ -18,9 +18,9 @@ import numpy as np
 from loscar_core.compression.dtypes import Payload, WireDtype, decode, encode_view, value_count
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import Bucket, chunk_ranges
 from loscar_core.selection.selectors import Indices
 
 

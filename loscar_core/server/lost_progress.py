@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.members import Member

@@ -11,7 +11,9 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ReplicaDivergedError
-from loscar_core.protocol.history import InclusionTable, Position, worker_id_of
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.inclusion import InclusionTable
 from loscar_core.protocol.messages import Commit
 from loscar_core.protocol.replica import Floats, Replica, as_bytes, positions_within, slice_indexer, state_checksum
 from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices

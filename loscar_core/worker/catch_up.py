@@ -11,7 +11,8 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import InclusionTable, Position
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.inclusion import InclusionTable
 from loscar_core.protocol.messages import CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.replica import Floats, Replica, as_bytes, positions_within, slice_indexer
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, missed_coordinates

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import INCARNATION_BYTES, make_incarnation
+from loscar_core.protocol.identity import INCARNATION_BYTES, make_incarnation
 from loscar_core.protocol.layout import require_same_layout
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionLog

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.protocol.history import InclusionEntry
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.replica import Floats, positions_within, read_only_view
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import as_indices

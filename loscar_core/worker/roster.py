@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.history import MAX_SLOTS, worker_id_of
+from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.inclusion import MAX_SLOTS
 from loscar_core.protocol.messages import RosterChange
 
 

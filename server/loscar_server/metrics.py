@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 
 from loscar_core import errors
 from loscar_core.protocol.config import PROTOCOL_VERSION
-from loscar_core.protocol.history import decode_bitmap
+from loscar_core.protocol.inclusion import decode_bitmap
 from loscar_core.protocol.messages import Reason
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx

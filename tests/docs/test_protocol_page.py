@@ -13,7 +13,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
-from loscar_core.protocol.history import make_incarnation
+from loscar_core.protocol.identity import make_incarnation
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import RECONNECT_REASONS
 from loscar_core.protocol.replica import Replica, state_checksum

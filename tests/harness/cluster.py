@@ -27,7 +27,7 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LoscarError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import make_incarnation
+from loscar_core.protocol.identity import make_incarnation
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server import effects as fx

@@ -22,7 +22,8 @@ from chaos_run import accounting
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
 
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import InclusionEntry, Position, TermHistory, decode_bitmap
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.inclusion import InclusionEntry, decode_bitmap
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes

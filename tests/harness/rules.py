@@ -12,7 +12,8 @@ from unstable_links import DEATHS, Links
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.mailbox import PreparedUpdate
-from loscar_core.protocol.history import InclusionEntry, TermHistory
+from loscar_core.protocol.history import TermHistory
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import as_indices

@@ -28,7 +28,7 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.history import make_incarnation
+from loscar_core.protocol.identity import make_incarnation
 from loscar_core.worker.machine import WorkerEngine
 
 pytestmark = pytest.mark.timeout(120)

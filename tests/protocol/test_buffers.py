@@ -10,10 +10,10 @@ from cluster import Cluster
 from scripted_server import Desk
 
 from loscar_core.errors import NonFiniteError
+from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.buffers import average_buffers, diff_buffers
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp
-from loscar_core.protocol.round_plan import make_buckets
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 

@@ -15,7 +15,8 @@ from test_begun_anew import after, claimed
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.history import InclusionEntry, Position, TermHistory
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotHeader, SnapshotKind, SnapshotRequest, Welcome
 from loscar_core.protocol.replica import state_checksum

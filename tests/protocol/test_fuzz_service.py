@@ -25,7 +25,8 @@ from raw_client import HandWorker, Outcome, RawStream, engine_of
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import TermHistory, encode_bitmap
+from loscar_core.protocol.history import TermHistory
+from loscar_core.protocol.inclusion import encode_bitmap
 from loscar_core.protocol.messages import (
     Contribution,
     Heartbeat,

@@ -13,7 +13,7 @@ from sim_worker import SimWorker
 from loscar_core.errors import ConfigError
 from loscar_core.protocol import history as state_module
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.history import EVICTED_INCARNATION, InclusionEntry, InclusionTable, encode_bitmap
+from loscar_core.protocol.inclusion import EVICTED_INCARNATION, InclusionEntry, InclusionTable, encode_bitmap
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 

@@ -15,7 +15,7 @@ from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, FinalRound
-from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import Sizes

@@ -27,8 +27,9 @@ from loscar_core.errors import (
 )
 from loscar_core.methods import METHODS, apply_method_config, parse_method
 from loscar_core.methods.merge import MergeKind
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.history import InclusionEntry, decode_bitmap
+from loscar_core.protocol.inclusion import InclusionEntry, decode_bitmap
 from loscar_core.protocol.messages import (
     AggregateChunk,
     CatchUp,
@@ -39,7 +40,7 @@ from loscar_core.protocol.messages import (
     SnapshotRequest,
 )
 from loscar_core.protocol.replica import state_checksum
-from loscar_core.protocol.round_plan import Bucket, RoundKind, RoundPlan, missed_coordinates, plan_round
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, missed_coordinates, plan_round
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.protocol.topk_chunks import SparseBucket
 from loscar_core.selection.selectors import SelectionKind

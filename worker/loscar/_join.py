@@ -30,7 +30,8 @@ from loscar.session import Session
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.history import MAX_SLOTS, make_incarnation
+from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.inclusion import MAX_SLOTS
 from loscar_core.protocol.layout import Shard
 from loscar_core.worker.machine import WorkerEngine
 from loscar_proto.rpc.channel import ClientSecurity, check_client_security, parse_servers

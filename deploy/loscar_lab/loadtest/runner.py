@@ -29,10 +29,10 @@ from loscar_cli.launch.processes import Child, Children
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
+from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.replica import state_checksum
-from loscar_core.protocol.round_plan import chunk_ranges, make_buckets
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import InclusionEntry
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.round_plan import RoundPlan, make_end_plan

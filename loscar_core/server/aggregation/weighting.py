@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation
-from loscar_core.protocol.round_plan import Bucket, RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
 from loscar_core.server.aggregation.update_rule import LENGTH_EXPONENT, BucketWeights

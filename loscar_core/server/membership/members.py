@@ -17,14 +17,14 @@ from enum import StrEnum
 from itertools import count
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.history import (
-    EVICTED_INCARNATION,
+from loscar_core.protocol.identity import (
     INCARNATION_BYTES,
     OWNED_INCARNATION_PREFIX,
     owns_incarnation,
     require_owner,
     worker_id_of,
 )
+from loscar_core.protocol.inclusion import EVICTED_INCARNATION
 from loscar_core.protocol.messages import Hello, PartialSnapshot, Reason, RosterChange, SlotAssignment, WorkerReport
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.sizes import Sizes

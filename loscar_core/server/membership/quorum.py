@@ -17,7 +17,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from loscar_core.errors import RejectedError
-from loscar_core.protocol.history import Position, worker_id_of
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
 from loscar_core.server.config import ServerLimits

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from loscar_core.errors import RoundMismatchError
-from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
 from loscar_core.server.config import ServerLimits

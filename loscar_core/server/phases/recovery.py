@@ -12,7 +12,8 @@ from dataclasses import replace
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.history import Position, worker_id_of
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import (
     Contribution,
     Hello,

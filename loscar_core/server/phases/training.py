@@ -12,7 +12,8 @@ import numpy as np
 
 from loscar_core.errors import DivergedError, LoscarError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.history import Position, worker_id_of
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, ResyncRequest, WorkerMessage
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, resolve_selection

@@ -28,7 +28,8 @@ from statistics import median_low
 from typing import TypeVar
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position, worker_id_of
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Hello, SnapshotHeader
 
 T = TypeVar("T")

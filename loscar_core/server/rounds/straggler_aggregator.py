@@ -18,7 +18,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from loscar_core.protocol.history import InclusionEntry
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
 from loscar_core.protocol.replica import Floats, Replica, slice_indexer
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, completes_sweep, make_regular_plan

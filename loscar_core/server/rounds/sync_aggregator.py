@@ -16,14 +16,15 @@ import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import RoundMismatchError
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.history import InclusionEntry, worker_id_of
+from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import DTYPE_EPSILON
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.round_plan import (
     MAX_FULL_SYNC_ROUNDS,
-    Bucket,
     RoundKind,
     RoundPlan,
     completes_sweep,

@@ -12,7 +12,9 @@ from loscar_core.data.ranges import DataAssignment, SampleRange
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import INCARNATION_BYTES, InclusionEntry, Position, TermHistory
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.identity import INCARNATION_BYTES
+from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.permutation import MAX_DOMAIN

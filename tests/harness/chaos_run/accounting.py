@@ -18,9 +18,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode_view
-from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.buckets import Bucket, chunk_ranges
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import Bucket, RoundPlan, chunk_ranges
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import Indices, as_indices
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate

@@ -14,7 +14,8 @@ import pytest
 from cluster import Cluster, SimWorker, Stream
 
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.history import Position, TermHistory, decode_bitmap
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.inclusion import decode_bitmap
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits

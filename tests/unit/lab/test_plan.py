@@ -18,10 +18,11 @@ from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, encode
+from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan, chunk_ranges, make_buckets
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator

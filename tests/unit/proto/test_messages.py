@@ -21,10 +21,12 @@ from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.data.ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
+from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.history import InclusionEntry, InclusionTable, Position, TermHistory
+from loscar_core.protocol.history import Position, TermHistory
+from loscar_core.protocol.inclusion import InclusionEntry, InclusionTable
 from loscar_core.protocol.layout import Layout, Shard, TensorSpec
-from loscar_core.protocol.round_plan import RoundPlan, make_buckets
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx

@@ -27,7 +27,7 @@ from loscar_core.errors import (
 )
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.history import worker_id_of
+from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.errors import DivergedError, LoscarError, MalformedMessageError
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.messages import AggregateChunk
-from loscar_core.protocol.round_plan import Bucket
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.protocol.topk_chunks import SparseBucket, SparseChunk, encode_sparse_chunks
 

@@ -10,7 +10,7 @@ from cluster import cluster_of
 from scripted_server import Desk, incarnation
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.history import make_incarnation
+from loscar_core.protocol.identity import make_incarnation
 from loscar_core.protocol.messages import (
     Commit,
     Contribution,
