@@ -7,8 +7,8 @@
     │   └── PortInUseError       the server's address is taken
     ├── ConnectError             no server answered in time
     ├── AuthenticationError      missing or wrong token, or certificate
-    │   └── TicketError          a ticket that has expired, was withdrawn, or is for another server
-    │       ├── TicketRevokedError  the ticket was withdrawn, so reconnecting is pointless
+    │   └── JoinUrlError          a ticket that has expired, was withdrawn, or is for another server
+    │       ├── JoinUrlRevokedError  the ticket was withdrawn, so reconnecting is pointless
     │       └── StopDeniedError     the ticket is valid, but may not stop the run
     ├── ProtocolError            a message breaks the protocol's rules
     │   ├── VersionMismatchError
@@ -102,15 +102,15 @@ class AuthenticationError(LoscarError):
     hint = "give the run's token with --token or LOSCAR_TOKEN, and check the certificates"
 
 
-class TicketError(AuthenticationError):
+class JoinUrlError(AuthenticationError):
     hint = "ask for another ticket: on the server's machine `loscar invite` prints one"
 
 
-class TicketRevokedError(TicketError):
+class JoinUrlRevokedError(JoinUrlError):
     pass
 
 
-class StopDeniedError(TicketError):
+class StopDeniedError(JoinUrlError):
     grpc_status = "PERMISSION_DENIED"
     hint = "use the server's own ticket, or one that `loscar invite --name NAME --allow-stop` has printed"
 

@@ -30,7 +30,7 @@ from loscar_lab.loadtest.options import LoadPlan
 from loscar_lab.loadtest.runner import LoadTest, SyntheticWorker
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkFarm
-from loscar_proto.rpc.channel import format_address, parse_address
+from loscar_proto.rpc.address import format_address, parse_address
 
 TARGET = 0.95
 WORKERS = 4

@@ -43,7 +43,7 @@ from benchmarks.memory.large_model import JOIN, SERVER, WORKER, OwnMemory, Proce
 from loscar_core.errors import ConnectError
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity
+from loscar_proto.rpc.auth import ClientSecurity
 
 ROUNDS_S, CUT_S, TOKENS, RATE = 120.0, 30.0, 16, 1e-4
 LORA = 0.05

@@ -32,7 +32,7 @@ from typing import Any
 
 from benchmarks import _bare_transfer, _bench
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity
+from loscar_proto.rpc.auth import ClientSecurity
 
 WORKER, SERVER, SERVER_JOINING, JOIN = 1.25, 1.1, 1.25, 1.1
 END_S = 3.0

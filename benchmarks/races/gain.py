@@ -44,7 +44,7 @@ from benchmarks.races._racer import MARKS, SYMBOLS, Lane, loss_of, new_model, sp
 from loscar_core.units import read_duration
 from loscar_netem.link_spec import LinkSpec, parse_links
 from loscar_netem.proxy import LinkFarm, LinkProxy
-from loscar_proto.rpc.channel import format_address, parse_address
+from loscar_proto.rpc.address import format_address, parse_address
 
 KEPT = 0.8
 """With --check: the least share of the recorded gain."""

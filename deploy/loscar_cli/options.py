@@ -27,7 +27,7 @@ from loscar_core.units import read_count, read_duration, read_size, write_count,
 if TYPE_CHECKING:
     from loscar_core.protocol.config import RunConfig
     from loscar_core.server.config import ServerLimits
-    from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity
+    from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
 
 E = TypeVar("E", bound=Enum)
 Group: TypeAlias = argparse._ActionsContainer
@@ -434,12 +434,12 @@ def token(args: Namespace) -> str | None:
 
 
 def client_security(args: Namespace) -> ClientSecurity:
-    from loscar_proto.rpc.channel import ClientSecurity
+    from loscar_proto.rpc.auth import ClientSecurity
 
     return ClientSecurity(token(args), args.tls_ca, args.tls_cert, args.tls_key, args.insecure)
 
 
 def server_security(args: Namespace) -> ServerSecurity:
-    from loscar_proto.rpc.channel import ServerSecurity
+    from loscar_proto.rpc.auth import ServerSecurity
 
     return ServerSecurity(token(args), args.tls_cert, args.tls_key, args.tls_client_ca, args.insecure)

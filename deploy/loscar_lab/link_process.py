@@ -12,7 +12,7 @@ from loscar_cli import log_format
 from loscar_core.errors import ConfigError
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
-from loscar_proto.rpc.channel import format_address, parse_address
+from loscar_proto.rpc.address import format_address, parse_address
 
 log = logging.getLogger("loscar")
 

@@ -32,7 +32,7 @@ from typing import Self
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_netem.link_model import DirectionModel, Window
 from loscar_netem.link_spec import DirectionSpec, LinkSpec
-from loscar_proto.rpc.channel import format_address
+from loscar_proto.rpc.address import format_address
 
 _PACKET_BYTES, _MOST_BYTES = 1448, 16 << 10
 _GRAIN_S = 0.001

@@ -121,7 +121,7 @@ class MemberStatus:
         "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
     )
     address: str = status_field("", "Host that the worker connects from; empty in a simulation.")
-    ticket: str = status_field("", "Name of the worker's ticket; empty if the server issues no tickets.")
+    join_url_name: str = status_field("", "Name of the worker's ticket; empty if the server issues no tickets.")
     joined_ago_s: float = status_field(0.0, "Seconds since the worker joined.")
     stream: int = status_field(0, "ID of the worker's stream, unique within this server process.")
 
@@ -334,7 +334,7 @@ def _member(
         merged_round=m.merged_round,
         upload_state=upload_state,
         address=m.caller.address,
-        ticket=m.caller.ticket,
+        join_url_name=m.caller.join_url_name,
         joined_ago_s=now - m.joined_s,
         stream=m.peer,
         **{name: getattr(report, name) for name in _REPORTED},

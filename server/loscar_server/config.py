@@ -8,7 +8,7 @@ from pathlib import Path
 from loscar_core.options import option
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_proto.rpc.channel import ServerSecurity
+from loscar_proto.rpc.auth import ServerSecurity
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class StreamLimits:
 
     streams_per_host: int = option(512, "open streams from one address", "N", minimum=1)
     joins_per_second: int = option(200, "new streams a second", "N", minimum=1)
-    average_bytes: int = option(10**9, "memory for `session.all_reduce`", "BYTES", name="max_average_bytes", minimum=0)
+    max_all_reduce_bytes: int = option(10**9, "memory for `session.all_reduce`", "BYTES", minimum=0)
     max_fetches: int = 16
     hello_timeout_s: float = 10.0
     stall_timeout_s: float = 120.0

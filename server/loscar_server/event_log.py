@@ -5,7 +5,7 @@ everything that any worker knows. Successive server processes of a run append to
 its size limit, its lines replace the contents of FILE.1.
 
     serving       A server process started: pid.
-    joined        A worker joined: name, slot, address, ticket.
+    joined        A worker joined: name, slot, address, join_url_name.
     gone          A worker departed: name, slot, reason, detail.
     running       Training started or resumed: position, members, elapsed_s, recovered (the position is past the start),
                   has_residual (the state came with its error-feedback residual), async_applied (by incarnation, the
@@ -103,7 +103,13 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
     """An effect's line, without time and term; None if it has none."""
     match effect:
         case fx.MemberJoined(name, slot, caller):
-            return {"event": "joined", "name": name, "slot": slot, "address": caller.address, "ticket": caller.ticket}
+            return {
+                "event": "joined",
+                "name": name,
+                "slot": slot,
+                "address": caller.address,
+                "join_url_name": caller.join_url_name,
+            }
         case fx.MemberLeft(d):
             return {"event": "gone", "name": d.name, "slot": d.slot, "reason": d.reason.value, "detail": d.detail}
         case fx.RunStarted(position, members, elapsed_s, remainder, taken_in):

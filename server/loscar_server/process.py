@@ -36,15 +36,9 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import config_to_dict
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.rpc.channel import (
-    SERVER_OPTIONS,
-    SERVICE_NAME,
-    add_port,
-    check_port_free,
-    check_server_security,
-    format_address,
-    parse_address,
-)
+from loscar_proto.rpc.address import check_port_free, format_address, parse_address
+from loscar_proto.rpc.auth import check_server_security
+from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
 from loscar_proto.system.memory import allocate_in_temp_file
 from loscar_proto.system.signals import ShutdownSignalHandler
 from loscar_server.checkpoint import CheckpointStore

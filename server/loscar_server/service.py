@@ -102,7 +102,7 @@ class ParameterService:
         self._end_known = asyncio.Event()
         self.step_down_reason: str | None = None
         self._door = AdmissionInterceptor(token, stream_limits or StreamLimits())
-        self._all_reducer = AllReducer(machine, self._door.limits.average_bytes)
+        self._all_reducer = AllReducer(machine, self._door.limits.max_all_reduce_bytes)
         self.bytes_in = 0
         self.bytes_out = 0
         self._observe = on_effect
@@ -322,8 +322,8 @@ class ParameterService:
     def _drop_revoked(self) -> None:
         """End the streams whose tickets were withdrawn."""
         for peer, stream in list(self._streams.items()):
-            if stream.caller.ticket in self._door.revoked_names and not stream.outbox.closing:
-                self._refuse(peer, revoked_error(stream.caller.ticket))
+            if stream.caller.join_url_name in self._door.revoked_names and not stream.outbox.closing:
+                self._refuse(peer, revoked_error(stream.caller.join_url_name))
 
     def stop(self, reason: str) -> None:
         """End the run after the open round."""
@@ -390,7 +390,7 @@ class ParameterService:
         request = await self._door.parse_request(pb.StopRequest, data, context)
         caller = await self._door.identify_caller(context)
         if not caller.may_stop:
-            await self._door.reject(context, StopDeniedError(f"the ticket {caller.ticket} may not stop the run"))
+            await self._door.reject(context, StopDeniedError(f"the ticket {caller.join_url_name} may not stop the run"))
         self._observe(fx.Notice(f"a client ({caller}) asked to stop the run"))
         self.stop("".join(c if c.isprintable() else "?" for c in request.reason[:500]) or "asked to stop")
         if self.machine.replica is not None:

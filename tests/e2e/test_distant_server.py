@@ -9,8 +9,9 @@ from processes import Processes
 
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkFarm
+from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity, parse_address
+from loscar_proto.rpc.auth import ClientSecurity
 
 
 @pytest.mark.slow

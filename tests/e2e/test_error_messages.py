@@ -31,7 +31,7 @@ from loscar_core.errors import (
     all_errors,
 )
 from loscar_core.server.status import RunStatus
-from loscar_proto.rpc.channel import check_port_free, parse_address
+from loscar_proto.rpc.address import check_port_free, parse_address
 from loscar_proto.rpc.errors import from_status
 
 TINY = ["--task", "tiny_task:Tiny"]

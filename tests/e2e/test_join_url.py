@@ -26,10 +26,18 @@ import loscar
 from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.tls.certificates import make_identity
-from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError, StopDeniedError, TicketError
+from loscar_core.errors import (
+    AuthenticationError,
+    ConfigError,
+    ConnectError,
+    JoinUrlError,
+    LoscarError,
+    StopDeniedError,
+)
 from loscar_proto.rpc import channel
+from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity, parse_server
+from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
@@ -112,13 +120,13 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     assert main(["invite", kept, "--revoke", "Anna"]) == ConfigError.exit_code
     assert "the names of the valid tickets are 1, anna" in capsys.readouterr().err
     invite("--revoke", "anna")
-    with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
+    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn"):
         wait_until(revoked.step, "its worker is disconnected")
     revoked.close()
-    with pytest.raises(TicketError, match="the ticket anna has been withdrawn") as refused:
+    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn") as refused:
         ask(anna)
     assert "loscar invite" in refused.value.hint
-    with pytest.raises(TicketError, match="the ticket late expired on "):
+    with pytest.raises(JoinUrlError, match="the ticket late expired on "):
         ask(JoinUrlIssuer(Path(kept)).issue("late", int(time.time()) - 1))
     reached = session.engine.anchor.position.round
     wait_until(lambda: session.step() or session.engine.anchor.position.round > reached + 2, "it trains on")
@@ -134,7 +142,7 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     again = processes.server(*flags, listen=listen)
     assert json.loads(again.out)["join"] == own
     assert ask(own).term == 2
-    with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
+    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn"):
         ask(anna)
 
 
@@ -144,7 +152,7 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
     anna, admin = issuer.issue("anna"), issuer.issue("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
         server.says("w joined at slot 0 (ticket anna, address 127.0.0.1)")
-        assert [(member.ticket, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
+        assert [(member.join_url_name, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
         assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
         server.says("a client (ticket anna, address 127.0.0.1) fetches the model")
         assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
@@ -279,7 +287,7 @@ def test_another_server_hears_nothing(
     ticket = ticket_for(right, stranger.address)
     monkeypatch.setenv("LOSCAR_TOKEN", "mine")
     for call in (lambda: ask(ticket), lambda: loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=600)):
-        with pytest.raises(TicketError, match="another certificate than the ticket says: it is"):
+        with pytest.raises(JoinUrlError, match="another certificate than the ticket says: it is"):
             call()
     wait_until(lambda: len(stranger.heard) == 2, "both have hung up")
     assert not any(stranger.heard)

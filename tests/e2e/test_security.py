@@ -25,9 +25,10 @@ from loscar.session import Session
 from loscar_cli.main import main
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
 from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.rpc import channel as transport
+from loscar_proto.rpc import auth
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import SERVICE_NAME, ClientSecurity, ServerSecurity
+from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
+from loscar_proto.rpc.channel import SERVICE_NAME
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
 
@@ -154,10 +155,10 @@ def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -
         compared.append((a, b))
         return a == b
 
-    monkeypatch.setattr(transport.hmac, "compare_digest", compare)
-    asyncio.run(transport.check_token([("authorization", "Bearer x")], "x"))
+    monkeypatch.setattr(auth.hmac, "compare_digest", compare)
+    asyncio.run(auth.check_token([("authorization", "Bearer x")], "x"))
     with pytest.raises(AuthenticationError):
-        asyncio.run(transport.check_token([("authorization", "Bearer y")], "x"))
+        asyncio.run(auth.check_token([("authorization", "Bearer y")], "x"))
     assert compared == [(b"Bearer x", b"Bearer x"), (b"Bearer y", b"Bearer x")]
 
 
@@ -314,7 +315,7 @@ def test_an_address_for_others_wants_tls_and_a_token(
     pki: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Refused without, warned about with --insecure, silent with both."""
-    monkeypatch.setattr(transport, "is_loopback", lambda _: False)  # no test listens where others could come in
+    monkeypatch.setattr(auth, "is_loopback", lambda _: False)  # no test listens where others could come in
 
     def start(**security: Any) -> None:
         async def briefly() -> None:
@@ -345,7 +346,7 @@ def test_an_address_for_others_wants_tls_and_a_token(
 def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     pki: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(transport, "is_loopback", lambda host: host == "localhost")
+    monkeypatch.setattr(auth, "is_loopback", lambda host: host == "localhost")
     servers = f"localhost:1,{free_address()}"  # the second one is of another machine
 
     def join(**security: Any) -> None:

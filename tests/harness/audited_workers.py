@@ -23,7 +23,7 @@ from loscar.tasks.models import mlp
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
-from loscar_proto.rpc.channel import parse_address
+from loscar_proto.rpc.address import parse_address
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
 """What servers for a crew are started with, see `Crew.flags`."""

@@ -248,7 +248,7 @@ def test_another_size_is_refused_and_the_others_have_theirs(
 
 
 def test_a_server_without_room_says_so(processes: Processes, crew: Crew) -> None:
-    joined(processes, crew, "--max-average-bytes", "1000", names=("w0",))
+    joined(processes, crew, "--max-all-reduce-bytes", "1000", names=("w0",))
     session = crew.sessions["w0"]
     assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
     with pytest.raises(RejectedError, match="needs 1008 bytes, but its limit is 1000"):

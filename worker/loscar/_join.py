@@ -34,7 +34,8 @@ from loscar_core.protocol.identity import make_incarnation
 from loscar_core.protocol.inclusion import MAX_SLOTS
 from loscar_core.protocol.layout import Shard
 from loscar_core.worker.machine import WorkerEngine
-from loscar_proto.rpc.channel import ClientSecurity, check_client_security, parse_servers
+from loscar_proto.rpc.address import parse_servers
+from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn, tune_malloc_for_training
 
 if TYPE_CHECKING:

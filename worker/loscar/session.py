@@ -59,7 +59,7 @@ from loscar_core.worker.checkpoint import import_worker
 from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action
 from loscar_proto.formats.checkpoint import decode_worker_state
-from loscar_proto.rpc.channel import parse_servers
+from loscar_proto.rpc.address import parse_servers
 from loscar_proto.system.memory import release_freed_memory
 
 log = logging.getLogger("loscar.worker")

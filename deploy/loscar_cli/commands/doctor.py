@@ -28,7 +28,7 @@ from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, Re
 from loscar_core.units import size
 
 if TYPE_CHECKING:
-    from loscar_proto.rpc.channel import ClientSecurity
+    from loscar_proto.rpc.auth import ClientSecurity
 
 LEAST_DISK_BYTES = 1 << 30
 SOON_DAYS = 14
@@ -124,7 +124,7 @@ def torch() -> str:
 
 
 def listen(address: str) -> str:
-    from loscar_proto.rpc.channel import check_port_free, parse_address
+    from loscar_proto.rpc.address import check_port_free, parse_address
 
     check_port_free(*parse_address(address, "--listen"))
     return f"{address} is free"
@@ -175,8 +175,8 @@ def _pem(path: Path, load: Callable[[bytes], Any], what: str) -> Any:
 def server(given: str | None, security: ClientSecurity) -> str:
     import asyncio
 
+    from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import Client
-    from loscar_proto.rpc.channel import parse_server
 
     async def ask() -> str:
         client = Client(address, security)

@@ -17,8 +17,8 @@ def run(args: Namespace) -> int:
     quiet_grpc()
     import uvloop
 
+    from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import Client
-    from loscar_proto.rpc.channel import parse_server
 
     async def stop() -> None:
         client = Client(server, o.client_security(args))

@@ -13,8 +13,9 @@ from loscar_core.errors import ConfigError, ConnectError, ModelUnavailableError,
 from loscar_core.protocol.layout import Shard, concat_shard_layouts
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import model_file_bytes, save_model
+from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.admin_client import Client, FetchedModel
-from loscar_proto.rpc.channel import ClientSecurity, parse_servers
+from loscar_proto.rpc.auth import ClientSecurity
 
 
 async def fetch(

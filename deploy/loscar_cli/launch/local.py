@@ -38,8 +38,9 @@ from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkFarm
 from loscar_proto.formats.model_file import save_model
+from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import Client, FetchedModel
-from loscar_proto.rpc.channel import ClientSecurity, parse_address
+from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.signals import ShutdownSignalHandler
 

@@ -31,8 +31,9 @@ from loscar_cli.options import server_limits
 from loscar_cli.ray_options import RayOptions, parse_resources, worker_resources
 from loscar_core.errors import ConfigError, ConnectError, InterruptedRunError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
+from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import Client, FetchedModel
-from loscar_proto.rpc.channel import ClientSecurity, ServerSecurity, format_address, parse_address
+from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
 from loscar_proto.system.atomic_files import BestEffortWrites, write_atomic
 from loscar_server.config import ServerOptions
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from loscar_cli.extras import require
-from loscar_proto.rpc.channel import format_address, make_listen_error, parse_address
+from loscar_proto.rpc.address import format_address, make_listen_error, parse_address
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment

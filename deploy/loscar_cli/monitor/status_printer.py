@@ -19,8 +19,9 @@ from loscar_core.server.lost_progress import describe_lost_progress
 from loscar_core.server.status import RunStatus
 from loscar_core.units import span
 from loscar_proto.convert.status_json import to_json
+from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity, parse_server
+from loscar_proto.rpc.auth import ClientSecurity
 
 REFRESH_S = 1.0
 

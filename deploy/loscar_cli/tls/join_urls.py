@@ -10,7 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
-from loscar_proto.rpc.channel import ServerSecurity, format_address, is_loopback, parse_address
+from loscar_proto.rpc.address import format_address, is_loopback, parse_address
+from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions
 

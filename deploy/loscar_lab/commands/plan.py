@@ -53,7 +53,7 @@ def run(args: Namespace) -> int:
     from loscar_cli.monitor.progress_table import console_for
     from loscar_lab.plan.planner import make_plan
     from loscar_lab.plan.report import Place, as_json, show
-    from loscar_proto.rpc.channel import parse_address
+    from loscar_proto.rpc.address import parse_address
 
     parse_address(args.server, "--server")
     place = Place(args.server, args.task, args.step_time, args.link, args.slowdown)

@@ -14,7 +14,7 @@ from loscar_core.units import span, write_duration
 from loscar_lab.loadtest.options import LoadPlan
 from loscar_lab.loadtest.runner import SAMPLE_S, LoadTest
 from loscar_netem.link_spec import LinkSpec
-from loscar_proto.rpc.channel import ClientSecurity
+from loscar_proto.rpc.auth import ClientSecurity
 
 BUSY = 0.8
 """With so much of a core, the synthetic workers themselves may hold up the rounds."""

@@ -39,7 +39,8 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.loadtest.echo_baseline import echo_cost
 from loscar_lab.loadtest.options import LoadPlan
 from loscar_netem.link_spec import LinkSpec
-from loscar_proto.rpc.channel import ClientSecurity, format_address, parse_address, parse_server
+from loscar_proto.rpc.address import format_address, parse_address, parse_server
+from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
 from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
 

@@ -57,16 +57,18 @@ class Caller:
 
     Attributes:
         address: The peer's host; empty in a simulation.
-        ticket: The name of its ticket; empty if the server issues none.
+        join_url_name: The name of its ticket; empty if the server issues none.
         may_stop: Whether it may stop the run.
     """
 
     address: str = ""
-    ticket: str = ""
+    join_url_name: str = ""
     may_stop: bool = True
 
     def __str__(self) -> str:
-        return f"ticket {self.ticket}, address {self.address}" if self.ticket else f"address {self.address}"
+        return (
+            f"ticket {self.join_url_name}, address {self.address}" if self.join_url_name else f"address {self.address}"
+        )
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 
 from loscar_core.data.dispatcher import DataDispatcher
-from loscar_core.errors import DivergedError, LoscarError, TicketRevokedError
+from loscar_core.errors import DivergedError, JoinUrlRevokedError, LoscarError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.messages import (
@@ -175,7 +175,7 @@ class ServerState:
         member = self.members.by_peer.get(peer)
         if member is not None:
             # A diverged or revoked worker exits, so the final round must not wait for its return.
-            exits = isinstance(error, DivergedError | TicketRevokedError)
+            exits = isinstance(error, DivergedError | JoinUrlRevokedError)
             self.remove(member, Reason.REJECTED, str(error), exits=exits)
 
     def dismiss(self, member: Member, reason: Reason, detail: str) -> None:

@@ -15,7 +15,8 @@ from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_from_pb
 from loscar_proto.convert.status_json import from_json
-from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, ClientSecurity, connect
+from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, connect
 from loscar_proto.rpc.errors import from_status
 
 CALL_TIMEOUT_S = 10.0

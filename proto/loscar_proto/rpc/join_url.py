@@ -18,7 +18,7 @@ from base64 import urlsafe_b64encode
 from datetime import UTC, datetime
 from pathlib import Path
 
-from loscar_core.errors import ConfigError, TicketError, TicketRevokedError
+from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
 from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_append, write_atomic
 
 SCHEME = "loscar://"
@@ -196,7 +196,7 @@ class JoinUrlIssuer:
         """Whether this server has made the token.
 
         Raises:
-            TicketError: it has, but the ticket has expired or was withdrawn.
+            JoinUrlError: it has, but the ticket has expired or was withdrawn.
         """
         found = _TOKEN.fullmatch(token)
         if found is None or not hmac.compare_digest(token, sign_token(self._secret, found[1], int(found[2]))):
@@ -205,13 +205,15 @@ class JoinUrlIssuer:
         if name in await asyncio.to_thread(self.read_revoked_names):  # the disk may hang, and the run must not
             raise revoked_error(name)
         if 0 < expires <= time.time():
-            raise TicketError(f"the ticket {name} expired on {datetime.fromtimestamp(expires, UTC):%Y-%m-%d %H:%M} UTC")
+            raise JoinUrlError(
+                f"the ticket {name} expired on {datetime.fromtimestamp(expires, UTC):%Y-%m-%d %H:%M} UTC"
+            )
         return True
 
 
-def revoked_error(name: str) -> TicketRevokedError:
+def revoked_error(name: str) -> JoinUrlRevokedError:
     """Return the error for a call or stream whose ticket was withdrawn."""
-    return TicketRevokedError(f"the ticket {name} has been withdrawn")
+    return JoinUrlRevokedError(f"the ticket {name} has been withdrawn")
 
 
 def _checked(name: str) -> str:

@@ -26,7 +26,7 @@ from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity
+from loscar_proto.rpc.auth import ClientSecurity
 
 log = logging.getLogger("loscar.chaos")
 

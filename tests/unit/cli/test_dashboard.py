@@ -30,7 +30,8 @@ from loscar_cli.monitor.dashboard.http import MOST_CONNECTIONS
 from loscar_cli.tls.certificates import make_identity
 from loscar_cli.tls.join_urls import how_to_reach
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_proto.rpc.channel import ServerSecurity, parse_address
+from loscar_proto.rpc.address import parse_address
+from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.process import ServerOptions, ServerProcess
 

@@ -19,7 +19,7 @@ from scraping import scrape
 from loscar_cli.monitor import prometheus
 from loscar_cli.monitor.prometheus import metrics_at
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_proto.rpc.channel import parse_address
+from loscar_proto.rpc.address import parse_address
 
 
 class One(Collector):

@@ -29,7 +29,7 @@ from loscar_cli.monitor.terminal import LEGEND, view
 from loscar_core.protocol.messages import Reason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity
+from loscar_proto.rpc.auth import ClientSecurity
 
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
 RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)

@@ -33,7 +33,7 @@ from loscar_lab.link_process import run_link
 from loscar_netem.link_model import DirectionModel
 from loscar_netem.link_spec import DirectionSpec, LinkSpec
 from loscar_netem.proxy import LinkFarm, LinkProxy
-from loscar_proto.rpc.channel import parse_address
+from loscar_proto.rpc.address import parse_address
 
 T = TypeVar("T")
 Loop = Callable[[], asyncio.AbstractEventLoop]

@@ -17,18 +17,9 @@ from loscar_core.errors import (
     ProtocolError,
     all_errors,
 )
-from loscar_proto.rpc.channel import (
-    STATUS_METHOD,
-    ClientSecurity,
-    ServerSecurity,
-    call_metadata,
-    check_server_security,
-    check_token,
-    connect,
-    format_address,
-    is_loopback,
-    parse_address,
-)
+from loscar_proto.rpc.address import format_address, is_loopback, parse_address
+from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity, call_metadata, check_server_security, check_token
+from loscar_proto.rpc.channel import STATUS_METHOD, connect
 from loscar_proto.rpc.errors import MAX_DETAILS_LENGTH, from_status, to_status
 
 

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from loscar_cli.tls.certificates import make_identity
 from loscar_cli.tls.join_urls import how_to_join
-from loscar_core.errors import AuthenticationError, ConfigError, TicketError
-from loscar_proto.rpc.channel import DEFAULT_SERVER, call_metadata, check_token, parse_server, parse_servers
+from loscar_core.errors import AuthenticationError, ConfigError, JoinUrlError
+from loscar_proto.rpc.address import DEFAULT_SERVER, parse_server, parse_servers
+from loscar_proto.rpc.auth import call_metadata, check_token
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer, compute_fingerprint, sign_token
 
 FINGERPRINT = compute_fingerprint(b"a certificate")
@@ -139,7 +140,7 @@ def issuer(tmp_path: Path) -> JoinUrlIssuer:
 
 
 def opens(issuer: JoinUrlIssuer, ticket: str) -> None:
-    from loscar_proto.rpc.channel import ClientSecurity
+    from loscar_proto.rpc.auth import ClientSecurity
 
     token = JoinUrl.parse(ticket).token
     asyncio.run(check_token(call_metadata(ClientSecurity(token)), issuer))
@@ -151,16 +152,16 @@ def test_a_ticket_opens_its_own_server_until_it_expires_or_is_withdrawn(issuer: 
     for ticket in (own, anna, issuer.issue("late", soon)):
         opens(issuer, ticket)
     assert JoinUrlIssuer(tmp_path / "kept").issue() == own, "it is the same after a restart"
-    with pytest.raises(TicketError, match=r"the ticket late expired on \d{4}-\d\d-\d\d \d\d:\d\d UTC"):
+    with pytest.raises(JoinUrlError, match=r"the ticket late expired on \d{4}-\d\d-\d\d \d\d:\d\d UTC"):
         opens(issuer, late)
     JoinUrlIssuer(tmp_path / "kept").revoke("anna")  # as another process does
-    with pytest.raises(TicketError, match="the ticket anna has been withdrawn"):
+    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn"):
         opens(issuer, anna)
     opens(issuer, own)
     with pytest.raises(ConfigError, match="the tickets named anna are withdrawn"):
         issuer.issue("anna")
     issuer.revoke("1")
-    with pytest.raises(TicketError, match="withdrawn"):
+    with pytest.raises(JoinUrlError, match="withdrawn"):
         opens(issuer, own)
     opens(issuer, issuer.issue())
     with pytest.raises(ConfigError, match="12 is a name of the server's own tickets"):

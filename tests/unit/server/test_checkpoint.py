@@ -47,7 +47,7 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.server.phases.handler import Phase
 from loscar_proto.formats.checkpoint import encode_server_state
 from loscar_proto.rpc.admin_client import Client
-from loscar_proto.rpc.channel import ClientSecurity
+from loscar_proto.rpc.auth import ClientSecurity
 from loscar_server.checkpoint import CheckpointStore, PartialCheckpoint, read_checkpoint
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess

@@ -25,6 +25,7 @@ from loscar_core.errors import (
     AuthenticationError,
     ConnectError,
     InterruptedRunError,
+    JoinUrlRevokedError,
     LoscarError,
     ModelMismatchError,
     RejectedError,
@@ -33,7 +34,6 @@ from loscar_core.errors import (
     RunMismatchError,
     ServerLostError,
     SupersededError,
-    TicketRevokedError,
     VersionMismatchError,
 )
 from loscar_core.protocol.allreduce import AllReduceResult
@@ -65,14 +65,9 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
-from loscar_proto.rpc.channel import (
-    STATUS_METHOD,
-    TRAIN_METHOD,
-    ChannelAndMetadata,
-    ClientSecurity,
-    connect,
-    parse_address,
-)
+from loscar_proto.rpc.address import parse_address
+from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
 from loscar_proto.rpc.errors import from_status
 from loscar_proto.rpc.outbox import LazyMessage, Outbox, RateMeter
 
@@ -498,4 +493,4 @@ def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
         return True
     # A server that was restarted with another run, model, token or certificate may be restarted once more.
     others = (AuthenticationError, VersionMismatchError, ModelMismatchError, RunMismatchError)
-    return has_joined and isinstance(error, others) and not isinstance(error, TicketRevokedError)
+    return has_joined and isinstance(error, others) and not isinstance(error, JoinUrlRevokedError)

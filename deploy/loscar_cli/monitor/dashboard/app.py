@@ -13,14 +13,8 @@ from collections.abc import Iterator
 from loscar_cli.monitor.dashboard.history import History
 from loscar_cli.tls.join_urls import reachable
 from loscar_core.errors import ConfigError
-from loscar_proto.rpc.channel import (
-    ServerSecurity,
-    check_server_security,
-    format_address,
-    is_loopback,
-    make_listen_error,
-    parse_address,
-)
+from loscar_proto.rpc.address import format_address, is_loopback, make_listen_error, parse_address
+from loscar_proto.rpc.auth import ServerSecurity, check_server_security
 from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")

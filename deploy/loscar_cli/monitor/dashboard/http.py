@@ -22,7 +22,8 @@ from aiohttp.typedefs import Handler
 
 from loscar_cli.monitor.dashboard.history import History
 from loscar_core.errors import AuthenticationError
-from loscar_proto.rpc.channel import check_token, is_loopback
+from loscar_proto.rpc.address import is_loopback
+from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 
 log = logging.getLogger("loscar")
