@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from benchmarks import _bench
 from loscar._runner.trainer import Trainer
-from loscar_lab.commands.simulate import declare, simulation_plan
+from loscar_lab.commands.simulate import add_arguments, simulation_plan
 from loscar_lab.simulator.batched_steps import StepsTogether
 from loscar_lab.simulator.simulator import Simulation
 
@@ -35,7 +35,7 @@ class Timed(NamedTuple):
 
 def timed(workers: int, way: str) -> Timed:
     parser = argparse.ArgumentParser()
-    declare(parser)
+    add_arguments(parser)
     plan = simulation_plan(parser.parse_args(["--workers", str(workers), "--task", "digits", "--rounds", "20"]))
     owner, name = (Trainer, "step") if way == "separate" else (StepsTogether, "take")
     take, steps_s = getattr(owner, name), 0.0

@@ -46,7 +46,7 @@ from benchmarks.races._race_machine import Lane
 from benchmarks.races._race_systems import SYSTEMS, Seat
 from benchmarks.races._racer import BATCH, loss_of, new_model, split, windows_of
 from benchmarks.races.gain import WINDOWS, reached_s, symbols
-from loscar_cli.options import slowdowns
+from loscar_cli.options import parse_slowdowns
 from loscar_netem.link_spec import LinkSpec, parse_links
 
 STEP_S, LR, MARKS = 0.2, 1e-3, 10
@@ -264,7 +264,7 @@ def main() -> int:
         "--slowdown", default=SLOWDOWN, help="of the four machines, fastest first (default %(default)s)"
     )
     options = parser.parse_args()
-    options.slowdown = slowdowns(options.slowdown, 4)
+    options.slowdown = parse_slowdowns(options.slowdown, 4)
     options.systems = [name for name in options.systems.split(",") if name]
     options.lose = [float(share) for share in options.lose.split(",")] if options.lose else None
     settings = {"link": options.link, "seconds": options.seconds, "lose": options.lose, "slowdown": options.slowdown}

@@ -6,14 +6,14 @@ from argparse import Namespace
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from loscar_cli.options import each, slowdowns, whole
+from loscar_cli.options import parse_int, parse_slowdowns, split_per_worker
 
 if TYPE_CHECKING:
     from loscar_netem.link_spec import LinkSpec
 
 
 @dataclass(frozen=True, slots=True)
-class Machines:
+class EmulatedMachines:
     """The workers of a whole run; each tuple has an entry per worker.
 
     Attributes:
@@ -27,7 +27,7 @@ class Machines:
     batch_sizes: tuple[int, ...] | None
 
 
-def machines_of(args: Namespace) -> Machines:
+def read_machines(args: Namespace) -> EmulatedMachines:
     """Parse the options of `add_machines` and the batch sizes. Sets defaults that depend on other options.
 
     Raises:
@@ -39,13 +39,13 @@ def machines_of(args: Namespace) -> Machines:
         args.duration = "30s"
     if args.target_loss is not None and args.eval_every == "0":
         args.eval_every = "5"
-    count = whole("--workers", args.workers, 1)
+    count = parse_int("--workers", args.workers, 1)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
-    sizes = None if args.batch_size is None else each("--batch-size", args.batch_size, count)
-    return Machines(
+    sizes = None if args.batch_size is None else split_per_worker("--batch-size", args.batch_size, count)
+    return EmulatedMachines(
         count,
         parse_links(args.link, count),
-        tuple(slowdowns(args.slowdown, count)),
-        tuple(each("--device", args.device, count)),
-        None if sizes is None else tuple(whole("--batch-size", text, 1) for text in sizes),
+        tuple(parse_slowdowns(args.slowdown, count)),
+        tuple(split_per_worker("--device", args.device, count)),
+        None if sizes is None else tuple(parse_int("--batch-size", text, 1) for text in sizes),
     )

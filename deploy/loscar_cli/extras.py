@@ -7,7 +7,7 @@ from importlib import metadata
 from loscar_core.errors import ConfigError
 
 
-def require(package: str, extra: str, what: str = "this command") -> None:
+def require_package(package: str, extra: str, what: str = "this command") -> None:
     """Raises ConfigError saying what to install."""
     try:
         metadata.distribution(package)  # a folder of that name could be imported too
@@ -17,4 +17,4 @@ def require(package: str, extra: str, what: str = "this command") -> None:
 
 def require_torch() -> None:
     """The same for PyTorch."""
-    require("torch", "worker")
+    require_package("torch", "worker")

@@ -12,7 +12,7 @@ from loscar_core.errors import InterruptedRunError
 
 
 @contextlib.contextmanager
-def ended_at_once() -> Iterator[None]:
+def exit_on_interrupt() -> Iterator[None]:
     """Within this context the first Ctrl+C ends the process silently, with the exit code of an interrupted run.
 
     A KeyboardInterrupt could be lost, since imports run destructors and callbacks that swallow exceptions, and

@@ -20,13 +20,13 @@ from loscar._sync.log_handler import TqdmLogHandler
 from loscar_core.errors import ConfigError, LoscarError
 
 FORMATS = ("auto", "text", "json")
-VARIABLE = "LOSCAR_LOG_FORMAT"
-EXTRA = ("hint", "exit_code")
+FORMAT_ENV_VAR = "LOSCAR_LOG_FORMAT"
+EXTRA_FIELDS = ("hint", "exit_code")
 
 log = logging.getLogger("loscar")
 
 
-class TextLines(logging.Formatter):
+class TextFormatter(logging.Formatter):
     """One line of text per record. Unprintable characters are escaped, since peers choose their names."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class TextLines(logging.Formatter):
         return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in line)
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """One JSON object per record.
 
     Attributes:
@@ -56,18 +56,18 @@ class JsonLines(logging.Formatter):
             "message": record.getMessage(),
             **self.context,
         }
-        line |= {name: getattr(record, name) for name in EXTRA if hasattr(record, name)}
+        line |= {name: getattr(record, name) for name in EXTRA_FIELDS if hasattr(record, name)}
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line)
 
 
-_json: JsonLines | None = None
+_json: JsonFormatter | None = None
 
 
-def wanted() -> str:
+def default_format() -> str:
     """The format that the environment asks for, else `auto`: text on a terminal, JSON lines otherwise."""
-    return os.environ.get(VARIABLE) or "auto"
+    return os.environ.get(FORMAT_ENV_VAR) or "auto"
 
 
 def configure(level: str, style: str) -> None:
@@ -82,13 +82,13 @@ def configure(level: str, style: str) -> None:
     """
     global _json
     if style not in FORMATS:
-        raise ConfigError(f"{VARIABLE}={style}: it must be one of {', '.join(FORMATS)}")
+        raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(FORMATS)}")
     handler = TqdmLogHandler()
     if style == "text" or (style == "auto" and sys.stderr.isatty()):
-        handler.setFormatter(TextLines())
+        handler.setFormatter(TextFormatter())
         logging.basicConfig(level=level.upper(), handlers=[handler])
         return
-    _json = JsonLines()
+    _json = JsonFormatter()
     handler.setFormatter(_json)
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     logging.captureWarnings(True)
@@ -96,18 +96,18 @@ def configure(level: str, style: str) -> None:
     threading.excepthook = lambda args: _uncaught(args.exc_type, args.exc_value, args.exc_traceback)
 
 
-def know(**context: str) -> None:
+def set_context(**context: str) -> None:
     """Set fields of all further JSON lines: `role`, `run` (its name), `run_id`, `worker`."""
     if _json is not None:
         _json.context = {**_json.context, **context}
 
 
-def collected() -> bool:
+def stdout_is_collected() -> bool:
     """Whether standard output goes to a collector of JSON lines, as the log does: no text belongs there then."""
     return _json is not None and not sys.stdout.isatty()
 
 
-def say(error: LoscarError) -> None:
+def report_error(error: LoscarError) -> None:
     """Print the error that ends the command, and its hint."""
     if _json is not None:
         log.error("%s", error, extra={"hint": error.hint, "exit_code": error.exit_code})

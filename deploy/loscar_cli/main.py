@@ -22,15 +22,15 @@ from typing import Any, NoReturn
 from loscar_cli import log_format
 from loscar_cli.commands import COMMANDS, LAB_COMMANDS
 from loscar_cli.completion import PrintCompletion
-from loscar_cli.interrupts import ended_at_once
-from loscar_cli.options import with_file
-from loscar_cli.stdio import drop_output, lenient, prepare_streams
+from loscar_cli.interrupts import exit_on_interrupt
+from loscar_cli.options import expand_config_file
+from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
 from loscar_core.errors import LoscarError, ResourceError, all_errors
 
 log = logging.getLogger("loscar")
 
 
-class Help(argparse.HelpFormatter):
+class DefaultsHelpFormatter(argparse.HelpFormatter):
     """Appends each option's default to its help."""
 
     def _get_help_string(self, action: argparse.Action) -> str | None:
@@ -39,14 +39,14 @@ class Help(argparse.HelpFormatter):
         return f"{action.help or ''} (default: {action.default})".strip()
 
 
-class Parser(ArgumentParser):
+class RedactingParser(ArgumentParser):
     """Repeats no ticket in its errors, since logs have them."""
 
     def error(self, message: str) -> NoReturn:
         super().error(re.sub(r"loscar://[^\s'\"]+", "TICKET", message))
 
 
-class Command(Parser):
+class CommandParser(RedactingParser):
     """Reports what it does not know with its own usage; argparse leaves that to the parser above."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -62,7 +62,7 @@ class Command(Parser):
 
 def build_parser(command: str | None = None) -> ArgumentParser:
     """The parser of all commands. If `command` is given, only that one gets its options, which is faster."""
-    parser = Parser(
+    parser = RedactingParser(
         prog="loscar",
         description="Train one model on many unequal machines that are joined by slow, unreliable links.",
         epilog=_exit_codes(),
@@ -71,17 +71,19 @@ def build_parser(command: str | None = None) -> ArgumentParser:
     parser.add_argument("--version", action="version", version=_version())
     completion = "print a script for this shell and exit"
     parser.add_argument("--print-completion", action=PrintCompletion, const=build_parser, help=completion)
-    commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=Command)
+    commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=CommandParser)
     for name, text in COMMANDS.items():
         about = text[0].upper() + text[1:] + "."
-        sub = commands.add_parser(name, help=text, description=about, formatter_class=Help, allow_abbrev=False)
+        sub = commands.add_parser(
+            name, help=text, description=about, formatter_class=DefaultsHelpFormatter, allow_abbrev=False
+        )
         if command in (None, name):
             module = import_module(f"{'loscar_lab' if name in LAB_COMMANDS else 'loscar_cli'}.commands.{name}")
             sub.set_defaults(handler=module.run)
             sub.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
             sub.add_argument("--config", metavar="FILE", type=Path, help="more options, as TOML; those given here win")
             sub.add_argument("--exit-with-parent", action="store_true", help=argparse.SUPPRESS)
-            module.declare(sub)
+            module.add_arguments(sub)
     return parser
 
 
@@ -101,16 +103,16 @@ def _exit_codes() -> str:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; returns its exit code."""
     prepare_streams()
-    sys.stderr = lenient(sys.stderr)
+    sys.stderr = best_effort_stream(sys.stderr)
     if os.getpid() == 1:
         # Process 1 of a container ignores signals without a handler, and commands install theirs after slow imports.
         # Those may swallow an exception, such as SystemExit.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     try:
-        with ended_at_once():
-            given = with_file(sys.argv[1:] if arguments is None else arguments)
+        with exit_on_interrupt():
+            given = expand_config_file(sys.argv[1:] if arguments is None else arguments)
             args = build_parser(given[0] if given else "").parse_args(given)
-        log_format.configure(args.log_level, getattr(args, "log_format", "text") or log_format.wanted())
+        log_format.configure(args.log_level, getattr(args, "log_format", "text") or log_format.default_format())
         if args.exit_with_parent:
             from loscar_cli.launch.processes import exit_with_parent
 
@@ -123,15 +125,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        drop_output()
+        discard_stdout()
         return 141
     except OSError as error:
         log.debug("refused here", exc_info=error)
-        drop_output()
+        discard_stdout()
         where = f"{error.filename}: " if error.filename else ""
         return _say(ResourceError(f"{where}{error.strerror or error}"))
 
 
 def _say(error: LoscarError) -> int:
-    log_format.say(error)
+    log_format.report_error(error)
     return error.exit_code

@@ -39,16 +39,16 @@ class Default(str):
     __slots__ = ()
 
 
-SERVER = "127.0.0.1:50051"
-LINK = "rtt=100ms,rate=20mbit"
+DEFAULT_SERVER = "127.0.0.1:50051"
+DEFAULT_LINK = "rtt=100ms,rate=20mbit"
 _LONGEST_S = 1e9
-CONSOLIDATION_SHARE = 0.05
+FULL_SYNC_FRACTION = 0.05
 """Largest share of the values sent that dense rounds before checkpoints may have."""
 
 _LARGEST = (1 << 63) - 1
 
 
-def seconds(option: str, text: str, *, positive: bool = False) -> float:
+def parse_seconds(option: str, text: str, *, positive: bool = False) -> float:
     """A duration such as 15ms, 2.5s or 10m; with `positive` not 0 either. Raises ConfigError naming the option."""
     value = read_duration(option, text)
     if value > _LONGEST_S:
@@ -60,7 +60,7 @@ def seconds(option: str, text: str, *, positive: bool = False) -> float:
     return value
 
 
-def whole(option: str, text: str, least: int = 0, most: int = _LARGEST, *, in_bytes: bool = False) -> int:
+def parse_int(option: str, text: str, least: int = 0, most: int = _LARGEST, *, in_bytes: bool = False) -> int:
     """A whole number, also as 1e6 or 124M; in bytes also as 20GB. Raises ConfigError naming the option."""
     value = read_size(option, text) if in_bytes else read_count(option, text)
     if value != value.to_integral_value():
@@ -72,7 +72,7 @@ def whole(option: str, text: str, least: int = 0, most: int = _LARGEST, *, in_by
     return int(value)
 
 
-def number(option: str, text: str) -> float:
+def parse_float(option: str, text: str) -> float:
     """A finite number. Raises ConfigError naming the option."""
     try:
         value = float(text)
@@ -83,25 +83,25 @@ def number(option: str, text: str) -> float:
     return value
 
 
-def positive(option: str, text: str) -> float:
+def parse_positive_float(option: str, text: str) -> float:
     """A finite number above 0. Raises ConfigError naming the option."""
-    value = number(option, text)
+    value = parse_float(option, text)
     if value <= 0:
         raise ConfigError(f"{option} {text!r} is not above 0")
     return value
 
 
-def steps_or_auto(option: str, text: str | None) -> int | None:
+def parse_steps_or_auto(option: str, text: str | None) -> int | None:
     """A number of steps, or None for "auto"."""
     if text is None or text == "auto":
         return None
     try:
-        return whole(option, text)
+        return parse_int(option, text)
     except ConfigError:
         raise ConfigError(f"{option} {text!r} is neither a number of steps nor auto") from None
 
 
-def each(option: str, text: str, count: int) -> list[str]:
+def split_per_worker(option: str, text: str, count: int) -> list[str]:
     """Comma-separated texts: one for all, or one for each of `count` workers. Raises ConfigError for another number."""
     values = [piece.strip() for piece in text.split(",")]
     if len(values) not in (1, count):
@@ -109,21 +109,25 @@ def each(option: str, text: str, count: int) -> list[str]:
     return values if len(values) == count else values * count
 
 
-def numbers(option: str, text: str, count: int) -> list[float]:
+def parse_per_worker_floats(option: str, text: str, count: int) -> list[float]:
     """Like `each`, with numbers."""
-    values = [number(option, piece) for piece in text.split(",")]
-    return values if len(values) == count else [number(option, piece) for piece in each(option, text, count)]
+    values = [parse_float(option, piece) for piece in text.split(",")]
+    return (
+        values
+        if len(values) == count
+        else [parse_float(option, piece) for piece in split_per_worker(option, text, count)]
+    )
 
 
-def slowdowns(text: str, count: int) -> list[float]:
+def parse_slowdowns(text: str, count: int) -> list[float]:
     """--slowdown: how many times slower each worker is, at least 1."""
-    values = numbers("--slowdown", text, count)
+    values = parse_per_worker_floats("--slowdown", text, count)
     if min(values) < 1:
         raise ConfigError(f"--slowdown {text!r} is below 1: a machine can only be made slower")
     return values
 
 
-def given(option: str, text: str | None) -> str | None:
+def reject_empty(option: str, text: str | None) -> str | None:
     """An option's text, or None if it was not given. Raises ConfigError if it is empty."""
     if text is not None and not text.strip():
         raise ConfigError(f"{option} is empty: give a value or leave it out")
@@ -133,10 +137,10 @@ def given(option: str, text: str | None) -> str | None:
 # --- options from dataclasses -------------------------------------------------------------------------------
 
 
-def add(group: Group, kind: type, *names: str, without: Collection[str] = ()) -> None:
+def add_fields(group: Group, kind: type, *names: str, exclude: Collection[str] = ()) -> None:
     """Declare a dataclass's options, or only those in `names`. Options without a help text are hidden."""
     for name, field, about in iter_options(kind):
-        if name in without or (names and name not in names):
+        if name in exclude or (names and name not in names):
             continue
         flag, text, types = f"--{name.replace('_', '-')}", about.help or argparse.SUPPRESS, _types(kind)[field.name]
         if types == (bool,):
@@ -153,7 +157,7 @@ def add(group: Group, kind: type, *names: str, without: Collection[str] = ()) ->
             group.add_argument(flag, metavar=about.metavar, default=shown, help=text)
 
 
-def read(kind: type, args: Namespace, *names: str) -> dict[str, Any]:
+def read_fields(kind: type, args: Namespace, *names: str) -> dict[str, Any]:
     """The values of a dataclass's options, or only of those in `names`, by field.
 
     Raises:
@@ -177,7 +181,7 @@ def _value(flag: str, field: str, about: Option, types: tuple[Any, ...], text: A
     if about.allows_auto and text == "auto":
         return text if str in types else None
     if about.allows_auto and int in types:
-        return steps_or_auto(flag, text)
+        return parse_steps_or_auto(flag, text)
     if about.parse is not None:
         try:
             return about.parse(text)
@@ -185,17 +189,17 @@ def _value(flag: str, field: str, about: Option, types: tuple[Any, ...], text: A
             raise ConfigError(f"{flag}: {error}") from None
     if types == (int,):
         least, most = int(about.minimum or 0), _LARGEST if about.maximum is None else int(about.maximum)
-        return whole(flag, text, least, most, in_bytes=field.endswith("_bytes"))
+        return parse_int(flag, text, least, most, in_bytes=field.endswith("_bytes"))
     if types == (float,):
         if field.endswith("_s"):
-            return seconds(flag, text, positive=about.exclusive_minimum == 0)
-        value = number(flag, text)
+            return parse_seconds(flag, text, positive=about.exclusive_minimum == 0)
+        value = parse_float(flag, text)
         if about.minimum is not None and value < about.minimum:
             raise ConfigError(f"{flag} {text!r} is below {about.minimum:g}")
         if not about.allows(value):
             raise ConfigError(f"{flag} {text} is outside {about.bounds}")
         return value
-    return given(flag, text) if types[-1] is str else member(types[0], flag, text)
+    return reject_empty(flag, text) if types[-1] is str else parse_enum(types[0], flag, text)
 
 
 @cache
@@ -216,13 +220,13 @@ def _shown(field: str, value: Any) -> str | None:
     return write_count(value) if isinstance(value, int) else f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def chosen(kind: type, args: Namespace) -> dict[str, Any]:
+def explicit_options(kind: type, args: Namespace) -> dict[str, Any]:
     """The texts of a dataclass's options that the user has given; a method may change the defaults of the others."""
     found = {name: getattr(args, name, None) for name, _, _ in iter_options(kind)}
     return {name: text for name, text in found.items() if text is not None and not isinstance(text, Default)}
 
 
-def written(config: Any) -> dict[str, Any]:
+def to_settings(config: Any) -> dict[str, Any]:
     """A dataclass's options for a configuration file, without those that have their default values."""
     found = {}
     for name, field, _ in iter_options(config):
@@ -233,7 +237,7 @@ def written(config: Any) -> dict[str, Any]:
     return found
 
 
-def flags(settings: Mapping[str, Any]) -> list[str]:
+def to_arguments(settings: Mapping[str, Any]) -> list[str]:
     """Settings as command-line arguments: a list repeats the option, and true makes a flag."""
     each = (
         (f"--{k.replace('_', '-')}", one) for k, v in settings.items() for one in (v if isinstance(v, list) else [v])
@@ -245,11 +249,11 @@ def flags(settings: Mapping[str, Any]) -> list[str]:
 # --- groups that several commands have ----------------------------------------------------------------------
 
 
-TIMEOUTS = ("start_delay", "worker_timeout", "round_timeout", "recovery_timeout")
-TASK = ("task", "data_dir", "lr", "partition")
+TIMEOUT_OPTIONS = ("start_delay", "worker_timeout", "round_timeout", "recovery_timeout")
+TASK_OPTIONS = ("task", "data_dir", "lr", "partition")
 
 
-def with_file(arguments: Sequence[str]) -> list[str]:
+def expand_config_file(arguments: Sequence[str]) -> list[str]:
     """Insert the options of `--config FILE` into a command line, before the others.
 
     Raises:
@@ -264,34 +268,34 @@ def with_file(arguments: Sequence[str]) -> list[str]:
         settings = tomllib.loads(found.config.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise ConfigError(f"--config {found.config}: {getattr(error, 'strerror', None) or error}") from None
-    return [rest[0], *flags(settings), *rest[1:]]
+    return [rest[0], *to_arguments(settings), *rest[1:]]
 
 
-def add_run(parser: ArgumentParser, *without: str) -> None:
+def add_run_config(parser: ArgumentParser, *without: str) -> None:
     """The options of the run's configuration."""
     from loscar_core.protocol.config import RunConfig
 
-    add(parser.add_argument_group("the run"), RunConfig, without=without)
+    add_fields(parser.add_argument_group("the run"), RunConfig, exclude=without)
 
 
 def add_timeouts(parser: ArgumentParser) -> None:
     from loscar_core.server.config import ServerLimits
 
-    add(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUTS)
+    add_fields(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUT_OPTIONS)
 
 
-def add_task(parser: ArgumentParser, *, many: bool = False) -> None:
+def add_task(parser: ArgumentParser, *, per_worker: bool = False) -> None:
     """The options of the task. `many`: there are several workers, whose batch sizes may differ."""
     from loscar._runner.config import WorkerOptions
 
     group = parser.add_argument_group("the task")
-    add(group, WorkerOptions, *TASK, *(() if many else ("batch_size",)))
-    if many:
+    add_fields(group, WorkerOptions, *TASK_OPTIONS, *(() if per_worker else ("batch_size",)))
+    if per_worker:
         group.add_argument("--batch-size", metavar="N[,N…]", help="override the task's; one, or one for each worker")
     group.add_argument("--download", action="store_true", help="fetch missing data first")
 
 
-def add_client(parser: ArgumentParser) -> None:
+def add_client_security(parser: ArgumentParser) -> None:
     """The options with which a client authenticates itself."""
     group = parser.add_argument_group("security")
     text = "the server's ticket, or @FILE with it, in place of address, token and certificate (default: LOSCAR_JOIN)"
@@ -318,18 +322,18 @@ def add_server_security(parser: ArgumentParser) -> None:
     group.add_argument("--credentials-dir", metavar="DIR", type=Path, help=text)
 
 
-def add_servers(parser: ArgumentParser) -> None:
+def add_server_address(parser: ArgumentParser) -> None:
     """The addresses of a run's servers."""
     from loscar._runner.config import WorkerOptions
 
-    add(parser, WorkerOptions, "server")
+    add_fields(parser, WorkerOptions, "server")
 
 
 def add_json(parser: ArgumentParser, text: str = "print the result as JSON") -> None:
     parser.add_argument("--json", action="store_true", help=text)
 
 
-def add_metrics(parser: ArgumentParser) -> None:
+def add_monitoring(parser: ArgumentParser) -> None:
     """The options for metrics and logs."""
     group = parser.add_argument_group("monitoring")
     group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 takes a free one")
@@ -349,7 +353,9 @@ def add_machines(parser: ArgumentParser, *, link: bool = True) -> None:
     group = parser.add_argument_group("the workers")
     group.add_argument("--workers", metavar="N", default="4", help="how many workers")
     if link:
-        group.add_argument("--link", metavar="SPEC", default=Default(LINK), help="each worker's link; ; separates")
+        group.add_argument(
+            "--link", metavar="SPEC", default=Default(DEFAULT_LINK), help="each worker's link; ; separates"
+        )
     group.add_argument("--slowdown", metavar="F[,F…]", help="how many times slower each worker is (default 1,1,1,2)")
     text = "shortest time of a step; the rest is slept. In a simulation, the virtual time of a step"
     group.add_argument("--step-time", metavar="TIME", default=Default("10ms"), help=text)
@@ -358,7 +364,7 @@ def add_machines(parser: ArgumentParser, *, link: bool = True) -> None:
     group.add_argument("--target-loss", metavar="L", help="end when the average of the live models has this test loss")
 
 
-def add_writers(parser: ArgumentParser) -> None:
+def add_trackers(parser: ArgumentParser) -> None:
     """The options for writers of figures."""
     parser.add_argument(
         "--report-to",
@@ -371,20 +377,20 @@ def add_writers(parser: ArgumentParser) -> None:
 # --- conversions --------------------------------------------------------------------------------------------
 
 
-def target_loss(args: Namespace) -> float | None:
-    return None if args.target_loss is None else number("--target-loss", args.target_loss)
+def read_target_loss(args: Namespace) -> float | None:
+    return None if args.target_loss is None else parse_float("--target-loss", args.target_loss)
 
 
-def run_config(args: Namespace) -> RunConfig:
+def read_run_config(args: Namespace) -> RunConfig:
     """The run's configuration, adapted to its method. Raises ConfigError for a wrong value."""
     from loscar_core.methods import apply_method_config
     from loscar_core.protocol.config import RunConfig
     from loscar_proto.system.plugins import load_method
 
-    values = read(RunConfig, args)
+    values = read_fields(RunConfig, args)
     method, shard = load_method(values["method"]), values["shard"]
     values |= {"method": method.to_spec(), "seed": shard.derive_seed(values["seed"])}
-    given = {field.name for name, field, _ in iter_options(RunConfig) if name in chosen(RunConfig, args)}
+    given = {field.name for name, field, _ in iter_options(RunConfig) if name in explicit_options(RunConfig, args)}
     if values["coordinates"] is not None:
         given.add("density")
     # Only shard 0 knows when the run ends, which suffices for methods that need to know it.
@@ -392,7 +398,7 @@ def run_config(args: Namespace) -> RunConfig:
     return RunConfig(**{**apply_method_config(method, {**values, **ending}, given), "rounds": values["rounds"]})
 
 
-def member(kind: type[E], option: str, text: str) -> E:
+def parse_enum(kind: type[E], option: str, text: str) -> E:
     """The member of an enumeration that an option names. Raises ConfigError, which lists all members."""
     try:
         return kind(text)
@@ -401,21 +407,21 @@ def member(kind: type[E], option: str, text: str) -> E:
         raise ConfigError(f"{option} {text!r} is not one of {known}") from None
 
 
-def server_limits(args: Namespace) -> ServerLimits:
+def read_server_limits(args: Namespace) -> ServerLimits:
     """The server's limits. Raises ConfigError for a wrong value."""
     from loscar_core.server.config import ServerLimits
 
-    values = read(ServerLimits, args)
+    values = read_fields(ServerLimits, args)
     if hasattr(args, "workers"):  # A command that starts its own workers waits for all of them.
-        values["min_workers"] = whole("--workers", args.workers, 1)
+        values["min_workers"] = parse_int("--workers", args.workers, 1)
     return ServerLimits(
         **values,
         heartbeat_s=min(2.0, values["worker_timeout_s"] / 4),
-        full_sync_fraction=CONSOLIDATION_SHARE if getattr(args, "checkpoint_dir", None) is not None else 0.0,
+        full_sync_fraction=FULL_SYNC_FRACTION if getattr(args, "checkpoint_dir", None) is not None else 0.0,
     )
 
 
-def token(args: Namespace) -> str | None:
+def read_token(args: Namespace) -> str | None:
     """The run's token, or None. Raises ConfigError if it is given twice, empty, or cannot be read."""
     if args.token is None and args.token_file is None:
         return os.environ.get("LOSCAR_TOKEN") or None
@@ -433,13 +439,13 @@ def token(args: Namespace) -> str | None:
     return given
 
 
-def client_security(args: Namespace) -> ClientSecurity:
+def read_client_security(args: Namespace) -> ClientSecurity:
     from loscar_proto.rpc.auth import ClientSecurity
 
-    return ClientSecurity(token(args), args.tls_ca, args.tls_cert, args.tls_key, args.insecure)
+    return ClientSecurity(read_token(args), args.tls_ca, args.tls_cert, args.tls_key, args.insecure)
 
 
-def server_security(args: Namespace) -> ServerSecurity:
+def read_server_security(args: Namespace) -> ServerSecurity:
     from loscar_proto.rpc.auth import ServerSecurity
 
-    return ServerSecurity(token(args), args.tls_cert, args.tls_key, args.tls_client_ca, args.insecure)
+    return ServerSecurity(read_token(args), args.tls_cert, args.tls_key, args.tls_client_ca, args.insecure)

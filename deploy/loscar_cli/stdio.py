@@ -9,7 +9,7 @@ import os
 import sys
 from typing import IO, Any
 
-PLAIN = str.maketrans(
+ASCII_FALLBACKS = str.maketrans(
     dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))
     | {"·": "-", "–": "-", "−": "-", "×": "x", "±": "~", "≤": "<=", "≥": ">=", "…": "..."}
 )
@@ -18,7 +18,7 @@ PLAIN = str.maketrans(
 
 def _plainly(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeEncodeError)
-    text = error.object[error.start : error.end].translate(PLAIN)
+    text = error.object[error.start : error.end].translate(ASCII_FALLBACKS)
     return text.encode("ascii", "replace").decode("ascii"), error.end
 
 
@@ -34,7 +34,7 @@ class _Leaking(io.FileIO):
         return len(data)
 
 
-def lenient(stream: IO[str]) -> IO[str]:
+def best_effort_stream(stream: IO[str]) -> IO[str]:
     """A stream to the same file, on which writing never fails: what cannot be written is lost.
 
     The reader of a log may end before the process does (a pipe, a terminal), and the disk under it may be full.
@@ -69,7 +69,7 @@ def prepare_streams() -> None:
             stream.reconfigure(errors="plainly")
 
 
-def drop_output() -> None:
+def discard_stdout() -> None:
     """Discard output that cannot be written; Python would try again at exit."""
     with contextlib.suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -70,10 +70,10 @@ def main(listen: str, to: str, spec: str, seed: int) -> int:
 
     def say(line: str) -> None:
         print(line, flush=True)
-        if log_format.collected():
+        if log_format.stdout_is_collected():
             log.info(line)
 
-    log_format.know(role="link")
+    log_format.set_context(role="link")
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(run_link(listen, to, spec, seed=seed, say=say))
     return 0

@@ -21,7 +21,7 @@ from torch import nn
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import Task
-from loscar_cli.extras import require
+from loscar_cli.extras import require_package
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.errors import ConfigError, DataMissingError
 
@@ -184,7 +184,7 @@ def draw(surface: Surface, path: Path) -> None:
     """Write the plot in the format of the file's suffix. Raises ConfigError if matplotlib is missing, and OSError."""
     from loscar_lab.report.plots import BLACK, DPI
 
-    require("matplotlib", "lab")
+    require_package("matplotlib", "lab")
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(6.4, 5.2), dpi=DPI, layout="constrained")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from loscar_cli.run_dir.reader import Curve, RunData
+from loscar_cli.run_dir.reader import LossCurve, RunData
 
 BENCHMARK_RANGES = (
     (1.0, 1.0, 1.0),
@@ -74,7 +74,7 @@ def measured_speedup(run: RunData, alone: RunData, target_loss: float | None = N
     return alone_s / run_s if run_s > 0 else None
 
 
-def _seconds_to(curve: Curve, level: float) -> float:
+def _seconds_to(curve: LossCurve, level: float) -> float:
     """Return when the curve first falls to `level`, interpolated linearly. The curve must reach it."""
     index = next(i for i, loss in enumerate(curve.loss) if loss <= level)
     if index == 0:

@@ -12,7 +12,7 @@ PROGRAM = """
 import os, signal, sys
 os.getpid = lambda: int(sys.argv[1])
 import argparse
-from loscar_cli.cli import main as cli
+from loscar_cli import main as cli
 class Dying:
     def __del__(self):
         signal.raise_signal(signal.SIGTERM)

@@ -286,9 +286,9 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
         assert words[0] == container["name"]
         assert args.token_file == Path("/etc/loscar/token")
         if words[0] == "server":
-            options.run_config(args)
-            options.server_limits(args)
-            options.seconds("--linger", args.linger)
+            options.read_run_config(args)
+            options.read_server_limits(args)
+            options.parse_seconds("--linger", args.linger)
             assert args.resume, "or a pod that is replaced ends the run"
         else:
             assert args.server == environment["LOSCAR_SERVERS"]

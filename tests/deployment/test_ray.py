@@ -24,7 +24,7 @@ from paths import HARNESS
 from processes import Process, Processes, alive, descendants, wait_until
 
 from loscar_cli.main import build_parser, main
-from loscar_cli.ray_options import ray_options, worker_resources
+from loscar_cli.ray_options import read_ray_options, worker_resources
 from loscar_core.errors import UnknownTaskError
 
 SECRET = "a-token-that-is-found-nowhere"
@@ -38,7 +38,7 @@ PATIENCE_S = 200.0
 def test_each_worker_has_its_resources() -> None:
     flags = ["--ray-address", "auto", "--workers", "3", "--worker-resources", "gpus=0.5;cpus=2,fast=1;cpus=0"]
     args = build_parser("run").parse_args(["run", *flags])
-    found = ray_options(args)
+    found = read_ray_options(args)
     assert found is not None
     assert worker_resources(found, 3) == [
         {"num_cpus": 1, "num_gpus": 0.5, "resources": {}},

@@ -147,8 +147,8 @@ def test_command_lines_are_accepted(stack: dict[str, Any], tmp_path: Path) -> No
         assert words[0] == name.partition("-")[0]
         assert args.token_file == Path("/run/secrets/token")
         if words[0] == "server":
-            options.run_config(args)
-            options.server_limits(args)
+            options.read_run_config(args)
+            options.read_server_limits(args)
             assert args.resume, "or a server that is updated ends the run"
         else:
             assert args.server == "server:50051"

@@ -130,9 +130,9 @@ def test_the_command_line_with_the_example_settings_is_accepted(name: str) -> No
     assert args.token is None, "a token on a command line can be listed"
     assert args.token_file == Path("/run/credentials/x/token")
     if words[0] == "server":
-        options.run_config(args)
-        options.server_limits(args)
-        options.seconds("--linger", args.linger)
+        options.read_run_config(args)
+        options.read_server_limits(args)
+        options.parse_seconds("--linger", args.linger)
         assert (args.resume, args.insecure, args.run_name) == (True, False, "example")
     else:
         assert (words[0], args.name, args.run_name) == ("worker", "w0", "example")
@@ -180,10 +180,10 @@ def test_restarts_fit_the_exit_codes(name: str) -> None:
 
 def test_the_limit_stops_who_fails_at_once_and_not_who_waits_for_a_server() -> None:
     worker = unit("loscar-worker@.service")
-    window_s = options.seconds("StartLimitIntervalSec", worker["Unit"]["StartLimitIntervalSec"])
-    pause_s = options.seconds("RestartSec", worker["Service"]["RestartSec"])
+    window_s = options.parse_seconds("StartLimitIntervalSec", worker["Unit"]["StartLimitIntervalSec"])
+    pause_s = options.parse_seconds("RestartSec", worker["Service"]["RestartSec"])
     burst = int(worker["Unit"]["StartLimitBurst"])
-    connect_s = options.seconds("--connect-timeout", re.findall(r"--connect-timeout (\S+)", "\n".join(
+    connect_s = options.parse_seconds("--connect-timeout", re.findall(r"--connect-timeout (\S+)", "\n".join(
         worker["Service"].values()))[0])  # fmt: skip
     assert burst * pause_s < window_s < burst * (pause_s + connect_s)
 

@@ -172,10 +172,10 @@ def parse(words: list[str]) -> None:
         return
     try:
         if words[0] in ("run", "server"):
-            options.run_config(args)
-            options.server_limits(args)
+            options.read_run_config(args)
+            options.read_server_limits(args)
         if words[0] == "run":
-            parse_links(args.link, options.whole("--workers", args.workers, 1))
+            parse_links(args.link, options.parse_int("--workers", args.workers, 1))
     except ConfigError as error:
         pytest.fail(f"loscar {shlex.join(words)}: {error}")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
 from loscar.metrics import WorkerMetrics
-from loscar_cli.log_format import EXTRA, JsonLines
+from loscar_cli.log_format import EXTRA_FIELDS, JsonFormatter
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
 from loscar_server.metrics import REASONS_BY_OUTCOME, ServerMetrics, _unit
@@ -86,6 +86,6 @@ def test_the_fields_of_a_log_line_are_those_of_the_code() -> None:
     section = PAGE.partition("## Logs")[2]
     cells = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \|", section, re.MULTILINE)
     fields = {field for cell in cells for field in re.findall(r"`(\w+)`", cell)}
-    always = {"time", "level", "logger", "message", *JsonLines().context}
-    assert fields == always | set(EXTRA) | {"exception"}
-    assert all(hasattr(LoscarError, name) for name in EXTRA)
+    always = {"time", "level", "logger", "message", *JsonFormatter().context}
+    assert fields == always | set(EXTRA_FIELDS) | {"exception"}
+    assert all(hasattr(LoscarError, name) for name in EXTRA_FIELDS)

@@ -20,8 +20,8 @@ from torch import nn
 import loscar
 from loscar_cli.main import main
 from loscar_cli.run_dir import writer as run_folder
-from loscar_cli.run_dir.reader import NO_RUN_FOLDER
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.run_dir.reader import RUN_DIR_HINT
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import (
     AuthenticationError,
     ConfigError,
@@ -179,11 +179,11 @@ def test_what_is_no_run_folder(command: str, tmp_path: Path, capsys: pytest.Capt
         assert main([command, str(path)]) == 9
         cause, step = capsys.readouterr().err.splitlines()
         assert str(path) in cause
-        assert step == f"  {NO_RUN_FOLDER}"
+        assert step == f"  {RUN_DIR_HINT}"
 
 
 def test_a_full_disk_is_said_with_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = RunFolder(tmp_path / "out")
+    folder = RunDirectory(tmp_path / "out")
 
     def full(_: object) -> str:
         raise OSError(28, "No space left on device")

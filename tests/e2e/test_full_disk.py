@@ -22,8 +22,8 @@ from safetensors.numpy import load_file
 from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._runner.eval_snapshots import EvalSnapshotWriter
 from loscar.tasks.tiny_imagenet import _pixels
-from loscar_cli.run_dir.writer import RunFolder
-from loscar_cli.tls.certificates import make_identity
+from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.tls.certificates import create_identity
 from loscar_core.errors import LoscarError, ResourceError
 from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.server.status import RunStatus
@@ -65,7 +65,7 @@ def figures(folder: Path) -> None:
 
 
 def identity(folder: Path) -> None:
-    make_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
+    create_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
 
 
 def picture(folder: Path) -> None:
@@ -75,16 +75,16 @@ def picture(folder: Path) -> None:
 
 
 def summary(folder: Path) -> None:
-    run = RunFolder(folder, goes_on=True)
+    run = RunDirectory(folder, resume=True)
     run.write_options(Namespace(**{f"option{i}": float(np.random.rand()) for i in range(40)}))
 
 
 def status(folder: Path) -> None:
-    RunFolder(folder, goes_on=True).append_metrics(RunStatus(run_name="x" * 1000))
+    RunDirectory(folder, resume=True).append_metrics(RunStatus(run_name="x" * 1000))
 
 
 def evaluation(folder: Path) -> None:
-    RunFolder(folder, goes_on=True).append_evaluation({"values": np.random.rand(50).tolist()})
+    RunDirectory(folder, resume=True).append_evaluation({"values": np.random.rand(50).tolist()})
 
 
 @pytest.mark.parametrize(

@@ -22,8 +22,8 @@ from processes import DEADLINE_S, Processes, Server, status_of
 import loscar
 from loscar.tasks import load_task
 from loscar_cli.main import build_parser, main
-from loscar_cli.run_dir.reader import NO_RUN_FOLDER
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.run_dir.reader import RUN_DIR_HINT
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import machine as worker_engine
@@ -33,7 +33,7 @@ NOBODY = "127.0.0.1:1"
 
 Refused = Callable[..., str]
 OWN_HINTS = {
-    NO_RUN_FOLDER,
+    RUN_DIR_HINT,
     "give an address of this machine, or 0.0.0.0 for all of them",
     "choose another folder with --checkpoint-dir",
 }
@@ -280,7 +280,7 @@ def test_a_run_folder_that_cannot_be_one(refused: Refused, tmp_path: Path, monke
     (tmp_path / "run" / "config.toml").touch()
     assert "run holds a run already: give another folder" in refused(3, "run", "--json", "--output", tmp_path / "run")
     monkeypatch.chdir(tmp_path)
-    first, second = RunFolder(None), RunFolder(None)
+    first, second = RunDirectory(None), RunDirectory(None)
     assert first.path != second.path
     shutil.rmtree("runs")
     Path("runs").touch()

@@ -25,7 +25,7 @@ from safetensors.torch import load_file
 import loscar
 from loscar.tasks import load_task
 from loscar_cli.main import main
-from loscar_cli.tls.certificates import make_identity
+from loscar_cli.tls.certificates import create_identity
 from loscar_core.errors import (
     AuthenticationError,
     ConfigError,
@@ -256,7 +256,7 @@ class Impostor:
 def identities(tmp_path: Path) -> list[Path]:
     found = [tmp_path / name / JoinUrlIssuer.IDENTITY_FILE for name in ("right", "wrong")]
     for identity in found:
-        make_identity(identity)
+        create_identity(identity)
     return found
 
 

@@ -224,7 +224,7 @@ def test_the_promise_is_kept_but_not_without(promise: Callable[[int], None], kee
 
 
 def test_these_runs_have_the_settings_of_loscar_run() -> None:
-    usual = options.run_config(build_parser().parse_args(["run"]))
+    usual = options.read_run_config(build_parser().parse_args(["run"]))
     schedule, simulation = Weather(0), planned(0, 1, "20s", "1", LINK)
     assert replace(schedule.config, seed=usual.seed) == usual
     assert replace(simulation.config, duration_s=None) == usual

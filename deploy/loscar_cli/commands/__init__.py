@@ -33,12 +33,12 @@ LAB_COMMANDS = frozenset({"simulate", "plan", "compare", "report", "link", "load
 """The commands whose modules are in `loscar_lab.commands`."""
 
 
-def quiet_grpc() -> None:
+def silence_grpc_log() -> None:
     """Silence gRPC's own log, which repeats each client error for every attempt. Call it before grpc is imported."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
-def download(args: Namespace) -> None:
+def download_task_data(args: Namespace) -> None:
     """Fetch the task's data where they are missing."""
     from loscar.tasks import download_task
 

@@ -20,8 +20,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar_cli import options as o
-from loscar_cli.commands import quiet_grpc
+from loscar_cli import options
+from loscar_cli.commands import silence_grpc_log
 from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import AuthenticationError, ConfigError, LoscarError, ResourceError, VersionMismatchError
@@ -30,15 +30,15 @@ from loscar_core.units import size
 if TYPE_CHECKING:
     from loscar_proto.rpc.auth import ClientSecurity
 
-LEAST_DISK_BYTES = 1 << 30
-SOON_DAYS = 14
+MIN_FREE_DISK_BYTES = 1 << 30
+EXPIRY_WARNING_DAYS = 14
 
 
-class Doubt(Exception):
+class CheckWarning(Exception):
     """What works, but may not be wanted."""
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--server", metavar="HOST:PORT", help="is this server reachable?")
     parser.add_argument("--listen", metavar="HOST:PORT", help="could a server listen here?")
     parser.add_argument("--server-cert", metavar="FILE", type=Path, help="look at a server's certificate")
@@ -46,18 +46,18 @@ def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--task", help="are this task's data there?")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="where they should be")
     parser.add_argument("--output", metavar="DIR", type=Path, help="can this folder be written?")
-    o.add_json(parser)
-    o.add_client(parser)
+    options.add_json(parser)
+    options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
-    quiet_grpc()
+    silence_grpc_log()
     findings = []
-    for name, check in checks(args):
+    for name, check in select_checks(args):
         state, code = "ok", 0
         try:
             text = check()
-        except Doubt as doubt:
+        except CheckWarning as doubt:
             state, text = "warning", str(doubt)
         except LoscarError as error:
             state, text, code = "failed", f"{error}; {error.hint}", error.exit_code
@@ -69,34 +69,34 @@ def run(args: Namespace) -> int:
     return next((int(str(f["exit_code"])) for f in findings if f["exit_code"]), 0)
 
 
-def checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
+def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     """Those that were asked for, in order."""
-    security = o.client_security(args)
+    security = options.read_client_security(args)
     if args.server_key is not None and args.server_cert is None:
         raise ConfigError("--server-key needs --server-cert: the certificate that it should belong to")
     yield (
         "loscar",
         lambda: f"{metadata.version('loscar')}, protocol {PROTOCOL_VERSION}, Python {sys.version.split()[0]}",
     )
-    yield "packages", packages
-    yield "torch", torch
+    yield "packages", check_packages
+    yield "torch", check_torch
     if args.listen is not None:
-        yield "listen", lambda: listen(args.listen)
+        yield "listen", lambda: check_listen_address(args.listen)
     if args.server_cert is not None:
-        yield "server certificate", lambda: certificate(args.server_cert, args.server_key, args.tls_ca)
+        yield "server certificate", lambda: check_certificate(args.server_cert, args.server_key, args.tls_ca)
     if args.tls_ca is not None:
-        yield "authority", lambda: certificate(args.tls_ca)
+        yield "authority", lambda: check_certificate(args.tls_ca)
     if args.tls_cert is not None:
-        yield "own certificate", lambda: certificate(args.tls_cert, args.tls_key)
+        yield "own certificate", lambda: check_certificate(args.tls_cert, args.tls_key)
     if args.server is not None or os.environ.get("LOSCAR_JOIN"):
-        yield "server", lambda: server(args.server, security)
+        yield "server", lambda: check_server(args.server, security)
     if args.task is not None:
-        yield "task", lambda: task(args.task, args.data_dir)
+        yield "task", lambda: check_task(args.task, args.data_dir)
     if args.output is not None:
-        yield "out", lambda: folder(args.output)
+        yield "out", lambda: check_output_dir(args.output)
 
 
-def packages() -> str:
+def check_packages() -> str:
     """What loscar itself needs, in the versions that it needs."""
     found = []
     for wanted in metadata.requires("loscar") or ():
@@ -117,20 +117,20 @@ def _numbers(version: str) -> tuple[int, ...]:
     return tuple(int(p) for p in version.split("+")[0].split(".")[:3] if p.isdigit())
 
 
-def torch() -> str:
+def check_torch() -> str:
     if importlib.util.find_spec("torch") is None:
-        raise Doubt("not installed; workers need it: pip install 'loscar[worker]'")
+        raise CheckWarning("not installed; workers need it: pip install 'loscar[worker]'")
     return metadata.version("torch")
 
 
-def listen(address: str) -> str:
+def check_listen_address(address: str) -> str:
     from loscar_proto.rpc.address import check_port_free, parse_address
 
     check_port_free(*parse_address(address, "--listen"))
     return f"{address} is free"
 
 
-def certificate(path: Path, key: Path | None = None, ca: Path | None = None) -> str:
+def check_certificate(path: Path, key: Path | None = None, ca: Path | None = None) -> str:
     """Whether it is one, fits its key and its authority, and is valid now."""
     import datetime
 
@@ -157,9 +157,9 @@ def certificate(path: Path, key: Path | None = None, ca: Path | None = None) -> 
         raise AuthenticationError(f"{path} expired on {found.not_valid_after_utc:%Y-%m-%d}")
     text = f"{path} is valid for {left.days} days more"
     if key is not None and os.name == "posix" and key.stat().st_mode & 0o077:
-        raise Doubt(f"{text}; {key} can be read by others: chmod 600 {key}")
-    if left.days < SOON_DAYS:
-        raise Doubt(text)
+        raise CheckWarning(f"{text}; {key} can be read by others: chmod 600 {key}")
+    if left.days < EXPIRY_WARNING_DAYS:
+        raise CheckWarning(text)
     return text
 
 
@@ -172,7 +172,7 @@ def _pem(path: Path, load: Callable[[bytes], Any], what: str) -> Any:
         raise ConfigError(f"{path} holds no {what}") from None
 
 
-def server(given: str | None, security: ClientSecurity) -> str:
+def check_server(given: str | None, security: ClientSecurity) -> str:
     import asyncio
 
     from loscar_proto.rpc.address import parse_server
@@ -196,7 +196,7 @@ def server(given: str | None, security: ClientSecurity) -> str:
     return asyncio.run(ask())
 
 
-def task(name: str, data_dir: Path | None) -> str:
+def check_task(name: str, data_dir: Path | None) -> str:
     if importlib.util.find_spec("torch") is None:
         raise ConfigError("tasks need PyTorch").with_hint("pip install 'loscar[worker]'")
     from loscar.tasks import load_task
@@ -205,7 +205,7 @@ def task(name: str, data_dir: Path | None) -> str:
     return f"{name}: {len(loaded.train)} training samples, {len(loaded.test)} for testing"
 
 
-def folder(out: Path) -> str:
+def check_output_dir(out: Path) -> str:
     """Whether something can be written there, or where it would be made."""
     existing = next(path for path in (out, *out.parents) if path.exists())
     probe = existing / ".loscar-doctor"
@@ -220,6 +220,6 @@ def folder(out: Path) -> str:
         kind = ResourceError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ConfigError
         raise kind(f"{existing} cannot be written: {error.strerror}") from None
     text = f"{existing} can be written, {size(free)} are free"
-    if free < LEAST_DISK_BYTES:
-        raise Doubt(text)
+    if free < MIN_FREE_DISK_BYTES:
+        raise CheckWarning(text)
     return text

@@ -7,18 +7,18 @@ import time
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from loscar_cli import options as o
+from loscar_cli import options
 from loscar_cli.strict_json import print_json
-from loscar_cli.tls.clock_check import require_clock
+from loscar_cli.tls.clock_check import require_plausible_clock
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar")
 
-BEGIN_S = 30.0
+SERVER_START_TIMEOUT_S = 30.0
 """How long a server may take to begin, that the command before this one has started."""
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     text = "the server's --checkpoint-dir, or the folder that it names (default: that of port 50051)"
     parser.add_argument("folder", metavar="DIR", nargs="?", type=Path, help=text)
     parser.add_argument("--name", help="tickets are withdrawn by name (default: print the server's own one again)")
@@ -28,16 +28,20 @@ def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--allow-stop", action="store_true", help=text)
     text = "invalidate the tickets of this name, and disconnect their workers"
     parser.add_argument("--revoke", metavar="NAME", help=text)
-    o.add_json(parser)
+    options.add_json(parser)
 
 
 def run(args: Namespace) -> int:
-    from loscar_cli.tls.join_urls import how_to_join, open_issuer, state_folder
+    from loscar_cli.tls.join_urls import default_state_dir, format_join_help, open_issuer
 
     if args.expires is not None:
-        require_clock("the ticket")
-    expires = 0 if args.expires is None else int(time.time() + o.seconds("--expires", args.expires, positive=True))
-    folder = args.folder or state_folder(50051)
+        require_plausible_clock("the ticket")
+    expires = (
+        0
+        if args.expires is None
+        else int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
+    )
+    folder = args.folder or default_state_dir(50051)
     _await_server(folder)
     issuer = open_issuer(folder)
     if args.revoke is not None:
@@ -55,7 +59,7 @@ def run(args: Namespace) -> int:
     if args.json:
         print_json({"join": ticket})
     else:
-        print(how_to_join(ticket))
+        print(format_join_help(ticket))
     return 0
 
 
@@ -67,7 +71,7 @@ def _await_server(folder: Path) -> None:
     while folder.is_dir() and not (folder / JoinUrlIssuer.LOCAL_URL_FILE).exists():
         if end is None:
             log.warning("waiting for a server to begin in %s", folder)
-            end = time.monotonic() + BEGIN_S
+            end = time.monotonic() + SERVER_START_TIMEOUT_S
         if time.monotonic() > end:
             raise ConfigError(f"no server has made tickets in {folder}").with_hint("name the server's --checkpoint-dir")
         time.sleep(0.1)

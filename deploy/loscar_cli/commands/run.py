@@ -6,48 +6,48 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from loscar_cli import options as o
-from loscar_cli.commands import download
-from loscar_cli.emulated_machines import machines_of
+from loscar_cli import options
+from loscar_cli.commands import download_task_data
+from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
-from loscar_cli.interrupts import ended_at_once
-from loscar_cli.ray_options import RayOptions, ray_options
+from loscar_cli.interrupts import exit_on_interrupt
+from loscar_cli.ray_options import RayOptions, read_ray_options
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
     from loscar_cli.launch.local import RunPlan
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help="the run folder (default: a new one under runs/)")
     parser.add_argument("--keep-models", action="store_true", help="keep each worker's own last model as well")
-    o.add_dashboard(parser)
-    o.add_writers(parser)
-    o.add_json(parser, "print the summary as JSON, progress on standard error")
-    o.add_machines(parser)
-    o.add_task(parser, many=True)
-    o.add_run(parser, "shard")
-    o.add_timeouts(parser)
-    o.add(parser.add_argument_group("on a Ray cluster"), RayOptions)
+    options.add_dashboard(parser)
+    options.add_trackers(parser)
+    options.add_json(parser, "print the summary as JSON, progress on standard error")
+    options.add_machines(parser)
+    options.add_task(parser, per_worker=True)
+    options.add_run_config(parser, "shard")
+    options.add_timeouts(parser)
+    options.add_fields(parser.add_argument_group("on a Ray cluster"), RayOptions)
 
 
 def run(args: Namespace) -> int:
-    with ended_at_once():
+    with exit_on_interrupt():
         import uvloop  # noqa: F401 - what runs on it has more to clean up
 
-        from loscar_cli.launch.local import execute
-        from loscar_cli.monitor.trackers import check as check_writers
+        from loscar_cli.launch.local import execute_run
+        from loscar_cli.monitor.trackers import check_trackers
 
         require_torch()
-        on_ray = ray_options(args)
-        plan = run_plan(args)
-        check_writers(args.report_to or ())
+        on_ray = read_ray_options(args)
+        plan = read_run_plan(args)
+        check_trackers(args.report_to or ())
         if on_ray is None:  # there its module may be on the nodes only
             check_task(plan)
     if on_ray is None:
         if args.download:
-            download(args)
-        summary = execute(plan)
+            download_task_data(args)
+        summary = execute_run(plan)
     else:
         from loscar_cli.launch.ray_cluster import execute_on_ray
 
@@ -57,7 +57,7 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def run_plan(args: Namespace) -> RunPlan:
+def read_run_plan(args: Namespace) -> RunPlan:
     """A run of real processes, checked as far as that is possible without loading the task.
 
     Fills in what was left out: 30 s as the end, the slowdowns, evaluations for a target.
@@ -70,9 +70,9 @@ def run_plan(args: Namespace) -> RunPlan:
     from loscar_core.protocol.config import RunConfig
     from loscar_netem.link_spec import LinkSpec
 
-    machines = machines_of(args)
-    config = o.run_config(args)
-    own = o.read(WorkerOptions, args, *o.TASK, "step_time")
+    machines = read_machines(args)
+    config = options.read_run_config(args)
+    own = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
     own |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1, "drain_timeout_s": 0.0}
     workers = tuple(
         WorkerOptions(
@@ -85,9 +85,9 @@ def run_plan(args: Namespace) -> RunPlan:
         )
         for i in range(machines.count)
     )
-    server = {**o.chosen(RunConfig, args), **o.written(o.server_limits(args))}
+    server = {**options.explicit_options(RunConfig, args), **options.to_settings(options.read_server_limits(args))}
     links = None if all(link == LinkSpec() for link in machines.links) else machines.links
-    return RunPlan(args, config, server, workers, links, o.target_loss(args))
+    return RunPlan(args, config, server, workers, links, options.read_target_loss(args))
 
 
 def check_task(plan: RunPlan) -> None:

@@ -9,79 +9,83 @@ from argparse import ArgumentParser, Namespace
 from functools import partial
 from pathlib import Path
 
-from loscar_cli import log_format
-from loscar_cli import options as o
-from loscar_cli.interrupts import ended_at_once
-from loscar_cli.stdio import lenient
+from loscar_cli import log_format, options
+from loscar_cli.interrupts import exit_on_interrupt
+from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
-from loscar_cli.tls.clock_check import wrong_clock
+from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.server.config import ServerLimits
-from loscar_server import config as options
-from loscar_server.config import ServerOptions
+from loscar_server.config import ServerOptions, StreamLimits
 
 log = logging.getLogger("loscar")
 
 _PROTECTION = ("checkpoint_dir", "checkpoint_every", "keep_checkpoints", "resume")
 
 
-def declare(parser: ArgumentParser) -> None:
-    o.add(parser, ServerOptions, without=_PROTECTION)
-    o.add(parser, ServerLimits, "init_from_worker", "min_workers")
-    o.add_json(parser, "say where it listens as JSON")
+def add_arguments(parser: ArgumentParser) -> None:
+    options.add_fields(parser, ServerOptions, exclude=_PROTECTION)
+    options.add_fields(parser, ServerLimits, "init_from_worker", "min_workers")
+    options.add_json(parser, "say where it listens as JSON")
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder, for `loscar report`")
-    o.add_dashboard(parser)
-    o.add_metrics(parser)
-    o.add_run(parser)
-    o.add_timeouts(parser)
+    options.add_dashboard(parser)
+    options.add_monitoring(parser)
+    options.add_run_config(parser)
+    options.add_timeouts(parser)
     protection = parser.add_argument_group("protection")
-    o.add(protection, ServerOptions, *_PROTECTION)
-    o.add(protection, ServerLimits, without=("min_workers", "init_from_worker", *o.TIMEOUTS))
-    o.add(protection, options.StreamLimits)
-    o.add_server_security(parser)
+    options.add_fields(protection, ServerOptions, *_PROTECTION)
+    options.add_fields(protection, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS))
+    options.add_fields(protection, StreamLimits)
+    options.add_server_security(parser)
 
 
 def run(args: Namespace) -> int:
-    log_format.know(role="server")
-    sys.stdout = lenient(sys.stdout)
-    with ended_at_once():
+    log_format.set_context(role="server")
+    sys.stdout = best_effort_stream(sys.stdout)
+    with exit_on_interrupt():
         import asyncio
 
         import uvloop
 
-        from loscar_cli.monitor.dashboard.app import dashboard_at
-        from loscar_cli.monitor.prometheus import metrics_at
-        from loscar_cli.run_dir.server_writer import ServerFolder
-        from loscar_cli.run_dir.writer import RunFolder
-        from loscar_cli.tls.join_urls import how_to_invite, how_to_join, how_to_reach, invite, with_tickets
+        from loscar_cli.monitor.dashboard.app import open_dashboard
+        from loscar_cli.monitor.prometheus import open_metrics_endpoint
+        from loscar_cli.run_dir.server_writer import ServerRunWriter
+        from loscar_cli.run_dir.writer import RunDirectory
+        from loscar_cli.tls.join_urls import (
+            enable_join_urls,
+            format_connection_help,
+            format_invite_help,
+            format_join_help,
+            issue_server_join_url,
+        )
         from loscar_proto.rpc.join_url import JoinUrlIssuer
         from loscar_proto.system.memory import tune_malloc_for_server
         from loscar_server.process import ServerProcess, serve
 
     tune_malloc_for_server()
-    config = o.run_config(args)
+    config = options.read_run_config(args)
     server = ServerOptions(
-        **o.read(ServerOptions, args),
+        **options.read_fields(ServerOptions, args),
         config=config,
-        explicit_options=frozenset(o.chosen(RunConfig, args)),
-        limits=o.server_limits(args),
-        security=o.server_security(args),
-        stream_limits=options.StreamLimits(**o.read(options.StreamLimits, args)),
+        explicit_options=frozenset(options.explicit_options(RunConfig, args)),
+        limits=options.read_server_limits(args),
+        security=options.read_server_security(args),
+        stream_limits=StreamLimits(**options.read_fields(StreamLimits, args)),
     )
     if server.resume and server.checkpoint_dir is None:
         raise ConfigError("--resume needs --checkpoint-dir: the folder to go on from")
     if config.shard.count > 1 and (server.run_name is None or server.limits.min_workers is None):
         raise ConfigError("--shard needs --run-name and --min-workers, the same for all shards: they are one run's")
-    if (wrong := wrong_clock()) is not None:
+    if (wrong := detect_wrong_clock()) is not None:
         log.warning("%s: until it is right, tickets do not expire, and certificates may be refused", wrong)
-    server = with_tickets(server, args.advertise, args.credentials_dir)
+    server = enable_join_urls(server, args.advertise, args.credentials_dir)
     if server.run_name is not None:
-        log_format.know(run=server.run_name, run_id=run_id_from_name(server.run_name).hex())
+        log_format.set_context(run=server.run_name, run_id=run_id_from_name(server.run_name).hex())
 
     with (
-        metrics_at(o.given("--metrics", args.metrics)) as endpoint,
-        dashboard_at(o.given("--dashboard", args.dashboard), server.security) as dashboard,
+        open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as endpoint,
+        open_dashboard(options.reject_empty("--dashboard", args.dashboard), server.security) as dashboard,
     ):
         metrics = None
         if endpoint is not None:
@@ -91,10 +95,10 @@ def run(args: Namespace) -> int:
             endpoint.serve(metrics)
 
         folder = None
-        if args.resume and args.output is not None and RunFolder.is_complete(args.output):
+        if args.resume and args.output is not None and RunDirectory.is_complete(args.output):
             log.warning("--output %s holds a whole run already: nothing more is written there", args.output)
         elif args.output is not None:
-            folder = ServerFolder(args)
+            folder = ServerRunWriter(args)
 
         def ready(process: ServerProcess) -> None:
             if folder is not None:
@@ -104,24 +108,24 @@ def run(args: Namespace) -> int:
                 told["metrics"] = endpoint.address
             if dashboard is not None:
                 # Those of `loscar run` end with the run, and its model is in the run folder.
-                reach = None if args.exit_with_parent else how_to_reach(process.address, server.security)
+                reach = None if args.exit_with_parent else format_connection_help(process.address, server.security)
                 dashboard.watch(process.service, asyncio.get_running_loop(), reach)
                 told["dashboard"] = dashboard.url
-            log_format.know(run=process.service.machine.run_name, run_id=told["run_id"])
+            log_format.set_context(run=process.service.machine.run_name, run_id=told["run_id"])
             issuer = server.security.token
             if isinstance(issuer, JoinUrlIssuer):
-                told["join"] = invite(issuer, process.address, args.advertise)
+                told["join"] = issue_server_join_url(issuer, process.address, args.advertise)
             if args.json:
                 print_json(told)
                 return
             also = "" if endpoint is None else f", metrics at http://{endpoint.address}/metrics"
             also += "" if dashboard is None else f", dashboard at {dashboard.url}"
-            say = partial(print, flush=True) if (seen := not log_format.collected()) else log.info
+            say = partial(print, flush=True) if (seen := not log_format.stdout_is_collected()) else log.info
             say(f"listening on {process.address}, run {process.service.machine.run_name}{also}")
             if isinstance(issuer, JoinUrlIssuer):
                 if seen:  # whoever may read a log does not get the ticket with it
-                    say(how_to_join(told["join"]))
-                say(how_to_invite(issuer, first=not seen))
+                    say(format_join_help(told["join"]))
+                say(format_invite_help(issuer, first=not seen))
 
         async def serve_and_write() -> bool:
             paused = await serve(server, ready, metrics)

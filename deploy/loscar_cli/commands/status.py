@@ -5,36 +5,38 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from loscar_cli import options as o
-from loscar_cli.commands import quiet_grpc
+from loscar_cli import options
+from loscar_cli.commands import silence_grpc_log
 from loscar_core.errors import ConfigError
 
 
-def declare(parser: ArgumentParser) -> None:
-    parser.add_argument("--server", metavar="HOST:PORT", help=f"which one (default: LOSCAR_JOIN, else {o.SERVER})")
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--server", metavar="HOST:PORT", help=f"which one (default: LOSCAR_JOIN, else {options.DEFAULT_SERVER})"
+    )
     parser.add_argument("--watch", action="store_true", help="keep showing it")
-    o.add_json(parser)
-    o.add_writers(parser)
+    options.add_json(parser)
+    options.add_trackers(parser)
     parser.add_argument(
         "--output", metavar="DIR", type=Path, help="where the writers write (default: runs/ and the run's id)"
     )
-    o.add_client(parser)
+    options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
-    quiet_grpc()
+    silence_grpc_log()
     import uvloop
 
     from loscar_cli.monitor.status_printer import show_status
-    from loscar_cli.monitor.trackers import check as check_writers
+    from loscar_cli.monitor.trackers import check_trackers
 
     if not args.watch and (args.report_to or args.output is not None):
         raise ConfigError("--report-to and --output need --watch: a single look makes no curve")
     if args.output is not None and not args.report_to:
         raise ConfigError("--output is for the files of --report-to: give one")
     writers = args.report_to or ()
-    check_writers(writers)
-    security = o.client_security(args)
+    check_trackers(writers)
+    security = options.read_client_security(args)
     return uvloop.run(
         show_status(args.server, security, as_json=args.json, watch=args.watch, writers=writers, out=args.output)
     )

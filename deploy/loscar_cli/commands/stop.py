@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from loscar_cli import options as o
-from loscar_cli.commands import quiet_grpc
+from loscar_cli import options
+from loscar_cli.commands import silence_grpc_log
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--server", metavar="HOST:PORT", help="of several shards the first one's")
-    o.add_client(parser)
+    options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
-    quiet_grpc()
+    silence_grpc_log()
     import uvloop
 
     from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import Client
 
     async def stop() -> None:
-        client = Client(server, o.client_security(args))
+        client = Client(server, options.read_client_security(args))
         try:
             await client.stop("loscar stop")
         finally:

@@ -14,28 +14,27 @@ from pathlib import Path
 from typing import Any
 
 from loscar._runner.config import WorkerOptions, parse_metadata
-from loscar_cli import log_format
-from loscar_cli import options as o
-from loscar_cli.commands import download, quiet_grpc
+from loscar_cli import log_format, options
+from loscar_cli.commands import download_task_data, silence_grpc_log
 from loscar_cli.extras import require_torch
-from loscar_cli.interrupts import ended_at_once
-from loscar_cli.stdio import lenient
+from loscar_cli.interrupts import exit_on_interrupt
+from loscar_cli.stdio import best_effort_stream
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar")
 
 
-OF_COMMANDS = (
+COMMAND_OPTIONS = (
     *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
     *("connect_timeout", "server_timeout", "server", "metadata"),
 )
 """Options that concern a command's worker, too."""
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     text = "what to run instead of a task: whatever its PyTorch optimizer trains joins the run"
     parser.add_argument("command", nargs="*", default=[], type=_word, metavar="-- COMMAND", help=text)
-    o.add(parser, WorkerOptions, without=(*o.TASK, "batch_size"))
+    options.add_fields(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size"))
     parser.add_argument("--run-name", metavar="NAME", help="insist on this run")
     text = "all machines have the same data, and each trains its share of what COMMAND's DataLoader shuffles"
     parser.add_argument("--split-data", action="store_true", help=text)
@@ -43,9 +42,9 @@ def declare(parser: ArgumentParser) -> None:
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
     text = "write --result and --rounds-log into this run folder, for `loscar report`"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
-    o.add_metrics(parser)
-    o.add_task(parser)
-    o.add_client(parser)
+    options.add_monitoring(parser)
+    options.add_task(parser)
+    options.add_client_security(parser)
 
 
 def _word(text: str) -> str:
@@ -60,43 +59,43 @@ def run(args: Namespace) -> int:
     for name in ("split_data", "exit_on_finish"):
         if getattr(args, name):
             raise ConfigError(f"--{name.replace('_', '-')} concerns a command, not LOSCAR's own tasks")
-    log_format.know(role="worker")
-    sys.stdout = lenient(sys.stdout)
-    with ended_at_once():
+    log_format.set_context(role="worker")
+    sys.stdout = best_effort_stream(sys.stdout)
+    with exit_on_interrupt():
         require_torch()
-        quiet_grpc()
+        silence_grpc_log()
         from loscar._join import default_name
         from loscar._runner.process import run_worker
         from loscar.session import Session
-        from loscar_cli.monitor.prometheus import metrics_at
-        from loscar_cli.run_dir.writer import RunFolder
+        from loscar_cli.monitor.prometheus import open_metrics_endpoint
+        from loscar_cli.run_dir.writer import RunDirectory
         from loscar_core.protocol.config import run_id_from_name
         from loscar_proto.formats.model_file import read_end_marker
 
     if args.download:
-        download(args)
-    values = o.read(WorkerOptions, args)
+        download_task_data(args)
+    values = options.read_fields(WorkerOptions, args)
     values["name"] = values["name"] or default_name()
     # Started again after the run's end, it has nothing to add to a folder that is complete.
     ended = values["save_model"] is not None and read_end_marker(values["save_model"])
-    if args.output is not None and not (ended and RunFolder.is_complete(args.output)):
-        folder = RunFolder(args.output, goes_on=True)
+    if args.output is not None and not (ended and RunDirectory.is_complete(args.output)):
+        folder = RunDirectory(args.output, resume=True)
         if not folder.config.exists():  # the server's, on the same machine
             folder.write_options(args)
         values["result"] = values["result"] or folder.worker_result(values["name"])
         values["rounds_log"] = values["rounds_log"] or folder.worker_rounds(values["name"])
     security = {name: getattr(args, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
-    run_id = run_id_from_name(args.run_name) if o.given("--run-name", args.run_name) else b""
-    worker = WorkerOptions(**values, **security, token=o.token(args), run_id=run_id)
+    run_id = run_id_from_name(args.run_name) if options.reject_empty("--run-name", args.run_name) else b""
+    worker = WorkerOptions(**values, **security, token=options.read_token(args), run_id=run_id)
     if worker.name is not None:
-        log_format.know(worker=worker.name)
+        log_format.set_context(worker=worker.name)
     if run_id:
-        log_format.know(run=args.run_name, run_id=run_id.hex())
+        log_format.set_context(run=args.run_name, run_id=run_id.hex())
 
     def joined(session: Session) -> None:
-        log_format.know(worker=session.name, run=session.run_name, run_id=session.run_id)
+        log_format.set_context(worker=session.name, run=session.run_name, run_id=session.run_id)
 
-    with metrics_at(o.given("--metrics", args.metrics)) as endpoint:
+    with open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as endpoint:
         metrics = None
         if endpoint is not None:
             from loscar.metrics import WorkerMetrics
@@ -119,16 +118,20 @@ def run_command(args: Namespace) -> int:
     from loscar_proto.system.signals import ShutdownSignalHandler
 
     others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
-    if only := sorted((o.chosen(WorkerOptions, args).keys() | others) - {*OF_COMMANDS}):
+    if only := sorted((options.explicit_options(WorkerOptions, args).keys() | others) - {*COMMAND_OPTIONS}):
         raise ConfigError(f"--{only[0].replace('_', '-')} concerns LOSCAR's own tasks, not a command")
-    options: dict[str, Any] = o.read(WorkerOptions, args, *OF_COMMANDS)
-    servers = options.pop("servers")
-    options["metadata"] = parse_metadata(options["metadata"])
-    options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
+    join_options: dict[str, Any] = options.read_fields(WorkerOptions, args, *COMMAND_OPTIONS)
+    servers = join_options.pop("servers")
+    join_options["metadata"] = parse_metadata(join_options["metadata"])
+    join_options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
     with tempfile.TemporaryDirectory(prefix="loscar-") as folder:
         joined = Path(folder) / "joined"
         told = {
-            "options": {**options, "insecure": args.insecure, "run_name": o.given("--run-name", args.run_name)},
+            "options": {
+                **join_options,
+                "insecure": args.insecure,
+                "run_name": options.reject_empty("--run-name", args.run_name),
+            },
             "split_data": args.split_data,
             "exit_on_finish": args.exit_on_finish,
             "joined": str(joined),
@@ -138,9 +141,9 @@ def run_command(args: Namespace) -> int:
         environment = {**os.environ, ATTACH_ENV_VAR: json.dumps(told), "PYTHONPATH": os.pathsep.join(places)}
         environment |= {
             "GRPC_ENABLE_FORK_SUPPORT": "0",
-            "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", o.SERVER),
+            "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", options.DEFAULT_SERVER),
         }
-        if (token := o.token(args)) is not None:
+        if (token := options.read_token(args)) is not None:
             environment["LOSCAR_TOKEN"] = token
         try:
             process = subprocess.Popen(args.command, env=environment)

@@ -18,12 +18,12 @@ from loscar_core.protocol.replica import Floats
 from loscar_proto.formats.model_file import iter_named_tensors
 from loscar_proto.system.atomic_files import write_atomic
 
-TEXTS = ["*.json", "*.txt", "*.model", "*.jinja"]
+CONFIG_PATTERNS = ["*.json", "*.txt", "*.model", "*.jinja"]
 """Configuration and tokenizer."""
 
 NOT_COPIED = {"trainer_state.json", "model.safetensors.index.json"}
 
-PARTS = "modules.json"
+MODULES_FILE = "modules.json"
 """The file in which sentence-transformers names a model's parts, each with a folder."""
 
 log = logging.getLogger("loscar")
@@ -42,9 +42,9 @@ def find_source(name: str) -> Path:
         return max(saved, key=lambda path: int(path.name.partition("-")[2]), default=folder)
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs every request
     try:
-        found = Path(snapshot_download(name, allow_patterns=TEXTS))
-        if (found / PARTS).is_file():  # the weights' names are in their files only
-            found = Path(snapshot_download(name, allow_patterns=[*TEXTS, "*.safetensors"]))
+        found = Path(snapshot_download(name, allow_patterns=CONFIG_PATTERNS))
+        if (found / MODULES_FILE).is_file():  # the weights' names are in their files only
+            found = Path(snapshot_download(name, allow_patterns=[*CONFIG_PATTERNS, "*.safetensors"]))
         return found
     except (OSError, ValueError) as error:
         reason = str(error).partition("\n")[0]
@@ -63,7 +63,7 @@ def save_pretrained(source: Path, out: Path, layout: Layout, vector: Floats, sta
         ConfigError: the source has no configuration for this model, or not the weights that the run does not train.
         OSError: a file cannot be written.
     """
-    if (source / PARTS).is_file():
+    if (source / MODULES_FILE).is_file():
         _save_parts(source, out, layout, vector, statistics)
         return
     adapters = layout.parameters[0].name.startswith(("base_model.", "prompt_encoder."))  # in PEFT's wrapper
@@ -142,7 +142,7 @@ def _save_parts(source: Path, out: Path, layout: Layout, vector: Floats, statist
     files: dict[Path, dict[str, torch.Tensor]] = {}
     left, missing = set(tensors), []
     kept = [segment.name for segment in (*layout.frozen, *layout.buffers)]  # as the source has them
-    parts = json.loads((source / PARTS).read_text(encoding="utf-8"))
+    parts = json.loads((source / MODULES_FILE).read_text(encoding="utf-8"))
     for part in parts:
         for file in (source / part["path"]).glob("*.safetensors"):
             files[file] = load_file(file)
@@ -171,7 +171,7 @@ def _save_parts(source: Path, out: Path, layout: Layout, vector: Floats, statist
 
 def _write(source: Path, out: Path, folders: Iterable[Path], weights: Mapping[Path, dict[str, torch.Tensor]]) -> None:
     """Write these files, and copy the texts of these folders, to the same places below another folder."""
-    texts = {file for folder in folders for pattern in TEXTS for file in folder.glob(pattern)}
+    texts = {file for folder in folders for pattern in CONFIG_PATTERNS for file in folder.glob(pattern)}
     for file in (*weights, *(text for text in texts if text.name not in NOT_COPIED)):
         place = out / file.relative_to(source)
         place.parent.mkdir(exist_ok=True)

@@ -19,18 +19,18 @@ import numpy as np
 from loscar._runner.eval_snapshots import EvalSnapshot, read_round, read_rounds
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
-from loscar_cli.launch.processes import handed_over
+from loscar_cli.launch.processes import init_child_process
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.replica import Floats
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.log_rotation import append_to_series
 
 POLL_S = 0.05
-PATIENCE_S = 5.0
+SNAPSHOT_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Average:
+class AverageModel:
     """The mean of the live models after one round."""
 
     round: int
@@ -39,13 +39,13 @@ class Average:
     values: Floats
 
 
-def average_of(vectors: list[EvalSnapshot]) -> Average:
+def average_snapshots(vectors: list[EvalSnapshot]) -> AverageModel:
     """Average the vectors, in float64, and return float32. The time is that of the last worker."""
     total = np.zeros(vectors[0].values.size, np.float64)
     for v in vectors:
         total += v.values
     mean = (total / len(vectors)).astype(np.float32)
-    return Average(vectors[0].round, max(v.elapsed_s for v in vectors), tuple(v.steps for v in vectors), mean)
+    return AverageModel(vectors[0].round, max(v.elapsed_s for v in vectors), tuple(v.steps for v in vectors), mean)
 
 
 class LiveEvaluator:
@@ -65,7 +65,7 @@ class LiveEvaluator:
         self._writing = len(paths)
         self._seen_at: dict[int, float] = {}
 
-    def next(self) -> Average | None:
+    def next(self) -> AverageModel | None:
         """The average of the newest round that all workers have written, unless it was returned before.
 
         Dead workers do not write, nor those aside. So half of the workers are enough once `PATIENCE_S` have passed, and
@@ -75,7 +75,7 @@ class LiveEvaluator:
         now = time.monotonic()
         self._seen_at = {r: self._seen_at.get(r, now) for r in rounds}
         for round_ in sorted(rounds, reverse=True):
-            patient = now - self._seen_at[round_] < PATIENCE_S
+            patient = now - self._seen_at[round_] < SNAPSHOT_TIMEOUT_S
             needed = self._writing if patient else (len(self._paths) + 1) // 2
             if rounds[round_] < needed:
                 continue
@@ -83,10 +83,10 @@ class LiveEvaluator:
             whole = [v for v in vectors if v is not None]
             if len(whole) >= needed:
                 self._done, self._writing = round_, len(whole)
-                return average_of(whole)
+                return average_snapshots(whole)
         return None
 
-    def evaluate(self, average: Average) -> dict[str, float | list[int] | None]:
+    def evaluate(self, average: AverageModel) -> dict[str, float | list[int] | None]:
         """Loss and accuracy of an average on the test data, as a line for evaluations.jsonl."""
         dimension = self._view.layout.num_parameters
         self._view.load_parameters(average.values[:dimension])
@@ -102,7 +102,7 @@ class LiveEvaluator:
 
 
 def main() -> int:
-    settings = handed_over()
+    settings = init_child_process()
     data_dir = settings.get("data_dir")
     os.nice(19)
     import torch

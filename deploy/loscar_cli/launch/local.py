@@ -16,14 +16,14 @@ from functools import partial
 from typing import Any
 
 from loscar._runner.config import WorkerOptions
-from loscar_cli.launch.processes import Child, Children
-from loscar_cli.monitor.progress_table import Progress
-from loscar_cli.monitor.trackers import Writers, open_writers
-from loscar_cli.options import written
+from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.monitor.progress_table import ProgressDisplay
+from loscar_cli.monitor.trackers import Trackers, open_trackers
+from loscar_cli.options import to_settings
 from loscar_cli.run_dir.saved_model import evaluate_model
-from loscar_cli.run_dir.summary import quality, summary_of
-from loscar_cli.run_dir.writer import RunFolder
-from loscar_cli.stdio import lenient
+from loscar_cli.run_dir.summary import build_summary, format_test_result
+from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.stdio import best_effort_stream
 from loscar_core.errors import (
     ConnectError,
     InterruptedRunError,
@@ -47,7 +47,7 @@ from loscar_proto.system.signals import ShutdownSignalHandler
 POLL_S = 0.25
 METRICS_EVERY_S = 1.0
 START_TIMEOUT_S = 60.0
-ROOM_S = 600.0
+DISK_SPACE_TIMEOUT_S = 600.0
 END_TIMEOUT_S = 60.0
 EXIT_TIMEOUT_S = 2.0
 
@@ -81,20 +81,22 @@ class RunPlan:
 class LocalRun:
     """Starts, watches and ends the processes of one run."""
 
-    def __init__(self, plan: RunPlan, folder: RunFolder, progress: Progress, writers: Writers | None = None) -> None:
+    def __init__(
+        self, plan: RunPlan, folder: RunDirectory, progress: ProgressDisplay, writers: Trackers | None = None
+    ) -> None:
         self._plan = plan
         self._folder = folder
         self._progress = progress
-        self._writers = writers or Writers({})
+        self._writers = writers or Trackers({})
         self._evaluated_round = -1
         self._expendable = BestEffortWrites(str(folder.metrics))
-        self._children = Children()
-        self._server: Child | None = None
-        self._workers: list[Child] = []
+        self._children = ChildProcesses()
+        self._server: ChildProcess | None = None
+        self._workers: list[ChildProcess] = []
         self._farm: LinkFarm | None = None
         self._last: RunStatus | None = None
         self._reported: set[str] = set()
-        self._evaluator: Child | None = None
+        self._evaluator: ChildProcess | None = None
         self._seconds_to_target: float | None = None
         self.signals = 0
         self._loop: asyncio.AbstractEventLoop | None = None  # while there are processes
@@ -125,7 +127,7 @@ class LocalRun:
                 raise _forced()
             assert self._last is not None
             plan = self._plan
-            return summary_of(
+            return build_summary(
                 plan.config,
                 plan.names,
                 self._last,
@@ -191,7 +193,7 @@ class LocalRun:
             raise _forced()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(server.process.wait(), EXIT_TIMEOUT_S)
-        raise _failure(f"the server did not start: {server.last_words()}", server.returncode)
+        raise _failure(f"the server did not start: {server.last_error()}", server.returncode)
 
     async def _start_links(self, address: str) -> list[str]:
         if self._plan.links is None:
@@ -211,7 +213,7 @@ class LocalRun:
                 save_local_model=folder.worker_model(name) if self._plan.args.keep_models else None,
                 evaluation=folder.worker_slots(name) if self._plan.config.eval_every else None,
             )
-            self._workers.append(await self._children.start("loscar_cli worker", written(own), folder.log(name)))
+            self._workers.append(await self._children.start("loscar_cli worker", to_settings(own), folder.log(name)))
 
     async def _start_evaluator(self) -> None:
         if self._plan.config.eval_every:
@@ -293,7 +295,7 @@ class LocalRun:
         if self._server.returncode is not None:
             raise WorkerFailedError(_ended(self._server))
 
-    def _check_workers(self, gone: list[Child], *, started: bool) -> None:
+    def _check_workers(self, gone: list[ChildProcess], *, started: bool) -> None:
         """Report workers that have died; raise an error if none is left."""
         for child in gone:
             if child.name in self._reported:
@@ -318,7 +320,7 @@ class LocalRun:
         Raises:
             ResourceError: there is none in time, or the user does not want to wait.
         """
-        path, until = self._folder.model, time.monotonic() + ROOM_S
+        path, until = self._folder.model, time.monotonic() + DISK_SPACE_TIMEOUT_S
         said = False
         while True:
             try:
@@ -329,7 +331,9 @@ class LocalRun:
                 raise ResourceError(reason)
             if not said:
                 said = True
-                self._progress.say(f"{reason}; trying again for {ROOM_S / 60:g} minutes, Ctrl+C gives the model up")
+                self._progress.say(
+                    f"{reason}; trying again for {DISK_SPACE_TIMEOUT_S / 60:g} minutes, Ctrl+C gives the model up"
+                )
             await asyncio.sleep(POLL_S)
 
     async def _await_workers(self) -> None:
@@ -339,10 +343,10 @@ class LocalRun:
             await asyncio.wait(waits, timeout=END_TIMEOUT_S)
 
 
-def _ended(child: Child) -> str:
+def _ended(child: ChildProcess) -> str:
     status = child.returncode or 0
     how = f"was ended by signal {-status}" if status < 0 else f"ended with status {status}"
-    return f"{child.name} {how}: {child.last_words()}"
+    return f"{child.name} {how}: {child.last_error()}"
 
 
 def _forced() -> InterruptedRunError:
@@ -356,16 +360,16 @@ def _failure(text: str, status: int | None) -> LoscarError:
     return kinds.get(status or 0, WorkerFailedError)(text)
 
 
-def execute(
+def execute_run(
     plan: RunPlan,
     *,
     quiet: bool = False,
-    run_of: Callable[[RunPlan, RunFolder, Progress, Writers], LocalRun] = LocalRun,
+    make_run: Callable[[RunPlan, RunDirectory, ProgressDisplay, Trackers], LocalRun] = LocalRun,
 ) -> dict[str, Any]:
     """Run, evaluate, write the summary; returns it. Shows the progress unless `quiet`.
 
     Args:
-        run_of: makes the object that does the run, here or on a cluster.
+        make_run: makes the object that does the run, here or on a cluster.
 
     Raises:
         LoscarError: the run failed; the folder holds the logs.
@@ -373,12 +377,12 @@ def execute(
     import uvloop
 
     args = plan.args
-    folder = RunFolder(args.output)
+    folder = RunDirectory(args.output)
     folder.write_options(args)
-    progress = Progress(lenient(sys.stderr if args.json else sys.stdout), quiet=quiet)
-    writers = open_writers(args.report_to or (), folder.path, folder.path.resolve().name)
+    progress = ProgressDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout), quiet=quiet)
+    writers = open_trackers(args.report_to or (), folder.path, folder.path.resolve().name)
     writers.settings(folder.options())
-    run = run_of(plan, folder, progress, writers)
+    run = make_run(plan, folder, progress, writers)
 
     async def go() -> dict[str, Any]:
         with progress:
@@ -402,11 +406,11 @@ def execute(
     return summary
 
 
-def _print_result(plan: RunPlan, folder: RunFolder, summary: dict[str, Any], finals: int) -> None:
-    say = partial(print, file=lenient(sys.stdout), flush=True)
+def _print_result(plan: RunPlan, folder: RunDirectory, summary: dict[str, Any], finals: int) -> None:
+    say = partial(print, file=best_effort_stream(sys.stdout), flush=True)
     idle = [f for f in summary["idle_fraction"] if f is not None]
     say(
-        f"consensus {quality(summary)}\n"
+        f"consensus {format_test_result(summary)}\n"
         f"after {summary['rounds']}{f' + {finals} final' if finals else ''} rounds in {summary['wall_seconds']:.1f} s; "
         f"no worker waited more than {max(idle, default=0):.1%} of that time"
     )

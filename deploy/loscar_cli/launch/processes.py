@@ -21,15 +21,15 @@ from typing import Any
 
 import tomli_w
 
-from loscar_cli.log_format import VARIABLE
+from loscar_cli.log_format import FORMAT_ENV_VAR
 from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import rotate_if_large
 
-TERMINATE_S = 10.0
+TERMINATE_TIMEOUT_S = 10.0
 
 
 @dataclass
-class Child:
+class ChildProcess:
     """One child process and its log file."""
 
     name: str
@@ -43,7 +43,7 @@ class Child:
     async def wait(self) -> None:
         await self.process.wait()
 
-    def last_words(self) -> str:
+    def last_error(self) -> str:
         """The last error line in the child's log, or else its last line."""
         with contextlib.suppress(OSError):
             lines = [line for line in self.log.read_text(errors="replace").splitlines() if line.strip()]
@@ -53,13 +53,15 @@ class Child:
         return "its log is empty"
 
 
-class Children:
+class ChildProcesses:
     """All children of one run."""
 
     def __init__(self) -> None:
-        self.all: list[Child] = []
+        self.all: list[ChildProcess] = []
 
-    async def start(self, program: str, settings: Mapping[str, Any], log: Path, *, read_stdout: bool = False) -> Child:
+    async def start(
+        self, program: str, settings: Mapping[str, Any], log: Path, *, read_stdout: bool = False
+    ) -> ChildProcess:
         """Start `python -m PROGRAM --exit-with-parent --config FILE`; the child is named after its log.
 
         Args:
@@ -71,7 +73,7 @@ class Children:
         config = log.with_suffix(".toml")
         write_atomic(config, tomli_w.dumps(settings))
         environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
-        environment[VARIABLE] = "text"  # `last_words` reads it
+        environment[FORMAT_ENV_VAR] = "text"  # `last_error` reads it
         with log.open("ab") as file:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", *program.split(), "--exit-with-parent", "--config", str(config)),
@@ -81,7 +83,7 @@ class Children:
                 start_new_session=True,
                 env=environment,
             )
-        child = Child(log.stem, process, log)
+        child = ChildProcess(log.stem, process, log)
         self.all.append(child)
         return child
 
@@ -100,7 +102,7 @@ class Children:
         if not left:
             return
         waits = {asyncio.create_task(c.process.wait()) for c in left}
-        _, pending = await asyncio.wait(waits, timeout=TERMINATE_S)
+        _, pending = await asyncio.wait(waits, timeout=TERMINATE_TIMEOUT_S)
         if pending:
             self.kill_all()
             await asyncio.wait(pending)
@@ -113,7 +115,7 @@ class Children:
                     child.process.kill()
 
 
-def handed_over() -> dict[str, Any]:
+def init_child_process() -> dict[str, Any]:
     """Called by a child that is not a `loscar` command: returns its settings, and ties it to its parent."""
     exit_with_parent()
     return tomllib.loads(Path(sys.argv[-1]).read_text(encoding="utf-8"))
@@ -128,7 +130,7 @@ def exit_with_parent() -> None:
                 pass
         os.kill(os.getpid(), signal.SIGTERM)
         # for a child that is still ending after that time
-        threading.Event().wait(TERMINATE_S)
+        threading.Event().wait(TERMINATE_TIMEOUT_S)
         os.kill(os.getpid(), signal.SIGKILL)
 
     threading.Thread(target=watch, name="parent", daemon=True).start()

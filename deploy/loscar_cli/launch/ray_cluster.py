@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from loscar._runner.config import WorkerOptions
 from loscar_cli import log_format
-from loscar_cli.extras import require
-from loscar_cli.launch.local import LocalRun, RunPlan, execute
-from loscar_cli.launch.processes import Child, Children
-from loscar_cli.options import server_limits
+from loscar_cli.extras import require_package
+from loscar_cli.launch.local import LocalRun, RunPlan, execute_run
+from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.options import read_server_limits
 from loscar_cli.ray_options import RayOptions, parse_resources, worker_resources
 from loscar_core.errors import ConfigError, ConnectError, InterruptedRunError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
@@ -40,10 +40,10 @@ from loscar_server.config import ServerOptions
 if TYPE_CHECKING:
     from loscar.session import Session
 
-CONNECT_S = 5.0
-LOOK_S = 0.2
-FOLLOW_S = 2.0
-STATUS_S = 2.0
+CONNECT_TIMEOUT_S = 5.0
+SIGNAL_POLL_S = 0.2
+ADDRESS_POLL_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 """Longest wait for a status; a server that is being restarted does not answer."""
 
 
@@ -73,11 +73,11 @@ class ServerActor(Actor):
 
     async def run(self, options: ServerOptions, dashboard: str | None) -> None:
         """Serve until this actor is killed."""
-        from loscar_cli.monitor.dashboard.app import dashboard_at
+        from loscar_cli.monitor.dashboard.app import open_dashboard
         from loscar_server.process import ServerProcess
 
         server = ServerProcess(replace(options, listen=format_address(self.where()[0], 0)))
-        with dashboard_at(dashboard, options.security) as page:
+        with open_dashboard(dashboard, options.security) as page:
             self._told["listening"] = await server.start()
             if page is not None:
                 page.watch(server.service, asyncio.get_running_loop())
@@ -125,7 +125,7 @@ class WorkerActor(Actor):
             with contextlib.suppress(ray.exceptions.RayError):  # the server has no restarts left
                 while not session.finished:
                     session.set_address(address())
-                    time.sleep(FOLLOW_S)
+                    time.sleep(ADDRESS_POLL_S)
 
         folder = Path(tempfile.gettempdir()) / f"loscar-{options.run_id.hex()}-{options.name}"
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -152,12 +152,12 @@ class WorkerActor(Actor):
 # --- with the command ---------------------------------------------------------------------------------------
 
 
-class RemoteChild(Child):
+class RemoteChild(ChildProcess):
     """An actor's `run`, with the interface of a child process."""
 
     def __init__(self, name: str, call: Any) -> None:
         self.name = name
-        self.task = asyncio.create_task(answer(call))
+        self.task = asyncio.create_task(await_actor_call(call))
 
     @property
     def returncode(self) -> int | None:
@@ -166,14 +166,14 @@ class RemoteChild(Child):
         error = self.task.exception()
         return 0 if error is None else getattr(error, "exit_code", 1)
 
-    def last_words(self) -> str:
+    def last_error(self) -> str:
         return str(self.task.exception())
 
     async def wait(self) -> None:
         await asyncio.wait({self.task})
 
 
-class Actors(Children):
+class Actors(ChildProcesses):
     """All actors of a run."""
 
     def __init__(self) -> None:
@@ -190,14 +190,14 @@ class Actors(Children):
             ray.kill(actor)
 
 
-def resources_of(node: dict[str, Any]) -> str:
+def format_node_resources(node: dict[str, Any]) -> str:
     """The resources of one of `ray.nodes()`, in the form of --worker-resources."""
     names = {"CPU": "cpus", "GPU": "gpus"}
     own = {names.get(k, k): v for k, v in node["Resources"].items() if "memory" not in k and "node:" not in k}
     return ", ".join(f"{name}={amount:g}" for name, amount in sorted(own.items())) or "nothing"
 
 
-async def answer(call: Any) -> Any:
+async def await_actor_call(call: Any) -> Any:
     """Wait for the result of an actor's call.
 
     Raises:
@@ -222,7 +222,7 @@ def first_line(error: BaseException) -> str:
     return next((line.strip() for line in str(error).splitlines() if line.strip()), type(error).__name__)
 
 
-class ServerThroughRay(Client):
+class RayClient(Client):
     """A client that reaches the run's server through its actor.
 
     While the server is being restarted, `status` returns the last one, and Ray holds back all other calls.
@@ -234,8 +234,8 @@ class ServerThroughRay(Client):
         self._last = RunStatus(phase="waiting")
 
     async def status(self) -> RunStatus:
-        self._asked = self._asked or asyncio.create_task(answer(self._server.ask.remote("status")))
-        await asyncio.wait({self._asked}, timeout=STATUS_S)
+        self._asked = self._asked or asyncio.create_task(await_actor_call(self._server.ask.remote("status")))
+        await asyncio.wait({self._asked}, timeout=STATUS_TIMEOUT_S)
         if self._asked.done():
             found: RunStatus = self._asked.result()
             self._asked = None
@@ -247,7 +247,7 @@ class ServerThroughRay(Client):
         self._server.ask.remote("stop", why)
 
     async def fetch_model(self) -> FetchedModel:
-        model: FetchedModel = await answer(self._server.ask.remote("fetch_model"))
+        model: FetchedModel = await await_actor_call(self._server.ask.remote("fetch_model"))
         return model
 
     async def close(self) -> None:
@@ -279,12 +279,12 @@ class RayRun(LocalRun):
         options = ServerOptions(
             run_name=self._run_id,
             config=self._plan.config,
-            limits=server_limits(self._plan.args),
+            limits=read_server_limits(self._plan.args),
             security=ServerSecurity(self._token, insecure=True),
         )
         server = self._actors.by_name["server"]
         self._server = RemoteChild("server", server.run.remote(options, self._plan.args.dashboard))
-        told = asyncio.create_task(answer(server.told.remote()))
+        told = asyncio.create_task(await_actor_call(server.told.remote()))
         await self._unless_interrupted(asyncio.wait({told, self._server.task}, return_when=asyncio.FIRST_COMPLETED))
         self._check_server()
         if "dashboard" in told.result():
@@ -306,11 +306,15 @@ class RayRun(LocalRun):
                 self._actors.by_name[name] = kind.options(**options, **resources).remote()
         except ValueError as error:
             raise ConfigError(f"Ray does not take these resources: {first_line(error)}") from None
-        calls = {name: asyncio.create_task(answer(a.where.remote())) for name, a in self._actors.by_name.items()}
+        calls = {
+            name: asyncio.create_task(await_actor_call(a.where.remote())) for name, a in self._actors.by_name.items()
+        }
         await self._unless_interrupted(asyncio.wait(calls.values(), timeout=self._ray.placement_timeout_s))
         waiting = [name for name, call in calls.items() if not call.done()]
         if waiting:
-            nodes = "; ".join(f"{n['NodeManagerAddress']} has {resources_of(n)}" for n in ray.nodes() if n["Alive"])
+            nodes = "; ".join(
+                f"{n['NodeManagerAddress']} has {format_node_resources(n)}" for n in ray.nodes() if n["Alive"]
+            )
             within = f"within {self._ray.placement_timeout_s:g} s"
             raise ConfigError(f"no node had room for {', '.join(waiting)} {within}; in this cluster {nodes}")
         ours, places = metadata.version("loscar"), []
@@ -329,10 +333,10 @@ class RayRun(LocalRun):
         while not task.done():
             if self.signals:
                 raise InterruptedRunError("interrupted before the run started")
-            await asyncio.wait({task}, timeout=LOOK_S)
+            await asyncio.wait({task}, timeout=SIGNAL_POLL_S)
 
     def _client(self, address: str) -> Client:
-        return ServerThroughRay(self._actors.by_name["server"])
+        return RayClient(self._actors.by_name["server"])
 
     async def _start_workers(self, targets: list[str]) -> None:
         args, actors = self._plan.args, self._actors.by_name
@@ -360,14 +364,14 @@ class RayRun(LocalRun):
 
 
 @contextlib.contextmanager
-def connected(options: RayOptions) -> Iterator[None]:
+def ray_connection(options: RayOptions) -> Iterator[None]:
     """Connect to the cluster as a driver; on exit Ray ends all actors of this command.
 
     Raises:
         ConfigError: Ray is not installed, or the cluster refuses this Ray or the code.
         ConnectError: there is no cluster at the address.
     """
-    require("ray", "ray", "--ray-address")
+    require_package("ray", "ray", "--ray-address")
     # By default Ray looks for a cluster for a quarter of an hour.
     os.environ.setdefault("RAY_NUM_REDIS_GET_RETRIES", "1")
     import ray
@@ -376,7 +380,7 @@ def connected(options: RayOptions) -> Iterator[None]:
     if address != "auto":
         host, port = parse_address(address.removeprefix("ray://"), "--ray-address")
         try:
-            socket.create_connection((host, port), CONNECT_S).close()
+            socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
         except OSError as error:
             raise ConnectError(f"--ray-address {address}: nothing answers there: {error.strerror or error}") from None
     try:
@@ -401,12 +405,12 @@ def execute_on_ray(plan: RunPlan, options: RayOptions) -> dict[str, Any]:
     from loscar.tasks import load_task
 
     # Ray prints messages about lost processes on standard output, where --json writes the summary.
-    with contextlib.redirect_stdout(sys.stderr if plan.args.json else sys.stdout), connected(options):
+    with contextlib.redirect_stdout(sys.stderr if plan.args.json else sys.stdout), ray_connection(options):
         if options.working_dir is not None:
             sys.path[:0] = [str(options.working_dir.resolve()), os.getcwd()]
         # The final evaluation needs the task here: load it before anything is started, to find its errors early.
         load_task(plan.workers[0].task, plan.workers[0].data_dir, plan.args.download)
         try:
-            return execute(plan, run_of=lambda *parts: RayRun(*parts, ray=options))
+            return execute_run(plan, make_run=lambda *parts: RayRun(*parts, ray=options))
         except WorkerFailedError as error:
             raise error.with_hint("Ray keeps the logs of its actors: see its dashboard, or `ray logs`") from None

@@ -15,14 +15,14 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from loscar_cli.monitor.status_text import COLUMNS, NONE, cells, mean_loss, tiles
+from loscar_cli.monitor.status_text import COLUMNS, NO_VALUE, format_member_cells, format_run_fields, mean_loss
 from loscar_core.server.status import RunStatus
 from loscar_core.units import size, span
 
 LINE_EVERY_S = 5.0
 PIPE_WIDTH = 120
 NAME_WIDTH = 20
-FIGURE_WIDTH = 26
+FIELD_WIDTH = 26
 """Of a column of the run's figures: three fit into 80 characters."""
 
 
@@ -31,17 +31,17 @@ class _Console(Console):
         raise  # rich would exit the process here, with its own status
 
 
-def console_for(stream: IO[str]) -> Console:
+def make_console(stream: IO[str]) -> Console:
     """A console on a stream. Without a terminal it is as wide as the tables need."""
     return _Console(file=stream) if stream.isatty() else _Console(file=stream, width=PIPE_WIDTH)
 
 
-def headline(run_name: str, shown: dict[str, str], width: int) -> list[Text]:
+def render_headline(run_name: str, shown: dict[str, str], width: int) -> list[Text]:
     """The run's figures in lines, one below the other in columns, so that they stay where they are."""
     lines = [Text()]
     for name, text in {"run": run_name, **shown}.items():
         figure = Text.assemble((name, "dim"), " ", (text, "bold"))
-        lines[-1].pad_right(-len(lines[-1]) % FIGURE_WIDTH)
+        lines[-1].pad_right(-len(lines[-1]) % FIELD_WIDTH)
         if lines[-1] and len(lines[-1]) + len(figure) > width:
             lines.append(Text())
         lines[-1].append(figure).append(" ")
@@ -50,7 +50,7 @@ def headline(run_name: str, shown: dict[str, str], width: int) -> list[Text]:
     return lines
 
 
-def bar(progress: float | None) -> list[RenderableType]:
+def render_progress_bar(progress: float | None) -> list[RenderableType]:
     """How much of the run is over, as a line; nothing when that is not known."""
     return [] if progress is None else [Padding(ProgressBar(total=1.0, completed=progress), 0)]
 
@@ -78,9 +78,13 @@ def members_table(rows: Sequence[tuple[str, list[str]]], width: int) -> Table:
 
 def status_table(status: RunStatus, width: int) -> RenderableType:
     """The run's figures, with a table of its members."""
-    rows = [(m.name, cells(m, status.heartbeat_s)) for m in status.members]
+    rows = [(m.name, format_member_cells(m, status.heartbeat_s)) for m in status.members]
     table = [members_table(rows, width)] if rows else []
-    return Group(*headline(status.run_name, tiles(status), width), *bar(status.progress), *table)
+    return Group(
+        *render_headline(status.run_name, format_run_fields(status), width),
+        *render_progress_bar(status.progress),
+        *table,
+    )
 
 
 def status_line(status: RunStatus) -> str:
@@ -94,12 +98,12 @@ def status_line(status: RunStatus) -> str:
     traffic = size(sum(m.bytes_up + m.bytes_down for m in there))
     left = "" if status.eta_s is None else f"  {status.progress:.0%}, {span(status.eta_s)} left"
     return (
-        f"{status.elapsed_s:6.1f} s  round {status.round}  loss {NONE if loss is None else f'{loss:.4f}'}  "
+        f"{status.elapsed_s:6.1f} s  round {status.round}  loss {NO_VALUE if loss is None else f'{loss:.4f}'}  "
         f"steps {min(steps)}–{max(steps)}  sent {traffic}{left}"
     )
 
 
-class Progress:
+class ProgressDisplay:
     """Shows the statuses of a run, one after the other.
 
     Args:
@@ -108,7 +112,7 @@ class Progress:
     """
 
     def __init__(self, stream: IO[str] | None = None, *, quiet: bool = False) -> None:
-        self._console = console_for(stream or sys.stdout)
+        self._console = make_console(stream or sys.stdout)
         live = self._console.is_terminal and not quiet
         self._display = Live(console=self._console, refresh_per_second=4) if live else None
         self._quiet = quiet

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from loscar_cli.extras import require
+from loscar_cli.extras import require_package
 from loscar_proto.rpc.address import format_address, make_listen_error, parse_address
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("loscar")
 
 OPTION = "--metrics"
-IDLE_S = 10.0
+IDLE_TIMEOUT_S = 10.0
 """How long a connection may be silent."""
 
 
@@ -40,7 +40,7 @@ class MetricsEndpoint:
 
 
 @contextlib.contextmanager
-def metrics_at(listen: str | None) -> Iterator[MetricsEndpoint | None]:
+def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None]:
     """The endpoint of --metrics, closed on exit; None without the option.
 
     Args:
@@ -54,7 +54,7 @@ def metrics_at(listen: str | None) -> Iterator[MetricsEndpoint | None]:
         yield None
         return
     host, port = parse_address(listen, OPTION)
-    require("prometheus-client", "metrics", OPTION)
+    require_package("prometheus-client", "metrics", OPTION)
     from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
 
     disable_created_metrics()  # type: ignore[no-untyped-call]  # the metrics' creation times are useless
@@ -65,7 +65,7 @@ def metrics_at(listen: str | None) -> Iterator[MetricsEndpoint | None]:
     except OSError as error:
         raise make_listen_error(OPTION, host, port, error) from None
     server: Any = started
-    server.RequestHandlerClass.timeout = IDLE_S
+    server.RequestHandlerClass.timeout = IDLE_TIMEOUT_S
     server.handle_error = _note_broken
     server.set_app(_guarded(server.get_app()))
     try:

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from rich.console import Console
 
-from loscar_cli.monitor.progress_table import console_for, status_table
-from loscar_cli.monitor.status_text import REASONS
-from loscar_cli.monitor.terminal import Watch
-from loscar_cli.monitor.trackers import Writers, open_writers
-from loscar_cli.run_dir.writer import RUNS
+from loscar_cli.monitor.progress_table import make_console, status_table
+from loscar_cli.monitor.status_text import DEPARTURE_REASONS
+from loscar_cli.monitor.terminal import WatchDisplay
+from loscar_cli.monitor.trackers import Trackers, open_trackers
+from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_core.errors import ConnectError
 from loscar_core.server.lost_progress import describe_lost_progress
 from loscar_core.server.status import RunStatus
@@ -47,7 +47,7 @@ async def show_status(
         status = await client.status()
         if watch:
             run = status.run_id[:8]
-            opened = open_writers(writers, out or RUNS / run, run)
+            opened = open_trackers(writers, out or RUNS_DIR / run, run)
             try:
                 opened.settings(status.config)
                 await _watch(client, status, as_json, opened)
@@ -56,7 +56,7 @@ async def show_status(
         elif as_json:
             print(to_json(status), flush=True)
         else:
-            console = console_for(sys.stdout)
+            console = make_console(sys.stdout)
             console.print(status_table(status, console.width))
             _print_details(console, status)
         return 0
@@ -64,8 +64,8 @@ async def show_status(
         await client.close()
 
 
-async def _watch(client: Client, status: RunStatus, as_json: bool, writers: Writers) -> None:
-    with Watch(quiet=as_json) as shown:
+async def _watch(client: Client, status: RunStatus, as_json: bool, writers: Trackers) -> None:
+    with WatchDisplay(quiet=as_json) as shown:
         while True:
             over = status.phase == "finished"
             if as_json:
@@ -91,7 +91,7 @@ def _print_details(console: Console, status: RunStatus) -> None:
         console.print(text, highlight=False, markup=False)
     here = {member.name for member in status.members}
     for d in {d.name: d for d in status.departures if d.name not in here}.values():  # the last of each one's
-        why = REASONS.get(d.reason, d.reason)
+        why = DEPARTURE_REASONS.get(d.reason, d.reason)
         detail = "" if d.detail in why else f" ({d.detail})"
         console.print(f"{d.name} left {span(d.ago_s)} ago: {why}{detail}", highlight=False, markup=False)
     for r in status.rejections:

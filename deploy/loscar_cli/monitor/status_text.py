@@ -10,11 +10,11 @@ from loscar_core.protocol.messages import Reason
 from loscar_core.server.status import MemberStatus, RunStatus, is_fraction
 from loscar_core.units import size, span
 
-NONE = "–"
+NO_VALUE = "–"
 SILENT_HEARTBEATS = 3
 """Number of missing heartbeats after which a member is shown as silent."""
 
-REASONS: dict[str, str] = {
+DEPARTURE_REASONS: dict[str, str] = {
     Reason.FINISHED: "the run is over",
     Reason.LEFT: "it left",
     Reason.SUPERSEDED: "a newer process went on from its saved state",
@@ -29,7 +29,7 @@ REASONS: dict[str, str] = {
 }
 """Why a member left."""
 
-DOING = {
+UPLOAD_STATE_LABELS = {
     "none": "not in the open round",
     "pending": "contribution pending",
     "arriving": "contribution arriving",
@@ -50,10 +50,10 @@ COLUMNS = _headings(MemberStatus)
 _TILES = _headings(RunStatus)
 
 
-def written(name: str, value: Any) -> str:
+def format_field(name: str, value: Any) -> str:
     """A figure as text; its unit follows from its name."""
     if value is None or value == "":
-        return NONE
+        return NO_VALUE
     if name.endswith("_s"):
         is_age = name.endswith("_ago_s") or name == "last_seen_s"
         return f"{span(value)} ago" if is_age else span(value)
@@ -73,15 +73,15 @@ def upload_state(member: MemberStatus, heartbeat_s: float) -> str:
     return member.state if member.state in ("joining", "suspended") else member.upload_state
 
 
-def cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
+def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
     """A member's figures in the order of `COLUMNS`."""
-    found = {name: written(name, getattr(member, name)) for name in COLUMNS}
+    found = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
     if upload_state(member, heartbeat_s) == "silent":
         found["state"] = "silent"
     return list(found.values())
 
 
-def tiles(status: RunStatus) -> dict[str, str]:
+def format_run_fields(status: RunStatus) -> dict[str, str]:
     """The run's figures by their headings. Before and after training, those that say nothing are left out."""
     states = Counter(m.state for m in status.members)
     members = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
@@ -91,7 +91,7 @@ def tiles(status: RunStatus) -> dict[str, str]:
     found = {"phase": phase, "members": members, "loss": mean_loss(status)}
     found |= {name: getattr(status, name) for name in _TILES if name not in found}
     return {
-        _TILES.get(name, name): written(name, value)
+        _TILES.get(name, name): format_field(name, value)
         for name, value in found.items()
         if status.phase == "running" or value not in (None, "", 0, -1)
     }

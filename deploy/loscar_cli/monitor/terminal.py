@@ -18,23 +18,23 @@ from loscar_cli.monitor.dashboard.history import History
 from loscar_cli.monitor.progress_table import (
     LINE_EVERY_S,
     NAME_WIDTH,
-    bar,
-    console_for,
-    headline,
+    make_console,
     members_table,
+    render_headline,
+    render_progress_bar,
     status_line,
 )
 from loscar_core.server.status import RunStatus
 from loscar_core.units import span
 
-LANE_S = 60
+TIMELINE_S = 60
 """Seconds in a lane, one character each."""
-MOST_LANES = 12
-MOST_ROWS = 32
-MOST_EVENTS = 6
-ROOMY_LINES = 40
+MAX_TIMELINES = 12
+MAX_ROWS = 32
+MAX_EVENTS = 6
+TALL_TERMINAL_LINES = 40
 """Number of lines below which a terminal shows fewer events."""
-WORDS_WIDTH = 50
+ACTIVITY_WIDTH = 50
 """Room for the words beside a worker's lane; the last ones are left out if there is less than they need."""
 CURVE_WIDTH = 20
 
@@ -43,7 +43,7 @@ MARKS = {"none": " ", "pending": ".", "arriving": "+", "complete": "#", "joining
 LEGEND = "▁…█ computing, · waiting; below: . pending, + sending, # sent, / out, ! silent"
 
 
-class Watch:
+class WatchDisplay:
     """Shows the statuses of a run, one after the other.
 
     Args:
@@ -52,7 +52,7 @@ class Watch:
     """
 
     def __init__(self, stream: IO[str] | None = None, *, quiet: bool = False) -> None:
-        self._console = console_for(stream or sys.stdout)
+        self._console = make_console(stream or sys.stdout)
         live = self._console.is_terminal and not quiet
         self._live = Live(console=self._console, auto_refresh=False) if live else None
         self._quiet = quiet
@@ -77,7 +77,7 @@ class Watch:
         self._history.add(status, now)
         if self._live is not None:
             width, height = self._console.size
-            self._live.update(view(self._history.since(0), width, height), refresh=True)
+            self._live.update(render_state(self._history.since(0), width, height), refresh=True)
         elif not self._quiet:
             for event in self._history.since(before)["events"]:
                 self._say(event["text"])
@@ -89,7 +89,7 @@ class Watch:
         self._console.print(text, highlight=False, markup=False, soft_wrap=True)
 
 
-def view(state: dict[str, Any], width: int, height: int | None = None) -> RenderableType:
+def render_state(state: dict[str, Any], width: int, height: int | None = None) -> RenderableType:
     """Render the result of `History.plans_since(0)`.
 
     Args:
@@ -99,12 +99,12 @@ def view(state: dict[str, Any], width: int, height: int | None = None) -> Render
     """
     figures = dict(state["tiles"])
     traffic = figures.pop("traffic", None)
-    head, done = headline(state["run"]["name"], figures, width), bar(state["run"]["done"])
+    head, done = render_headline(state["run"]["name"], figures, width), render_progress_bar(state["run"]["done"])
     foot = [_traffic(traffic, state["traffic"])] if traffic else []
-    events = MOST_EVENTS if height is None or height >= ROOMY_LINES else MOST_EVENTS // 2
+    events = MAX_EVENTS if height is None or height >= TALL_TERMINAL_LINES else MAX_EVENTS // 2
     latest = reversed(state["events"][-events:])
     foot += [Text(f"{span(state['now_s'] - e['at_s'])} ago: {e['text']}") for e in latest]
-    rows, lanes = min(MOST_ROWS, len(state["members"])), MOST_LANES
+    rows, lanes = min(MAX_ROWS, len(state["members"])), MAX_TIMELINES
     if height is not None:
         left = height - 1 - len(done) - sum(-(-len(text.plain) // width) or 1 for text in (*head, *foot))
         rows = max(0, min(rows, left - 2))
@@ -124,7 +124,7 @@ def _lanes(state: dict[str, Any], width: int, most: int) -> list[RenderableType]
     if not shown:
         return []
     names = min(NAME_WIDTH, max(len(m["name"]) for m in shown))
-    seconds = max(10, min(LANE_S, width - names - WORDS_WIDTH - 2))
+    seconds = max(10, min(TIMELINE_S, width - names - ACTIVITY_WIDTH - 2))
     table = Table.grid(padding=(0, 1))
     for least in (names, seconds, 0):
         table.add_column(min_width=least, no_wrap=True)

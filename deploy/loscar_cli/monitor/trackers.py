@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from loscar_cli.extras import require
+from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import RunStatus, numeric_fields
 
@@ -28,7 +28,7 @@ MIN_RELATIVE_INTERVAL = 0.001
 """Records are at least this fraction of the run time apart, so that a month gives fewer than 9,000 of them."""
 
 
-class Writer(Protocol):
+class Tracker(Protocol):
     """A destination of figures."""
 
     def settings(self, values: Mapping[str, Any]) -> None:
@@ -41,15 +41,15 @@ class Writer(Protocol):
         """Write what is buffered; the run is over."""
 
 
-def check(names: Sequence[str]) -> None:
+def check_trackers(names: Sequence[str]) -> None:
     """Check the names before anything is started. Raises ConfigError for a duplicate, or if a package is missing."""
     for name in names:
         if names.count(name) > 1:
             raise ConfigError(f"{OPTION} {name} is given twice")
-        require(name, name, f"{OPTION} {name}")
+        require_package(name, name, f"{OPTION} {name}")
 
 
-def open_writers(names: Sequence[str], folder: Path, run: str) -> Writers:
+def open_trackers(names: Sequence[str], folder: Path, run: str) -> Trackers:
     """Open the writers with these names, which `check` has accepted.
 
     Args:
@@ -59,24 +59,24 @@ def open_writers(names: Sequence[str], folder: Path, run: str) -> Writers:
     Raises:
         ConfigError: the folder cannot be written, or Weights & Biases cannot start (without a login, for example).
     """
-    opened: dict[str, Writer] = {}
+    opened: dict[str, Tracker] = {}
     try:
         for name in names:
             folder.mkdir(parents=True, exist_ok=True)
             opened[name] = TensorBoard(folder) if name == "tensorboard" else WeightsAndBiases(folder, run)
     except OSError as error:
         raise ConfigError(f"{OPTION}: {folder} cannot be written: {error.strerror or error}") from None
-    return Writers(opened)
+    return Trackers(opened)
 
 
-class Writers:
+class Trackers:
     """Sends a run's status, evaluations and results to several writers.
 
     Args:
         writers: by name; may be empty.
     """
 
-    def __init__(self, writers: Mapping[str, Writer]) -> None:
+    def __init__(self, writers: Mapping[str, Tracker]) -> None:
         self._writers = dict(writers)
         self._round = 0
         self._recorded_s = 0.0
@@ -91,7 +91,7 @@ class Writers:
         is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_RELATIVE_INTERVAL * status.elapsed_s
         if not is_too_soon or status.phase == "finished":
             self._recorded_s = status.elapsed_s
-            self._write(scalars_of(status), self._round)
+            self._write(status_scalars(status), self._round)
 
     def evaluation(self, line: Mapping[str, Any]) -> None:
         """Write an evaluation: a line of evaluations.jsonl."""
@@ -112,7 +112,7 @@ class Writers:
         known = {name: float(value) for name, value in values.items() if value is not None}
         self._each(lambda writer: writer.scalars(known, round_))
 
-    def _each(self, tell: Callable[[Writer], None]) -> None:
+    def _each(self, tell: Callable[[Tracker], None]) -> None:
         for name, writer in list(self._writers.items()):
             try:
                 tell(writer)
@@ -121,7 +121,7 @@ class Writers:
                 log.warning("%s %s: %s; the run goes on without it", OPTION, name, _line(error))
 
 
-def scalars_of(status: RunStatus) -> dict[str, float | None]:
+def status_scalars(status: RunStatus) -> dict[str, float | None]:
     """All numbers of a status: `run/FIGURE` for the run, and FIGURE/NAME for each worker."""
     workers = status.members
     found = {f"run/{name}": value for name, value in numeric_fields(status).items()}

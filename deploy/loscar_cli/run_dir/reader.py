@@ -13,10 +13,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from loscar_cli.options import number
+from loscar_cli.options import parse_float
 from loscar_core.errors import ConfigError, DataMissingError
 
-NO_RUN_FOLDER = "give the folder that `loscar run`, or another command with --output, has written"
+RUN_DIR_HINT = "give the folder that `loscar run`, or another command with --output, has written"
 
 TEST_LOSS = "test loss of the live models' average"
 TRAINING_LOSS = "training loss (mean over workers)"
@@ -30,7 +30,7 @@ _METRIC_FIELDS = {"elapsed_s", "round", "members"}
 
 
 @dataclass(frozen=True, slots=True)
-class Curve:
+class LossCurve:
     """A run's loss over time; all lists have one entry per point.
 
     Attributes:
@@ -49,7 +49,7 @@ class Curve:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerFigures:
+class WorkerStats:
     """One worker's figures; None if the folder does not have them.
 
     Attributes:
@@ -58,7 +58,7 @@ class WorkerFigures:
         rounds: merged rounds that it had contributed to, without the final one.
         steps_per_round: median over these rounds of the steps from one merge to the next, N + Q.
         local_steps, overlap_steps: medians of N and Q over these rounds; Q is the staleness.
-        most_stale: largest Q.
+        max_overlap_steps: largest Q.
         idle_fraction: share of its run time in which the training thread waited for the service.
         missed: rounds that were closed without its contribution.
         bytes_up, bytes_down: payload.
@@ -71,7 +71,7 @@ class WorkerFigures:
     steps_per_round: float | None
     local_steps: float | None
     overlap_steps: float | None
-    most_stale: int | None
+    max_overlap_steps: int | None
     idle_fraction: float | None
     missed: int | None
     bytes_up: int
@@ -127,7 +127,7 @@ class RunData:
                 total += lines[place - 1]["bytes_up"] + lines[place - 1]["bytes_down"]
         return total
 
-    def curve(self) -> Curve | None:
+    def curve(self) -> LossCurve | None:
         """The test loss if the run was evaluated while it went on, else the training loss."""
         if self.evaluations:
             points = [
@@ -148,23 +148,23 @@ class RunData:
         """The first evaluation at or below a target loss, or None."""
         return next((e for e in self.evaluations if e["loss"] <= target_loss), None)
 
-    def own_rounds(self, worker: str) -> list[dict[str, Any]]:
+    def contributed_rounds(self, worker: str) -> list[dict[str, Any]]:
         """The rounds that a worker has contributed to, without the final one."""
         return [r for r in self.rounds[worker] if r["snapshot_s"] is not None and r["kind"] != "final"]
 
-    def workers(self) -> list[WorkerFigures]:
+    def workers(self) -> list[WorkerStats]:
         """Each worker's figures, by slot."""
         told = {w["name"]: w for line in self.metrics for w in line["members"]}
         return [self._figures(name, told.get(name, {})) for name in self.rounds]
 
-    def _figures(self, name: str, told: dict[str, Any]) -> WorkerFigures:
-        own = self.own_rounds(name)
+    def _figures(self, name: str, told: dict[str, Any]) -> WorkerStats:
+        own = self.contributed_rounds(name)
         result = self.results.get(name, {})
         last = self.rounds[name][-1] if self.rounds[name] else {}
         idle = result.get("idle_fraction")
         if idle is None and told.get("idle_s") is not None and self.seconds > 0:
             idle = told["idle_s"] / self.seconds
-        return WorkerFigures(
+        return WorkerStats(
             name,
             max(source.get("steps", 0) for source in (result, last, told)),
             len(own),
@@ -184,7 +184,7 @@ def load_options(path: Path) -> dict[str, Any]:
     """The options in a run folder's config.toml. Raises the same errors as `load_run`."""
     config = path / "config.toml"
     if not config.is_file():
-        raise DataMissingError(f"{path} is not a run folder: it has no config.toml").with_hint(NO_RUN_FOLDER)
+        raise DataMissingError(f"{path} is not a run folder: it has no config.toml").with_hint(RUN_DIR_HINT)
     try:
         return tomllib.loads(config.read_text(encoding="utf-8"))
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
@@ -203,11 +203,11 @@ def load_run(path: Path, label: str | None = None) -> RunData:
         raise DataMissingError(f"{path} holds several runs").with_hint(f"give some of those in {path / 'runs'}")
     options = load_options(path)
     try:
-        target_loss = number("target_loss", str(options["target_loss"])) if "target_loss" in options else None
+        target_loss = parse_float("target_loss", str(options["target_loss"])) if "target_loss" in options else None
     except ConfigError as error:
         raise ConfigError(f"{config} cannot be read: {error}") from None
     summary = path / "summary.json"
-    metrics = json_lines(path / "metrics.jsonl", _METRIC_FIELDS)
+    metrics = read_json_lines(path / "metrics.jsonl", _METRIC_FIELDS)
     names = {p.name.removesuffix(".rounds.jsonl") for p in (path / "workers").glob("*.rounds.jsonl")}
     names |= {w["name"] for line in metrics for w in line["members"]}
     ordered = sorted(names, key=_natural)
@@ -216,9 +216,12 @@ def load_run(path: Path, label: str | None = None) -> RunData:
         label or path.resolve().name,
         options,
         _object(summary) if summary.is_file() else None,
-        json_lines(path / "evaluations.jsonl", _EVALUATION_FIELDS),
+        read_json_lines(path / "evaluations.jsonl", _EVALUATION_FIELDS),
         metrics,
-        {name: _all_lives(json_lines(path / "workers" / f"{name}.rounds.jsonl", _ROUND_FIELDS)) for name in ordered},
+        {
+            name: _all_lives(read_json_lines(path / "workers" / f"{name}.rounds.jsonl", _ROUND_FIELDS))
+            for name in ordered
+        },
         {n: _object(file) for n in ordered if (file := path / "workers" / f"{n}.json").is_file()},
         target_loss,
     )
@@ -255,7 +258,7 @@ def _all_lives(rounds: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return found
 
 
-def json_lines(path: Path, fields: set[str]) -> list[dict[str, Any]]:
+def read_json_lines(path: Path, fields: set[str]) -> list[dict[str, Any]]:
     """The objects of a JSON-lines file. An incomplete last line is ignored: it is being written."""
     if not path.is_file():
         return []
@@ -284,12 +287,12 @@ def _object(path: Path) -> dict[str, Any]:
     return value
 
 
-def _curve(what: str, points: Iterable[tuple[float, float, float, float]]) -> Curve | None:
+def _curve(what: str, points: Iterable[tuple[float, float, float, float]]) -> LossCurve | None:
     finite = [p for p in points if p[3] is not None and math.isfinite(p[3])]
     if not finite:
         return None
     seconds, steps, sent, loss = (list(column) for column in zip(*finite, strict=True))
-    return Curve(what, seconds, steps, sent, loss)
+    return LossCurve(what, seconds, steps, sent, loss)
 
 
 def _mean(values: Sequence[float]) -> float:

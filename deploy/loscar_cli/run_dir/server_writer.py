@@ -9,8 +9,8 @@ import os
 from argparse import Namespace
 from dataclasses import replace
 
-from loscar_cli.run_dir.summary import summary_of
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.run_dir.summary import build_summary
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ResourceError
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.system.atomic_files import BestEffortWrites
@@ -18,10 +18,10 @@ from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
 
-EVERY_S = 1.0
+STATUS_INTERVAL_S = 1.0
 
 
-class ServerFolder:
+class ServerRunWriter:
     """Writes the run folder while the server runs.
 
     Args:
@@ -32,7 +32,7 @@ class ServerFolder:
     """
 
     def __init__(self, args: Namespace) -> None:
-        self._folder = RunFolder(args.output, goes_on=True)
+        self._folder = RunDirectory(args.output, resume=True)
         self._folder.write_options(args)
         if self._folder.metrics.exists():  # the last line is cut short if the machine has failed
             os.truncate(self._folder.metrics, self._folder.metrics.read_bytes().rfind(b"\n") + 1)
@@ -61,7 +61,7 @@ class ServerFolder:
             found, over = service.current_status(), False
             while not over:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(service.finished.wait(), EVERY_S)
+                    await asyncio.wait_for(service.finished.wait(), STATUS_INTERVAL_S)
                 over, before, found = service.finished.is_set(), found, service.current_status()
                 with self._expendable:
                     await asyncio.to_thread(self._folder.append_metrics, found)
@@ -71,7 +71,7 @@ class ServerFolder:
             state = await service.copy_state()
             if service.step_down_reason is not None or state is None:
                 return
-            self._folder.write_summary(summary_of(state.config, list(members), found, self._folder))
+            self._folder.write_summary(build_summary(state.config, list(members), found, self._folder))
             if state.config.shard.count == 1:
                 replica = state.replica
                 end_marker = state.config.end_marker(state.run_id).hex()

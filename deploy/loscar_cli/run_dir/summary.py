@@ -6,7 +6,13 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from loscar_cli.run_dir.writer import RunFolder, distances_of, method_options, settings_of, valley_width
+from loscar_cli.run_dir.writer import (
+    RunDirectory,
+    method_options,
+    read_merge_distances,
+    summarize_settings,
+    valley_width,
+)
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.sizes import Sizes
@@ -15,20 +21,20 @@ from loscar_core.server.status import MemberStatus, RunStatus
 if TYPE_CHECKING:
     from loscar_netem.proxy import LinkFarm
 
-COUNTS = ("sent", "included", "deferred", "outstanding")
+CONTRIBUTION_COUNTS = ("sent", "included", "deferred", "outstanding")
 
 
-def quality(found: Mapping[str, Any]) -> str:
+def format_test_result(found: Mapping[str, Any]) -> str:
     """A test's result in words; `found` has its `loss` and `accuracy`."""
     loss = f"loss {found['loss']:.4f}"
     return f"test {loss}" if found["accuracy"] is None else f"test accuracy {found['accuracy']:.4f}, {loss}"
 
 
-def summary_of(
+def build_summary(
     config: RunConfig,
     names: Sequence[str],
     last: RunStatus,
-    folder: RunFolder,
+    folder: RunDirectory,
     *,
     task: str | None = None,
     farm: LinkFarm | None = None,
@@ -45,7 +51,7 @@ def summary_of(
     workers = [_figures(folder, name, last) for name in names]
     return {
         "task": task,
-        **settings_of(config, len(workers)),
+        **summarize_settings(config, len(workers)),
         "term": last.term,
         "first_round": last.first_round,
         "rounds": max(0, last.round - num_final_rounds(config, last.num_parameters, Sizes()))
@@ -64,16 +70,16 @@ def summary_of(
         "bytes_wire_down": farm.bytes_down if farm else None,
         "step_seconds_median": [w["step_seconds_median"] for w in workers],
         "idle_fraction": [w["idle_fraction"] for w in workers],
-        "contributions": {key: sum(w["contributions"][key] for w in workers) for key in COUNTS},
+        "contributions": {key: sum(w["contributions"][key] for w in workers) for key in CONTRIBUTION_COUNTS},
         "reconnects": sum(w["reconnects"] for w in workers),
         "stopped": last.stop_reason,
         "lost_progress": last.lost_progress,
         "method_options": method_options(config),
-        **valley_width(distances_of(folder.worker_rounds(name) for name in names)),
+        **valley_width(read_merge_distances(folder.worker_rounds(name) for name in names)),
     }
 
 
-def _figures(folder: RunFolder, name: str, last: RunStatus) -> dict[str, Any]:
+def _figures(folder: RunDirectory, name: str, last: RunStatus) -> dict[str, Any]:
     """A worker's final figures; if it died, those of its last heartbeat."""
     path = folder.worker_result(name)
     if path.name == f"{name}.json" and path.exists():  # a name may be any text

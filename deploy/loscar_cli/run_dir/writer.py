@@ -15,7 +15,7 @@ import tomli_w
 
 from loscar_cli.options import Default
 from loscar_cli.ray_options import RayOptions
-from loscar_cli.run_dir.reader import json_lines
+from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError, ResourceError
 from loscar_core.options import iter_options
@@ -26,8 +26,8 @@ from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.log_rotation import append_to_series
 from loscar_proto.system.plugins import load_method
 
-RUNS = Path("runs")
-NOT_SAVED = {
+RUNS_DIR = Path("runs")
+UNSAVED_OPTIONS = {
     "handler",
     "exit_with_parent",
     "log_level",
@@ -39,27 +39,27 @@ NOT_SAVED = {
 }  # may be a ticket
 
 
-class RunFolder:
+class RunDirectory:
     """One run's folder.
 
     Args:
         path: the folder; None makes a new one under ./runs, named after the time.
-        goes_on: allow the folder of a run that is not over.
+        resume: allow the folder of a run that is not over.
 
     Raises:
         ConfigError: the folder holds a run already, or cannot be written.
     """
 
-    def __init__(self, path: Path | None, *, goes_on: bool = False) -> None:
+    def __init__(self, path: Path | None, *, resume: bool = False) -> None:
         try:
             self.path = path if path is not None else _fresh()
             self.path.mkdir(parents=True, exist_ok=True)
-            if self.summary.exists() or (self.config.exists() and not goes_on):
+            if self.summary.exists() or (self.config.exists() and not resume):
                 raise ConfigError(f"--output {self.path} holds a run already: give another folder")
             (self.path / "logs").mkdir(exist_ok=True)
             (self.path / "workers").mkdir(exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"--output {path or RUNS} cannot be written: {error.strerror or error}") from None
+            raise ConfigError(f"--output {path or RUNS_DIR} cannot be written: {error.strerror or error}") from None
 
     @staticmethod
     def is_complete(path: Path) -> bool:
@@ -112,7 +112,7 @@ class RunFolder:
             given.get("ray_address") is None
         )
         void = {name for kind in kinds for name, _, _ in iter_options(kind) if isinstance(given.get(name), Default)}
-        known = {k: v for k, v in given.items() if v is not None and k not in NOT_SAVED | void}
+        known = {k: v for k, v in given.items() if v is not None and k not in UNSAVED_OPTIONS | void}
         texts = {k: str(v) if isinstance(v, Path) else v for k, v in known.items()}
         with _naming(self.config):
             write_atomic(self.config, tomli_w.dumps(texts))
@@ -152,13 +152,13 @@ def _naming(path: Path) -> Iterator[None]:
         raise ResourceError(f"{path} cannot be written: {error.strerror or error}") from None
 
 
-def distances_of(rounds: Iterable[Path]) -> list[tuple[int, float]]:
+def read_merge_distances(rounds: Iterable[Path]) -> list[tuple[int, float]]:
     """(round, distance) of all merges in the workers' rounds logs; missing files are skipped."""
-    records = (record for path in rounds for record in json_lines(path, {"round"}))
+    records = (record for path in rounds for record in read_json_lines(path, {"round"}))
     return [(r["round"], r["distance"]) for r in records if r.get("distance") is not None]
 
 
-def settings_of(config: RunConfig, workers: int) -> dict[str, Any]:
+def summarize_settings(config: RunConfig, workers: int) -> dict[str, Any]:
     """A run's settings as in its summary."""
     method = load_method(config.method)
     return {
@@ -194,8 +194,8 @@ def method_options(config: RunConfig) -> dict[str, Any]:
 def _fresh() -> Path:
     stamp = time.strftime("%Y%m%d-%H%M%S")
     for suffix in ("", *(f"-{i}" for i in range(2, 100))):
-        path = RUNS / f"{stamp}{suffix}"
+        path = RUNS_DIR / f"{stamp}{suffix}"
         with contextlib.suppress(FileExistsError):
             path.mkdir(parents=True)  # atomic: another run may begin in the same second
             return path
-    raise ConfigError(f"there are a hundred runs of {stamp} under {RUNS} already")
+    raise ConfigError(f"there are a hundred runs of {stamp} under {RUNS_DIR} already")

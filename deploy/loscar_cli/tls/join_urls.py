@@ -19,7 +19,7 @@ _FAR = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
 """Addresses for documentation (RFC 5737, RFC 3849): the way to them is the way to any far machine."""
 
 
-def with_tickets(options: ServerOptions, advertised: str | None, kept: Path | None = None) -> ServerOptions:
+def enable_join_urls(options: ServerOptions, advertised: str | None, kept: Path | None = None) -> ServerOptions:
     """The options of a server that lets others in by tickets, if others can reach it and nothing else protects it.
 
     Args:
@@ -37,12 +37,12 @@ def with_tickets(options: ServerOptions, advertised: str | None, kept: Path | No
         return options
     if advertised is None and is_loopback(host):
         return options
-    reachable(options.listen, advertised)  # raises before anything is made
-    issuer = open_issuer(kept or options.checkpoint_dir or state_folder(port), make=True)
+    advertised_addresses(options.listen, advertised)  # raises before anything is made
+    issuer = open_issuer(kept or options.checkpoint_dir or default_state_dir(port), make=True)
     return replace(options, security=ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
 
 
-def state_folder(port: int) -> Path:
+def default_state_dir(port: int) -> Path:
     """Where a server without checkpoints keeps its certificate."""
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar" / str(port)
 
@@ -59,9 +59,9 @@ def open_issuer(folder: Path, *, make: bool = False) -> JoinUrlIssuer:
     identity = folder / JoinUrlIssuer.IDENTITY_FILE
     try:
         if make and not identity.exists():
-            from loscar_cli.tls.certificates import make_identity
+            from loscar_cli.tls.certificates import create_identity
 
-            make_identity(identity)
+            create_identity(identity)
         return JoinUrlIssuer(folder)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "not a server's certificate and key"
@@ -69,7 +69,7 @@ def open_issuer(folder: Path, *, make: bool = False) -> JoinUrlIssuer:
         raise (refused.with_hint("choose another folder with --checkpoint-dir") if make else refused) from None
 
 
-def reachable(listening: str, advertised: str | None) -> str:
+def advertised_addresses(listening: str, advertised: str | None) -> str:
     """The addresses in a server's tickets, HOST:PORT[,HOST:PORT…].
 
     Args:
@@ -95,21 +95,21 @@ def _outward() -> str:
     return socket.gethostname()
 
 
-def invite(issuer: JoinUrlIssuer, listening: str, advertised: str | None) -> str:
+def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str | None) -> str:
     """The ticket of the server that listens here, which `loscar invite` has from now on too."""
     host, port = parse_address(listening, "--listen")
     here = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    issuer.set_addresses(reachable(listening, advertised), format_address(here, port))
+    issuer.set_addresses(advertised_addresses(listening, advertised), format_address(here, port))
     return issuer.issue()
 
 
-def how_to_join(ticket: str) -> str:
+def format_join_help(ticket: str) -> str:
     """What to enter on another machine. Each command is a line of its own, to be copied whole."""
     command = shlex.join(["loscar", "worker", "--join", ticket])
     return f'Another machine joins with\n{command}\nand a loop of your own with\nloscar.join("{ticket}", model)'
 
 
-def how_to_invite(issuer: JoinUrlIssuer, *, first: bool = False) -> str:
+def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:
     """Where tickets come from: further ones, or the first."""
     return f"{'The ticket for other machines' if first else 'Further tickets, and their end'}: {_inviting(issuer)}"
 
@@ -118,14 +118,14 @@ def _inviting(issuer: JoinUrlIssuer) -> str:
     return shlex.join(["loscar", "invite", str(issuer.identity_path.parent.resolve())])
 
 
-def how_to_reach(listening: str, security: ServerSecurity) -> tuple[str, str]:
+def format_connection_help(listening: str, security: ServerSecurity) -> tuple[str, str]:
     """The options with which `loscar worker` and `loscar fetch` find a server, without any secret, and a remark."""
     if isinstance(security.token, JoinUrlIssuer):
         return (
             "--join TICKET",
             f"The server has printed the ticket. On its machine, {_inviting(security.token)} does so too.",
         )
-    options = ["--server", reachable(listening, None)]
+    options = ["--server", advertised_addresses(listening, None)]
     options += [] if security.certificate is None else ["--tls-ca", "ca.pem"]
     options += [] if security.client_ca is None else ["--tls-cert", "NAME.pem", "--tls-key", "NAME-key.pem"]
     options += [] if security.token is None else ["--token-file", "token"]

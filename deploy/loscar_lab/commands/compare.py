@@ -11,10 +11,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar_cli import options as o
-from loscar_cli.commands import download
-from loscar_cli.commands.run import check_task, run_plan
-from loscar_cli.extras import require
+from loscar_cli import options
+from loscar_cli.commands import download_task_data
+from loscar_cli.commands.run import check_task, read_run_plan
+from loscar_cli.extras import require_package
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
@@ -31,19 +31,19 @@ _VARIED = ("density", "coordinates", "merge")
 """Options of a run that are set for each."""
 
 
-def declare(compare: ArgumentParser) -> None:
+def add_arguments(compare: ArgumentParser) -> None:
     compare.add_argument(
         "--densities",
         "--density",
         metavar="P[,P…]",
-        default=o.Default("0.05"),
+        default=options.Default("0.05"),
         help="shares of the coordinates, each compared; unless given, methods have their own",
     )
     compare.add_argument(
         "--links",
         "--link",
         metavar="SPEC[|SPEC…]",
-        default=o.LINK,
+        default=options.DEFAULT_LINK,
         help="links, each compared; within one, ; separates the workers'",
     )
     compare.add_argument(
@@ -61,35 +61,35 @@ def declare(compare: ArgumentParser) -> None:
         "--past-target", action="store_true", help="go on after the target, to compare what comes later too"
     )
     compare.add_argument("--output", metavar="DIR", type=Path, help="where to (default: a new folder under runs/)")
-    o.add_json(compare, "print the results as JSON, progress on standard error")
-    o.add_machines(compare, link=False)
-    o.add_task(compare, many=True)
-    o.add_run(compare, *_VARIED, "shard")
-    o.add_timeouts(compare)
+    options.add_json(compare, "print the results as JSON, progress on standard error")
+    options.add_machines(compare, link=False)
+    options.add_task(compare, per_worker=True)
+    options.add_run_config(compare, *_VARIED, "shard")
+    options.add_timeouts(compare)
 
 
 def run(args: Namespace) -> int:
-    from loscar_cli.monitor.progress_table import console_for
+    from loscar_cli.monitor.progress_table import make_console
     from loscar_lab.compare import comparison as c
     from loscar_lab.compare.table import Progress, print_tables
 
-    require("torch", "lab")
-    require("matplotlib", "lab")
-    target_loss = o.target_loss(args)
+    require_package("torch", "lab")
+    require_package("matplotlib", "lab")
+    target_loss = options.read_target_loss(args)
     if args.past_target and target_loss is None:
         raise ConfigError("--past-target says nothing without --target-loss")
     out: Path = args.output if args.output is not None else Path("runs") / time.strftime("%Y%m%d-%H%M%S-compare")
-    seed = o.whole("--seed", args.seed)
+    seed = options.parse_int("--seed", args.seed)
     blocking_steps = _blocking_steps(args)
     cases = c.cases_of(
         _common(args),
         _distinct("--densities", args.densities, ","),
         _distinct("--links", args.links, r"\|"),
         _variants(args.variants, args.method),
-        range(seed, seed + o.whole("--repeat", args.repeat, 1)),
+        range(seed, seed + options.parse_int("--repeat", args.repeat, 1)),
         blocking_steps,
         out,
-        own_density=isinstance(args.densities, o.Default),
+        own_density=isinstance(args.densities, options.Default),
     )
     # Before the first run: it may be a long time until the last one's options would be looked at.
     execute = _simulated(cases) if args.simulate else _real(args, cases)
@@ -116,7 +116,7 @@ def run(args: Namespace) -> int:
     if args.json:
         print_json(told)
     else:
-        print_tables(console_for(sys.stdout), results, target_loss)
+        print_tables(make_console(sys.stdout), results, target_loss)
         if own_density:
             print(f"with a density of their own: {', '.join(own_density)}")
         print(f"look at the curves first: {out / 'loss-seconds.png'}")
@@ -128,7 +128,7 @@ def _common(args: Namespace) -> Namespace:
     common = Namespace(**{k: v for k, v in vars(args).items() if k not in _OWN})
     common.coordinates = common.dashboard = common.report_to = None
     common.keep_models = False
-    common.method = o.Default("loscar")
+    common.method = options.Default("loscar")
     if args.simulate:
         common.churn, common.churn_every, common.downtime = "0", "10s", "5s"
     if args.eval_every == "0":
@@ -149,7 +149,7 @@ def _variants(text: str, method: str) -> list[str]:
             raise ConfigError(
                 f"--variants {variant!r} is not one of {', '.join(VARIANTS)}, nor a method: {', '.join(METHODS)}"
             )
-    return variants if isinstance(method, o.Default) or method in variants else [*variants, str(method)]
+    return variants if isinstance(method, options.Default) or method in variants else [*variants, str(method)]
 
 
 def _distinct(option: str, text: str, separator: str) -> list[str]:
@@ -165,32 +165,32 @@ def _distinct(option: str, text: str, separator: str) -> list[str]:
 
 def _blocking_steps(args: Namespace) -> int:
     """N of the blocking runs: as given, else that of the overlapped ones, else what fits into their interval."""
-    if o.steps_or_auto("--overlap-steps", args.overlap_steps) == 0:
+    if options.parse_steps_or_auto("--overlap-steps", args.overlap_steps) == 0:
         raise ConfigError("--overlap-steps 0 would block: the overlapped runs need auto or at least 1")
     if args.blocking_steps is not None:
-        return o.whole("--blocking-steps", args.blocking_steps, 1)
-    local_steps = o.steps_or_auto("--local-steps", args.local_steps)
+        return options.parse_int("--blocking-steps", args.blocking_steps, 1)
+    local_steps = options.parse_steps_or_auto("--local-steps", args.local_steps)
     if local_steps is not None:
         if local_steps == 0:
             raise ConfigError("--local-steps 0 says nothing about the blocking runs: give --blocking-steps too")
         return local_steps
-    step_s = o.seconds("--step-time", args.step_time)
+    step_s = options.parse_seconds("--step-time", args.step_time)
     if step_s == 0:
         raise ConfigError("--blocking-steps is needed: --local-steps auto and no --step-time do not say how many fit")
     automatic = args.sync_interval == "auto"
-    interval_s = DEFAULT_SYNC_INTERVAL_S if automatic else o.seconds("--sync-interval", args.sync_interval)
+    interval_s = DEFAULT_SYNC_INTERVAL_S if automatic else options.parse_seconds("--sync-interval", args.sync_interval)
     return max(1, round(interval_s / step_s))
 
 
 def _real(args: Namespace, cases: Sequence[Case]) -> Callable[[Case], dict[str, Any]]:
     """Look at every run's options; returns what does one run."""
-    from loscar_cli.launch.local import execute
+    from loscar_cli.launch.local import execute_run
 
-    plans = {case.name: run_plan(case.args) for case in cases}
+    plans = {case.name: read_run_plan(case.args) for case in cases}
     check_task(plans[cases[0].name])
     if args.download:
-        download(args)
-    return lambda case: execute(plans[case.name], quiet=True)
+        download_task_data(args)
+    return lambda case: execute_run(plans[case.name], quiet=True)
 
 
 def _simulated(cases: Sequence[Case]) -> Callable[[Case], dict[str, Any]]:

@@ -6,31 +6,31 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import Any
 
-from loscar_cli import options as o
+from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("model", type=Path, help="a run folder or a model.safetensors")
     parser.add_argument("--task", help="needed outside a run folder")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="its data")
     parser.add_argument("--sharpness", action="store_true", help="how wide the valley is (runs with --keep-models)")
     parser.add_argument("--surface", metavar="FILE", type=Path, help="draw the loss around the average (the same runs)")
-    o.add_json(parser)
+    options.add_json(parser)
 
 
 def run(args: Namespace) -> int:
-    from loscar_cli.run_dir.reader import NO_RUN_FOLDER, load_options
+    from loscar_cli.run_dir.reader import RUN_DIR_HINT, load_options
     from loscar_cli.run_dir.saved_model import evaluate_model
-    from loscar_cli.run_dir.summary import quality
+    from loscar_cli.run_dir.summary import format_test_result
     from loscar_core.errors import DataMissingError
 
     require_torch()
     path, task, data_dir = args.model, args.task, args.data_dir
     if not path.exists():
-        raise DataMissingError(f"there is no model at {path}").with_hint(NO_RUN_FOLDER)
+        raise DataMissingError(f"there is no model at {path}").with_hint(RUN_DIR_HINT)
     if path.is_dir():
         saved = load_options(path)
         task = task or saved.get("task")
@@ -44,7 +44,7 @@ def run(args: Namespace) -> int:
     if args.json:
         print_json(result)
     else:
-        print(quality(result))
+        print(format_test_result(result))
         if args.sharpness:
             width = result["mean_valley"]
             print(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from loscar_cli import options as o
+from loscar_cli import options
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("spec", metavar="SPEC", nargs="?", default="wan", help="a preset or rtt=…,jitter=…,rate=…")
     parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="where it takes connections")
     parser.add_argument("--to", metavar="HOST:PORT", required=True, help="where it passes them on to")
@@ -18,4 +18,4 @@ def declare(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from loscar_lab.link_process import main
 
-    return main(args.listen, args.to, args.spec, o.whole("--seed", args.seed))
+    return main(args.listen, args.to, args.spec, options.parse_int("--seed", args.seed))

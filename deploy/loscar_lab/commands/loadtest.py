@@ -9,8 +9,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from loscar_cli import options as o
-from loscar_cli.commands import quiet_grpc
+from loscar_cli import options
+from loscar_cli.commands import silence_grpc_log
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 
@@ -18,22 +18,22 @@ FEWER_ROUNDS = "50"
 """Of each test, where there are several."""
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     from loscar_lab.loadtest.options import LoadPlan
 
     text = "synthetic workers, all in this process; several numbers are tried one after the other"
     parser.add_argument("--workers", metavar="N[,N…]", default="16", help=text)
     text = "say up to which of the numbers 95 %% of the rounds take less than this"
     parser.add_argument("--limit", metavar="TIME", help=text)
-    o.add(parser, LoadPlan, without=("workers",))
+    options.add_fields(parser, LoadPlan, exclude=("workers",))
     text = "write the results as loadtest.json here, and a picture where matplotlib is installed"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
-    o.add_json(parser)
-    o.add_client(parser)
+    options.add_json(parser)
+    options.add_client_security(parser)
 
 
 def run(args: Namespace) -> int:
-    quiet_grpc()
+    silence_grpc_log()
     import uvloop
 
     from loscar_lab.loadtest.options import LoadPlan
@@ -41,14 +41,14 @@ def run(args: Namespace) -> int:
     from loscar_proto.system.memory import tune_malloc_for_training
 
     tune_malloc_for_training()  # as real workers do
-    limit_s = math.inf if args.limit is None else o.seconds("--limit", args.limit, positive=True)
+    limit_s = math.inf if args.limit is None else options.parse_seconds("--limit", args.limit, positive=True)
     counts = args.workers.split(",")
     several = len(counts) > 1 or args.limit is not None
-    if several and isinstance(args.rounds, o.Default):
+    if several and isinstance(args.rounds, options.Default):
         args.rounds = FEWER_ROUNDS
     measurable = find_spec("psutil") is not None
     args.no_reference |= several or not measurable
-    values = [o.read(LoadPlan, Namespace(**{**vars(args), "workers": text})) for text in counts]
+    values = [options.read_fields(LoadPlan, Namespace(**{**vars(args), "workers": text})) for text in counts]
     plans = [LoadPlan(**own) for own in sorted(values, key=lambda own: own["workers"])]
     if args.server is not None and len(plans) > 1:
         raise ConfigError("--server is for one number of --workers: each number needs a fresh server")
@@ -56,7 +56,7 @@ def run(args: Namespace) -> int:
         print("without psutil there are no figures of the server's process: pip install 'loscar[lab]'", file=sys.stderr)
     if args.output is not None:
         _make(args.output)
-    results = uvloop.run(run_load_tests(plans, o.client_security(args), limit_s))
+    results = uvloop.run(run_load_tests(plans, options.read_client_security(args), limit_s))
     told: dict[str, Any] = results[0]
     if several:
         limit = {} if args.limit is None else {"limit_s": limit_s, "most_workers": most_workers(results, limit_s)}

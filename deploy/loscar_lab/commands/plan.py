@@ -7,8 +7,8 @@ from argparse import ArgumentParser, Namespace
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from loscar_cli import options as o
-from loscar_cli.extras import require
+from loscar_cli import options
+from loscar_cli.extras import require_package
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 DECIDED = ("method", "density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
 
 
-def declare(plan: ArgumentParser) -> None:
+def add_arguments(plan: ArgumentParser) -> None:
     from loscar_core.protocol.config import RunConfig
 
     plan.add_argument("--params", metavar="D", required=True, help="trainable parameters of the model, such as 124M")
     plan.add_argument("--step-time", metavar="TIME", required=True, help="how long one step takes")
-    plan.add_argument("--link", metavar="SPEC", default=o.LINK, help="each worker's link; ; separates")
+    plan.add_argument("--link", metavar="SPEC", default=options.DEFAULT_LINK, help="each worker's link; ; separates")
     text = "the server's own link, which all workers share (default: fast enough)"
     plan.add_argument("--server-link", metavar="SPEC", help=text)
     plan.add_argument("--workers", metavar="N", default="4", help="how many workers")
     plan.add_argument("--slowdown", metavar="F[,F…]", default="1", help="how many times slower each worker is")
-    o.add_json(plan)
-    o.add(plan.add_argument_group("what is decided already"), RunConfig, *DECIDED)
+    options.add_json(plan)
+    options.add_fields(plan.add_argument_group("what is decided already"), RunConfig, *DECIDED)
     rest = plan.add_argument_group("for the commands")
     rest.add_argument("--server", metavar="HOST:PORT", default="0.0.0.0:50051", help="where the server will be")
     rest.add_argument("--task", default="package.module:factory", help="what the workers will train")
@@ -39,18 +39,20 @@ def question_of(args: Namespace) -> Question:
     from loscar_lab.plan.planner import Question, Seat, shared
     from loscar_netem.link_spec import LinkSpec, parse_links
 
-    count = o.whole("--workers", args.workers, 1, 1 << 16)
-    step_s = o.seconds("--step-time", args.step_time, positive=True)
+    count = options.parse_int("--workers", args.workers, 1, 1 << 16)
+    step_s = options.parse_seconds("--step-time", args.step_time, positive=True)
     own = None if args.server_link is None else LinkSpec.parse(args.server_link)
     links = [link if own is None else shared(link, own, count) for link in parse_links(args.link, count)]
-    workers = zip(o.slowdowns(args.slowdown, count), links, strict=True)
+    workers = zip(options.parse_slowdowns(args.slowdown, count), links, strict=True)
     alike = [Seat(step_s * factor, link, len(list(same))) for (factor, link), same in groupby(workers)]
-    return Question(o.whole("--params", args.params, 1, 1 << 40), tuple(alike), o.run_config(args), own)
+    return Question(
+        options.parse_int("--params", args.params, 1, 1 << 40), tuple(alike), options.read_run_config(args), own
+    )
 
 
 def run(args: Namespace) -> int:
-    require("torch", "lab")
-    from loscar_cli.monitor.progress_table import console_for
+    require_package("torch", "lab")
+    from loscar_cli.monitor.progress_table import make_console
     from loscar_lab.plan.planner import make_plan
     from loscar_lab.plan.report import Place, as_json, show
     from loscar_proto.rpc.address import parse_address
@@ -61,5 +63,5 @@ def run(args: Namespace) -> int:
     if args.json:
         print_json(as_json(plan, place))
     else:
-        show(plan, place, console_for(sys.stdout))
+        show(plan, place, make_console(sys.stdout))
     return 0

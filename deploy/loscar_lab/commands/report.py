@@ -5,14 +5,14 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from loscar_cli import options as o
+from loscar_cli import options
 from loscar_cli.strict_json import print_json
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("runs", metavar="RUN", type=Path, nargs="+", help="run folders")
     parser.add_argument("--output", metavar="DIR", type=Path, help="where to (default: RUN/report; of several, report)")
-    o.add_json(parser)
+    options.add_json(parser)
 
 
 def run(args: Namespace) -> int:

@@ -6,11 +6,11 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from loscar_cli import options as o
-from loscar_cli.commands import download
-from loscar_cli.emulated_machines import machines_of
+from loscar_cli import options
+from loscar_cli.commands import download_task_data
+from loscar_cli.emulated_machines import read_machines
 from loscar_cli.extras import require_torch
-from loscar_cli.interrupts import ended_at_once
+from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
@@ -18,21 +18,21 @@ if TYPE_CHECKING:
     from loscar_lab.simulator.result import SimulationPlan
 
 
-def declare(parser: ArgumentParser) -> None:
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--churn", metavar="P", default="0", help="share of the workers that die at once, now and then")
     parser.add_argument("--churn-every", metavar="TIME", default="10s", help="how often")
     parser.add_argument("--downtime", metavar="TIME", default="5s", help="they come back after so long, as new ones")
     parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder")
-    o.add_json(parser, "print the summary as JSON")
-    o.add_machines(parser)
-    o.add_task(parser, many=True)
-    o.add_run(parser, "shard")
+    options.add_json(parser, "print the summary as JSON")
+    options.add_machines(parser)
+    options.add_task(parser, per_worker=True)
+    options.add_run_config(parser, "shard")
 
 
 def run(args: Namespace) -> int:
-    with ended_at_once():
+    with exit_on_interrupt():
         require_torch()
-        from loscar_cli.run_dir.summary import quality
+        from loscar_cli.run_dir.summary import format_test_result
         from loscar_lab.simulator.simulator import execute
 
     plan = simulation_plan(args)
@@ -41,9 +41,9 @@ def run(args: Namespace) -> int:
         print_json(summary)
         return 0
     for e in summary["evaluations"]:
-        print(f"{e['time']:8.1f} s  round {e['round']}  {quality(e)}")
+        print(f"{e['time']:8.1f} s  round {e['round']}  {format_test_result(e)}")
     print(
-        f"consensus {quality(summary)}\n"
+        f"consensus {format_test_result(summary)}\n"
         f"after {summary['rounds']} rounds in {summary['virtual_seconds']:.1f} virtual seconds; "
         f"no worker waited more than {max(summary['idle_fraction']):.1%} of that time"
     )
@@ -64,10 +64,10 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     """
     from loscar._runner.config import WorkerOptions
 
-    machines = machines_of(args)
-    config = o.run_config(args)
-    target_loss = o.target_loss(args)
-    worker = o.read(WorkerOptions, args, *o.TASK, "step_time")
+    machines = read_machines(args)
+    config = options.read_run_config(args)
+    target_loss = options.read_target_loss(args)
+    worker = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
 
     import torch
 
@@ -78,7 +78,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     sizes = machines.batch_sizes
     if task is None:
         if args.download:
-            download(args)
+            download_task_data(args)
         task = load_task(args.task, args.data_dir, batch_size=None if sizes is None else sizes[0], lr=worker["lr"])
     return SimulationPlan(
         task,
@@ -88,9 +88,9 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
         tuple(worker["step_time_s"] * factor for factor in machines.slowdown),
         partition=args.partition,
         target_loss=target_loss,
-        churn=o.number("--churn", args.churn),
-        churn_every_s=o.seconds("--churn-every", args.churn_every, positive=True),
-        downtime_s=o.seconds("--downtime", args.downtime),
+        churn=options.parse_float("--churn", args.churn),
+        churn_every_s=options.parse_seconds("--churn-every", args.churn_every, positive=True),
+        downtime_s=options.parse_seconds("--downtime", args.downtime),
         batch_sizes=sizes,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
     )

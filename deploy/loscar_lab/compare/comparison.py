@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import fmean, median, stdev
 from typing import Any
 
-from loscar_cli import options as o
+from loscar_cli import options
 from loscar_cli.run_dir.reader import RunData, load_run
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError, LoscarError
 from loscar_core.options import iter_options
@@ -161,16 +161,16 @@ def _fastest_machine(common: Namespace, link: str) -> dict[str, Any]:
 
     The machine keeps its link, so that it is evaluated as often as the other variants are.
     """
-    count = o.whole("--workers", common.workers, 1)
-    slowdowns = o.slowdowns(common.slowdown or "1", count)
+    count = options.parse_int("--workers", common.workers, 1)
+    slowdowns = options.parse_slowdowns(common.slowdown or "1", count)
     fastest = slowdowns.index(min(slowdowns))
     links = link.split(";")
     return {
         "workers": "1",
         "slowdown": f"{slowdowns[fastest]:g}",
         "link": links[fastest] if len(links) == count else link,
-        "device": o.each("--device", common.device, count)[fastest],
-        "batch_size": common.batch_size and o.each("--batch-size", common.batch_size, count)[fastest],
+        "device": options.split_per_worker("--device", common.device, count)[fastest],
+        "batch_size": common.batch_size and options.split_per_worker("--batch-size", common.batch_size, count)[fastest],
         "partition": "iid",
         "merge": "delay-corrected",
         "overlap_steps": None,

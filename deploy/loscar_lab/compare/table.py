@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.status import Status
 from rich.table import Table
 
-from loscar_cli.monitor.progress_table import console_for
+from loscar_cli.monitor.progress_table import make_console
 from loscar_lab.compare.comparison import DIVERGED, Case, Row
 from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
@@ -36,7 +36,7 @@ class Progress:
 
     def __init__(self, cases: Sequence[Case], stream: IO[str]) -> None:
         self._cases = cases
-        self._console = console_for(stream)
+        self._console = make_console(stream)
         self._status: Status | None = None
         self._done = 0
 

@@ -7,7 +7,7 @@ import json
 
 import uvloop
 
-from loscar_cli.launch.processes import handed_over
+from loscar_cli.launch.processes import init_child_process
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkFarm
 
@@ -20,4 +20,4 @@ async def _serve(host: str, port: int, link: str, workers: int) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(_serve(**handed_over()))
+    uvloop.run(_serve(**init_child_process()))

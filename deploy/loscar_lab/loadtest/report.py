@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import takewhile
 from typing import Any
 
-from loscar_cli.monitor.progress_table import console_for
+from loscar_cli.monitor.progress_table import make_console
 from loscar_core.units import span, write_duration
 from loscar_lab.loadtest.options import LoadPlan
 from loscar_lab.loadtest.runner import SAMPLE_S, LoadTest
@@ -25,7 +25,7 @@ async def run_load_tests(plans: Sequence[LoadPlan], security: ClientSecurity, li
 
     Returns the results, up to the first one with a median beyond the limit.
     """
-    console, results = console_for(sys.stderr), []
+    console, results = make_console(sys.stderr), []
     for plan in plans:
         test = LoadTest(plan, security, limit_s)
         with _shown(test) if console.is_terminal else contextlib.nullcontext():
@@ -46,7 +46,7 @@ def _shown(test: LoadTest) -> Iterator[None]:
             status.update(f"{test.plan.workers} workers: {test.measured} of {test.plan.rounds} rounds are measured")
             await asyncio.sleep(SAMPLE_S)
 
-    with console_for(sys.stderr).status("") as status:
+    with make_console(sys.stderr).status("") as status:
         showing = asyncio.create_task(show())
         try:
             yield

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from loscar._sync.connection import Connection, ConnectionOptions
-from loscar_cli.launch.processes import Child, Children
+from loscar_cli.launch.processes import ChildProcess, ChildProcesses
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
@@ -218,7 +218,7 @@ class LoadTest:
         Raises:
             LoscarError: the error of the server or of a worker.
         """
-        children = Children()
+        children = ChildProcesses()
         with tempfile.TemporaryDirectory(prefix="loscar-load-") as scratch:
             try:
                 if self.plan.server is None:
@@ -235,7 +235,7 @@ class LoadTest:
             reference = await echo_cost(self.plan.workers, sizes, self.measured, round_s)
         return self._result(reference)
 
-    async def _start_server(self, children: Children, folder: Path) -> str:
+    async def _start_server(self, children: ChildProcesses, folder: Path) -> str:
         plan = self.plan
         settings = {
             "listen": "127.0.0.1:0",
@@ -258,7 +258,7 @@ class LoadTest:
         address: str = said["listening"]
         return address
 
-    async def _targets(self, address: str, children: Children, folder: Path) -> list[str]:
+    async def _targets(self, address: str, children: ChildProcesses, folder: Path) -> list[str]:
         """Where each worker connects to: the server, or a link to it."""
         plan = self.plan
         if plan.link == LinkSpec():
@@ -327,12 +327,14 @@ class LoadTest:
         }
 
 
-async def _started(children: Children, program: str, settings: dict[str, Any], log: Path) -> tuple[Child, Any]:
+async def _started(
+    children: ChildProcesses, program: str, settings: dict[str, Any], log: Path
+) -> tuple[ChildProcess, Any]:
     """Start a child of the load test, and read its first line, which is JSON."""
     child = await children.start(program, settings, log, read_stdout=True)
     line = await child.process.stdout.readline() if child.process.stdout is not None else b""
     if not line:
-        raise WorkerFailedError(f"the {child.name} of the load test ended: {child.last_words()}")
+        raise WorkerFailedError(f"the {child.name} of the load test ended: {child.last_error()}")
     return child, json.loads(line)
 
 

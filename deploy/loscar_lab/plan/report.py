@@ -13,7 +13,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from loscar_cli.options import flags, written
+from loscar_cli.options import to_arguments, to_settings
 from loscar_core.protocol.round_plan import num_final_rounds, resolve_selection
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.config import ServerLimits
@@ -56,7 +56,9 @@ def commands(plan: Plan, place: Place) -> dict[str, Any]:
     """The shell commands `server`, `workers` (one per worker) and `try`, the run on one machine; and `loop`, the line
     of Python that stands for a worker's command around a loop of one's own."""
     timeout_s = round_timeout_s(plan)
-    options = flags(written(plan.question.config)) + ([] if timeout_s is None else [f"--round-timeout={timeout_s:g}s"])
+    options = to_arguments(to_settings(plan.question.config)) + (
+        [] if timeout_s is None else [f"--round-timeout={timeout_s:g}s"]
+    )
     host, _, port = place.server.rpartition(":")
     listen, joined = ["--listen", place.server], ["--server", place.server]
     if host not in ("127.0.0.1", "localhost", "[::1]"):

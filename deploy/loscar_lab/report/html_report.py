@@ -9,8 +9,8 @@ from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar_cli.extras import require
-from loscar_cli.run_dir.reader import RunData, WorkerFigures
+from loscar_cli.extras import require_package
+from loscar_cli.run_dir.reader import RunData, WorkerStats
 from loscar_core.errors import ConfigError
 from loscar_core.units import size
 from loscar_lab.report import plots
@@ -90,7 +90,7 @@ def write_report(runs: Sequence[RunData], folder: Path) -> dict[str, Any]:
     Raises:
         ConfigError: nothing can be drawn, the folder cannot be written, or matplotlib is missing.
     """
-    require("matplotlib", "lab")
+    require_package("matplotlib", "lab")
     figures = draw(runs)
     if not figures:
         raise ConfigError(f"{runs[0].path} holds no rounds and no losses yet: there is nothing to draw")
@@ -215,7 +215,7 @@ def _result(run: RunData, told: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _worker(w: WorkerFigures) -> dict[str, str]:
+def _worker(w: WorkerStats) -> dict[str, str]:
     return {
         "worker": w.name,
         "steps": f"{w.steps:,d}",
@@ -223,7 +223,7 @@ def _worker(w: WorkerFigures) -> dict[str, str]:
         "steps per round": _number(w.steps_per_round, "g"),
         "N": _number(w.local_steps, "g"),
         "staleness Q": _number(w.overlap_steps, "g"),
-        "largest Q": _number(w.most_stale, "g"),
+        "largest Q": _number(w.max_overlap_steps, "g"),
         "idle": _number(w.idle_fraction, ".1%"),
         "missed": _number(w.missed, ",d"),
         "up": size(w.bytes_up),

@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Literal
 
-from loscar_cli.run_dir.reader import Curve, RunData
+from loscar_cli.run_dir.reader import LossCurve, RunData
 from loscar_proto.system.atomic_files import open_atomic
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ def time_label(runs: Sequence[RunData]) -> str:
 
 def loss_figure(panels: Mapping[str, Sequence[Series]], against: Against, target_loss: float | None) -> Figure | None:
     """Losses, with a panel per title and a line per run; None if no run has any."""
-    drawn: dict[str, list[tuple[str, Curve, int]]] = {}
+    drawn: dict[str, list[tuple[str, LossCurve, int]]] = {}
     for title, series in panels.items():
         curves = [(label, curve, number) for label, run, number in series if (curve := run.curve()) is not None]
         if curves:
@@ -176,7 +176,7 @@ def loss_figure(panels: Mapping[str, Sequence[Series]], against: Against, target
 
 def staleness_figure(runs: Sequence[RunData]) -> Figure | None:
     """Q, the steps from each snapshot to its merge, over the time of each run; None without any merged round."""
-    runs = [run for run in runs if any(run.own_rounds(w) for w in run.rounds)]
+    runs = [run for run in runs if any(run.contributed_rounds(w) for w in run.rounds)]
     if not runs:
         return None
     figure = new_figure(1.4 + 1.8 * len(runs), NARROW_IN)
@@ -186,7 +186,7 @@ def staleness_figure(runs: Sequence[RunData]) -> Figure | None:
         for number, name in enumerate(run.rounds):
             look = {"color": BLUE, "alpha": 0.3} if many else style(number)
             label = (f"{len(run.rounds)} workers" if number == 0 else "_") if many else _named(name)
-            own = run.own_rounds(name)
+            own = run.contributed_rounds(name)
             each = max(1, -(-len(own) // POINTS_SHOWN))
             groups = [own[i : i + each] for i in range(0, len(own), each)]
             steps = [fmean(r["overlap_steps"] for r in group) for group in groups]

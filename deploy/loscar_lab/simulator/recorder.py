@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from loscar.round_record import RoundRecord
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.system.atomic_files import write_json
@@ -32,7 +32,7 @@ class Recorder:
         status_every_s: interval at which `status` should be called.
     """
 
-    def __init__(self, folder: RunFolder, workers: int) -> None:
+    def __init__(self, folder: RunDirectory, workers: int) -> None:
         self._folder = folder
         # Lines are collected here, since the files of thousands of workers cannot all be open.
         self._lines: dict[str, list[str]] = defaultdict(list)

@@ -7,7 +7,7 @@ from typing import Any
 
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task
-from loscar_cli.run_dir.writer import method_options, settings_of, valley_width
+from loscar_cli.run_dir.writer import method_options, summarize_settings, valley_width
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
@@ -155,7 +155,7 @@ def summary_of(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]
         loss, accuracy = found.loss, found.accuracy
     return {
         "task": task.name,
-        **settings_of(config, plan.workers),
+        **summarize_settings(config, plan.workers),
         "term": 1,
         "first_round": 1,
         "rounds": max(0, result.rounds - last),

@@ -36,7 +36,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.optim.mixvr import AVERAGE_S
 from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, split_indices
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
@@ -588,7 +588,7 @@ def execute(plan: SimulationPlan, args: Namespace) -> dict[str, Any]:
     """
     if args.output is None:
         return summary_of(plan, Simulation(plan).run())
-    folder = RunFolder(args.output)
+    folder = RunDirectory(args.output)
     folder.write_options(args)
     recorder = Recorder(folder, plan.workers)
     try:

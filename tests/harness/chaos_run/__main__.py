@@ -9,8 +9,7 @@ import uvloop
 
 from chaos_run.options import ChaosOptions
 from chaos_run.verdict import execute, print_verdict
-from loscar_cli import log_format
-from loscar_cli import options as o
+from loscar_cli import log_format, options
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.config import RunConfig
@@ -23,16 +22,16 @@ def main() -> int:
     """Run the chaos test and return the exit code, which is 0 if the audit passed."""
     parser = ArgumentParser(prog="python -m chaos_run", description=__doc__)
     parser.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
-    o.add(parser, ChaosOptions)
-    o.add_json(parser)
-    o.add(parser.add_argument_group("the run"), RunConfig, *SETTINGS)
+    options.add_fields(parser, ChaosOptions)
+    options.add_json(parser)
+    options.add_fields(parser.add_argument_group("the run"), RunConfig, *SETTINGS)
     args = parser.parse_args()
     log_format.configure(args.log_level, "text")
     try:
-        config = RunConfig(**o.read(RunConfig, args, *SETTINGS))
-        verdict = uvloop.run(execute(ChaosOptions(**o.read(ChaosOptions, args), config=config)))
+        config = RunConfig(**options.read_fields(RunConfig, args, *SETTINGS))
+        verdict = uvloop.run(execute(ChaosOptions(**options.read_fields(ChaosOptions, args), config=config)))
     except LoscarError as error:
-        log_format.say(error)
+        log_format.report_error(error)
         return error.exit_code
     if args.json:
         print_json(verdict)

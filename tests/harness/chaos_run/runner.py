@@ -19,8 +19,8 @@ import psutil
 
 from chaos_run.faults import LEASE_S, Fault, killable_workers
 from chaos_run.options import ChaosOptions
-from loscar_cli.launch.processes import Child, Children
-from loscar_cli.options import written
+from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
@@ -63,7 +63,7 @@ class Process:
     """
 
     name: str
-    child: Child | None = None
+    child: ChildProcess | None = None
     starts: int = 0
     down_s: float = 0.0
     killed: bool = False
@@ -118,7 +118,7 @@ class ChaosRun:
         self.workers = [Process(f"w{i}") for i in range(options.workers)]
         self._options = options
         self._faults = faults
-        self._children = Children()
+        self._children = ChildProcesses()
         self._port = free_port()
         specs = [LinkSpec.parse(LINKS[-1 - i % len(LINKS)]) for i in range(options.workers)]
         self._links = [LinkProxy("127.0.0.1", self._port, spec, seed=i) for i, spec in enumerate(specs)]
@@ -164,7 +164,7 @@ class ChaosRun:
         options, folder = self._options, self.folder
         if process is self.server:
             settings = {
-                **written(self.config),
+                **to_settings(self.config),
                 "listen": f"127.0.0.1:{self._port}",
                 "run_name": f"chaos-{options.seed}",
                 "min_workers": options.workers,
@@ -208,7 +208,7 @@ class ChaosRun:
                 process.ended.set()
                 return
             if not process.killed:
-                self.failures.append(f"{process.name} ended with status {status}: {process.child.last_words()}")
+                self.failures.append(f"{process.name} ended with status {status}: {process.child.last_error()}")
                 process.down_s = 0.5
             await asyncio.sleep(process.down_s)
 

@@ -14,26 +14,25 @@ from chaos_run.audit_log import AuditLog
 from loscar._runner.config import WorkerOptions
 from loscar._runner.process import run_worker
 from loscar.session import Session
-from loscar_cli import log_format
-from loscar_cli import options as o
+from loscar_cli import log_format, options
 from loscar_cli.launch.processes import exit_with_parent
-from loscar_cli.options import with_file
+from loscar_cli.options import expand_config_file
 from loscar_core.errors import LoscarError
 
 
-def run(options: WorkerOptions, folder: Path) -> int:
+def run(worker_options: WorkerOptions, folder: Path) -> int:
     """Run one worker process to its end; returns its exit status."""
     kept: list[AuditLog] = []
     joined: list[Session] = []
 
     def books_of(model: nn.Module, saved: dict[str, Any] | None) -> AuditLog:
-        books = AuditLog(folder, str(options.name), model, saved)
+        books = AuditLog(folder, str(worker_options.name), model, saved)
         register_optimizer_step_pre_hook(books.stepping)
         register_optimizer_step_post_hook(books.stepped)
         kept.append(books)
         return books
 
-    status = run_worker(options, on_join=joined.append, make_audit_log=books_of)
+    status = run_worker(worker_options, on_join=joined.append, make_audit_log=books_of)
     for books, session in zip(kept, joined, strict=False):  # none if the run was over before
         books.close(session)
     return status
@@ -41,17 +40,17 @@ def run(options: WorkerOptions, folder: Path) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m chaos_run.worker")
-    o.add(parser, WorkerOptions)
+    options.add_fields(parser, WorkerOptions)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--exit-with-parent", action="store_true")
-    log_format.configure("info", log_format.wanted())
+    log_format.configure("info", log_format.default_format())
     try:
-        args = parser.parse_args(with_file(["worker", *sys.argv[1:]])[1:])
+        args = parser.parse_args(expand_config_file(["worker", *sys.argv[1:]])[1:])
         if args.exit_with_parent:
             exit_with_parent()
-        return run(WorkerOptions(**o.read(WorkerOptions, args)), args.folder)
+        return run(WorkerOptions(**options.read_fields(WorkerOptions, args)), args.folder)
     except LoscarError as error:
-        log_format.say(error)
+        log_format.report_error(error)
         return error.exit_code
 
 

@@ -7,21 +7,21 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from loscar_cli.tls.certificates import make_identity
-from loscar_cli.tls.clock_check import require_clock, wrong_clock
+from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.clock_check import detect_wrong_clock, require_plausible_clock
 from loscar_core.errors import ConfigError
 
 
 def test_identity_is_valid_from_1970_to_2200(tmp_path: Path) -> None:
-    make_identity(tmp_path / "identity.pem")
+    create_identity(tmp_path / "identity.pem")
     certificate = x509.load_pem_x509_certificate((tmp_path / "identity.pem").read_bytes())
     assert certificate.not_valid_before_utc.timestamp() == 0
     assert certificate.not_valid_after_utc.year == 2200
 
 
 def test_clock_that_starts_in_1970_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert wrong_clock() is None
+    assert detect_wrong_clock() is None
     monkeypatch.setattr("time.time", lambda: 60.0)
-    assert wrong_clock() == "this machine's clock says 1970-01-01"
+    assert detect_wrong_clock() == "this machine's clock says 1970-01-01"
     with pytest.raises(ConfigError, match="clock says 1970-01-01: the ticket would end before others see it"):
-        require_clock("the ticket")
+        require_plausible_clock("the ticket")

@@ -24,11 +24,11 @@ from paths import HARNESS
 from processes import DEADLINE_S, Processes, wait_until
 
 from loscar_cli.monitor.dashboard import http as pages
-from loscar_cli.monitor.dashboard.app import Dashboard, dashboard_at
+from loscar_cli.monitor.dashboard.app import Dashboard, open_dashboard
 from loscar_cli.monitor.dashboard.history import History
-from loscar_cli.monitor.dashboard.http import MOST_CONNECTIONS
-from loscar_cli.tls.certificates import make_identity
-from loscar_cli.tls.join_urls import how_to_reach
+from loscar_cli.monitor.dashboard.http import MAX_CONNECTIONS
+from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.join_urls import format_connection_help
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ServerSecurity
@@ -83,7 +83,7 @@ def served(security: ServerSecurity | None = None) -> Iterator[tuple[str, asynci
     """The page of a server that nobody can reach, on a thread of this process, and the loop of both."""
     security = security or ServerSecurity()
     loop = asyncio.new_event_loop()
-    with dashboard_at("127.0.0.1:0", security) as dashboard:
+    with open_dashboard("127.0.0.1:0", security) as dashboard:
         assert dashboard is not None
 
         async def live() -> None:
@@ -154,23 +154,25 @@ def test_a_run_with_a_fault_and_the_server_s_end_while_pages_are_open(processes:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
 def test_the_page_s_address_is_one_that_browsers_open(host: str) -> None:
-    with dashboard_at(f"{host}:0", ServerSecurity(insecure=True)) as dashboard:
+    with open_dashboard(f"{host}:0", ServerSecurity(insecure=True)) as dashboard:
         assert dashboard is not None
         assert urlsplit(dashboard.url).hostname not in ("0.0.0.0", "::")
 
 
 def test_the_line_that_lets_others_join(tmp_path: Path) -> None:
     """No secret is in it."""
-    make_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    create_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")
-    options, remark = how_to_reach("0.0.0.0:1", ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
+    options, remark = format_connection_help(
+        "0.0.0.0:1", ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)
+    )
     assert options == "--join TICKET"
     assert remark.endswith(f"loscar invite {tmp_path} does so too.")
-    assert how_to_reach("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path, tmp_path)) == (
+    assert format_connection_help("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path, tmp_path)) == (
         "--server 10.1.2.3:5 --tls-ca ca.pem --tls-cert NAME.pem --tls-key NAME-key.pem --token-file token", ""
     )  # fmt: skip
-    options, remark = how_to_reach("127.0.0.1:5", ServerSecurity())
+    options, remark = format_connection_help("127.0.0.1:5", ServerSecurity())
     assert options == "--server 127.0.0.1:5"
     assert "or a tunnel" in remark
 
@@ -194,7 +196,7 @@ def test_a_run_s_token_protects_its_page() -> None:
 
 
 def test_a_ticket_opens_its_server_s_page(tmp_path: Path) -> None:
-    make_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
+    create_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")
     context = ssl.create_default_context(cafile=str(issuer.identity_path))
@@ -208,7 +210,7 @@ def test_a_ticket_opens_its_server_s_page(tmp_path: Path) -> None:
 
 
 def test_a_run_with_tls_has_its_page_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "HANDSHAKE_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(pages, "HANDSHAKE_TIMEOUT_S", 10 * DEADLINE_S)
     make_certificates(tmp_path, ["127.0.0.1"], ["w"])
     files = {"certificate": "server.pem", "key": "server-key.pem", "client_ca": "ca.pem"}
     with served(ServerSecurity(**{name: tmp_path / file for name, file in files.items()})) as (url, _):  # type: ignore[arg-type]
@@ -220,7 +222,7 @@ def test_a_run_with_tls_has_its_page_with_tls(tmp_path: Path, monkeypatch: pytes
         assert get(url, "/", tls=context).status == 200
         assert raw(url, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == b"", "no page in the clear"
         with contextlib.ExitStack() as held:
-            for _ in range(MOST_CONNECTIONS):  # none of them shakes hands
+            for _ in range(MAX_CONNECTIONS):  # none of them shakes hands
                 held.enter_context(socket.create_connection(parse_address(urlsplit(url).netloc, "test")))
             assert raw(url, b"") == b"", "one too many"
 
@@ -300,12 +302,12 @@ def test_what_cannot_be_answered_is_503(
 
 def test_browsers_cannot_hold_up_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """Silent, slow and greedy ones: each is bounded, and the run's loop has its time."""
-    monkeypatch.setattr(pages, "LONGEST_S", 0.5)
+    monkeypatch.setattr(pages, "CONNECTION_LIFETIME_S", 0.5)
     with served() as (url, loop), contextlib.ExitStack() as held:
         address = parse_address(urlsplit(url).netloc, "test")
         wait_until(lambda: raw(url, b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"), "it is served")
         silent = [
-            held.enter_context(socket.create_connection(address, timeout=DEADLINE_S)) for _ in range(MOST_CONNECTIONS)
+            held.enter_context(socket.create_connection(address, timeout=DEADLINE_S)) for _ in range(MAX_CONNECTIONS)
         ]
         silent[0].sendall(b"GET / HTTP/1.1\r\nHost:")
         assert raw(url, b"") == b"", "one too many"

@@ -17,7 +17,7 @@ from certificates import make_certificates
 from processes import Processes
 
 from loscar_cli.commands import doctor
-from loscar_cli.commands.doctor import Doubt, certificate
+from loscar_cli.commands.doctor import CheckWarning, check_certificate
 from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
@@ -84,10 +84,10 @@ def test_what_is_too_old_or_missing_is_named(examine: Examine, monkeypatch: pyte
 
     monkeypatch.setattr(metadata, "version", missing)
     with pytest.raises(ConfigError, match=r"^aiohttp is not installed"):
-        doctor.packages()
+        doctor.check_packages()
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(Doubt, match="pip install 'loscar"):
-        doctor.torch()
+    with pytest.raises(CheckWarning, match="pip install 'loscar"):
+        doctor.check_torch()
 
 
 @pytest.fixture
@@ -146,10 +146,10 @@ def test_a_worker_s_own_pair(examine: Examine, pki: Path) -> None:
 
 def test_a_key_that_others_can_read_is_warned_about(pki: Path, tmp_path: Path) -> None:
     pair = [Path(shutil.copy(pki / "good" / name, tmp_path)) for name in ("server.pem", "server-key.pem")]
-    assert "is valid for" in certificate(*pair)
+    assert "is valid for" in check_certificate(*pair)
     pair[1].chmod(0o640)
-    with pytest.raises(Doubt, match=r"server-key\.pem can be read by others: chmod 600"):
-        certificate(*pair)
+    with pytest.raises(CheckWarning, match=r"server-key\.pem can be read by others: chmod 600"):
+        check_certificate(*pair)
 
 
 @pytest.mark.slow
@@ -209,7 +209,7 @@ def test_data_and_folders(examine: Examine, tmp_path: Path, monkeypatch: pytest.
     assert found["exit_code"] == 21
     assert f"{tmp_path} cannot be written: No space left on device" in found["text"]
     assert [p.name for p in tmp_path.iterdir()] == ["file"], "the probe is gone"
-    monkeypatch.setattr(doctor, "LEAST_DISK_BYTES", 1 << 62)
+    monkeypatch.setattr(doctor, "MIN_FREE_DISK_BYTES", 1 << 62)
     assert examine("out", "--output", tmp_path)["state"] == "warning"
 
 

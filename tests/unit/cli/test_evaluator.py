@@ -27,12 +27,12 @@ def test_it_does_not_wait_again_for_a_worker_that_does_not_write(
         found = live.next()
         return None if found is None else list(found.steps)
 
-    monkeypatch.setattr(evaluator, "PATIENCE_S", 1e9)
+    monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 1e9)
     assert written(10, 0, 1, 2) == [10, 11, 12]
     assert written(20, 0, 1) is None
-    monkeypatch.setattr(evaluator, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 0.0)
     assert written(20) == [20, 21]
-    monkeypatch.setattr(evaluator, "PATIENCE_S", 1e9)
+    monkeypatch.setattr(evaluator, "SNAPSHOT_TIMEOUT_S", 1e9)
     assert written(30, 0) is None
     assert written(30, 1) == [30, 31]
     assert written(40, 0, 1, 2) == [40, 41, 42]

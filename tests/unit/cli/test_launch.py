@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from loscar_cli.launch.local import LocalRun
-from loscar_cli.monitor.progress_table import Progress
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.monitor.progress_table import ProgressDisplay
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConnectError, DataMissingError, DivergedError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 
 
 def watch(folder: Path, replies: list[RunStatus], ends: dict[int, list[int]]) -> None:
     """Watch a run of two workers whose server gives these replies; `ends` are exit codes before each of them."""
-    workers = [SimpleNamespace(name=f"w{i}", returncode=None, last_words=lambda: "its words") for i in (0, 1)]
-    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunFolder(folder), Progress(quiet=True))  # type: ignore[arg-type]
+    workers = [SimpleNamespace(name=f"w{i}", returncode=None, last_error=lambda: "its words") for i in (0, 1)]
+    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(folder), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
     run._server, run._workers = SimpleNamespace(name="server", returncode=None), workers
     asked = 0
 
@@ -76,9 +76,9 @@ def test_one_that_fails_right_after_the_start(tmp_path: Path) -> None:
 
 def test_a_server_that_does_not_answer_any_more(tmp_path: Path) -> None:
     """Its death is the reason, also when it is noticed only after the question; else what the question ended with."""
-    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunFolder(tmp_path), Progress(quiet=True))  # type: ignore[arg-type]
+    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(tmp_path), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
     unreachable = ConnectError("nothing listens there")
-    server = SimpleNamespace(name="server", returncode=None, last_words=lambda: "its words")
+    server = SimpleNamespace(name="server", returncode=None, last_error=lambda: "its words")
 
     async def wait() -> None:
         server.returncode = -9

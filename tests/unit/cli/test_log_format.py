@@ -146,9 +146,9 @@ def test_text(processes: Processes) -> None:
 def test_warnings_and_uncaught_exceptions_are_lines_too(processes: Processes) -> None:
     script = """
 import logging, threading, warnings
-from loscar_cli.common import logs
+from loscar_cli import log_format as logs
 logs.configure("info", "json")
-logs.know(role="test")
+logs.set_context(role="test")
 warnings.warn("watch\\nout")
 def fail():
     raise ValueError("in a thread")

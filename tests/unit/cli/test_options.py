@@ -10,12 +10,12 @@ import pytest
 import tomli_w
 
 from loscar._runner.config import WorkerOptions
-from loscar_cli import options as o
-from loscar_cli.commands.run import run_plan
+from loscar_cli import options
+from loscar_cli.commands.run import read_run_plan
 from loscar_cli.main import build_parser, main
-from loscar_cli.options import with_file
-from loscar_cli.ray_options import ray_options
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.options import expand_config_file
+from loscar_cli.ray_options import read_ray_options
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
@@ -63,11 +63,11 @@ def test_what_is_written_is_read(kind: type, tmp_path: Path) -> None:
     changed = replace(kind(), **CHANGED[kind])
     command = "worker" if kind is WorkerOptions else "server"
     file = tmp_path / "options.toml"
-    file.write_text(tomli_w.dumps(o.written(changed)), encoding="utf-8")
-    args = build_parser(command).parse_args(with_file([command, "--config", str(file)]))
-    read = o.read(kind, args)
+    file.write_text(tomli_w.dumps(options.to_settings(changed)), encoding="utf-8")
+    args = build_parser(command).parse_args(expand_config_file([command, "--config", str(file)]))
+    read = options.read_fields(kind, args)
     assert read == {field.name: getattr(changed, field.name) for _, field, _ in iter_options(kind)}
-    assert o.read(kind, build_parser(command).parse_args([command])) == {
+    assert options.read_fields(kind, build_parser(command).parse_args([command])) == {
         field.name: getattr(kind(), field.name) for _, field, _ in iter_options(kind)
     }, "a default that is written is the default"
 
@@ -77,7 +77,9 @@ def test_the_command_line_wins_over_the_file(tmp_path: Path) -> None:
     file.write_text(
         'density = 0.5\nreport-to = ["wandb", "tensorboard"]\nkeep-models = true\nseed = 3', encoding="utf-8"
     )
-    args = build_parser("run").parse_args(with_file(["run", "--density", "0.25", f"--config={file}", "--json"]))
+    args = build_parser("run").parse_args(
+        expand_config_file(["run", "--density", "0.25", f"--config={file}", "--json"])
+    )
     assert (args.density, args.seed, args.report_to) == ("0.25", "3", ["wandb", "tensorboard"])
     assert args.keep_models
     assert args.json
@@ -121,11 +123,11 @@ def test_no_error_repeats_a_secret(line: str, capsys: pytest.CaptureFixture[str]
 @pytest.mark.parametrize("method", METHODS)
 def test_a_run_can_be_repeated_from_its_folder(method: str, tmp_path: Path) -> None:
     first = build_parser("run").parse_args(["run", "--method", method, "--rounds", "3"])
-    folder = RunFolder(tmp_path)
+    folder = RunDirectory(tmp_path)
     folder.write_options(first)
-    again = build_parser("run").parse_args(with_file(["run", "--config", str(folder.config)]))
-    assert ray_options(again) is None
-    assert run_plan(again).config == run_plan(first).config
+    again = build_parser("run").parse_args(expand_config_file(["run", "--config", str(folder.config)]))
+    assert read_ray_options(again) is None
+    assert read_run_plan(again).config == read_run_plan(first).config
 
 
 @pytest.mark.parametrize("number", [0.0, 1.5, float("nan")])

@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 from scraping import scrape
 
 from loscar_cli.monitor import prometheus
-from loscar_cli.monitor.prometheus import metrics_at
+from loscar_cli.monitor.prometheus import open_metrics_endpoint
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_proto.rpc.address import parse_address
 
@@ -38,7 +38,7 @@ class One(Collector):
 
 @pytest.fixture
 def served() -> Iterator[tuple[str, One]]:
-    with metrics_at("127.0.0.1:0") as endpoint:
+    with open_metrics_endpoint("127.0.0.1:0") as endpoint:
         assert endpoint is not None
         collector = One()
         endpoint.serve(collector)
@@ -46,7 +46,7 @@ def served() -> Iterator[tuple[str, One]]:
 
 
 def test_without_the_option_there_is_none() -> None:
-    with metrics_at(None) as endpoint:
+    with open_metrics_endpoint(None) as endpoint:
         assert endpoint is None
 
 
@@ -59,11 +59,11 @@ def test_figures_of_the_process_and_of_the_collector(served: tuple[str, One]) ->
 
 
 def test_the_port_is_free_again_afterwards() -> None:
-    with metrics_at("127.0.0.1:0") as endpoint:
+    with open_metrics_endpoint("127.0.0.1:0") as endpoint:
         assert endpoint is not None
         endpoint.serve(One())
         address = endpoint.address
-    with metrics_at(address) as again:  # not even served
+    with open_metrics_endpoint(address) as again:  # not even served
         assert again is not None
         assert again.address == address
     with socket.create_server(parse_address(address, "test")):
@@ -74,10 +74,10 @@ def test_an_address_that_cannot_be_had_is_named() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         refused = pytest.raises(PortInUseError, match=f"--metrics: cannot listen on {address}: Address already in use")
-        with refused, metrics_at(address):
+        with refused, open_metrics_endpoint(address):
             pass
     for wrong in ("9500", "127.0.0.1:", "127.0.0.1:99999", "::1:9500"):
-        with pytest.raises(ConfigError, match="--metrics '"), metrics_at(wrong):
+        with pytest.raises(ConfigError, match="--metrics '"), open_metrics_endpoint(wrong):
             pass
 
 
@@ -86,7 +86,7 @@ def test_ipv6() -> None:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("no IPv6 here")
-    with metrics_at("[::1]:0") as endpoint:
+    with open_metrics_endpoint("[::1]:0") as endpoint:
         assert endpoint is not None
         endpoint.serve(One())
         assert endpoint.address.startswith("[::1]:")
@@ -109,8 +109,8 @@ def test_a_collector_that_fails_is_503_and_one_line(
 
 
 def test_broken_clients_do_no_harm(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prometheus, "IDLE_S", 0.2)
-    with metrics_at("127.0.0.1:0") as endpoint:
+    monkeypatch.setattr(prometheus, "IDLE_TIMEOUT_S", 0.2)
+    with open_metrics_endpoint("127.0.0.1:0") as endpoint:
         assert endpoint is not None
         for said in (b"\x00\xff\r\n\r\n", b"GET " + b"x" * 100_000 + b"\r\n\r\n", b"GET / HTTP/1.1\r\nHost:", b""):
             with socket.create_connection(parse_address(endpoint.address, "test"), timeout=DEADLINE_S) as client:

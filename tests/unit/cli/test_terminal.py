@@ -15,17 +15,17 @@ from rich.console import Console
 
 from loscar_cli import stdio  # noqa: F401  # registers "plainly"
 from loscar_cli.monitor.dashboard.history import (
-    LANE_LOOKS,
-    MOST_EVENTS,
-    MOST_MEMBERS,
-    MOST_POINTS,
-    MOST_TRACES,
+    MAX_EVENTS,
+    MAX_MEMBERS,
+    MAX_POINTS,
+    MAX_TRACES,
+    TIMELINE_SAMPLES,
     History,
 )
 from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.status_printer import _print_details
-from loscar_cli.monitor.status_text import COLUMNS, REASONS
-from loscar_cli.monitor.terminal import LEGEND, view
+from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS
+from loscar_cli.monitor.terminal import LEGEND, render_state
 from loscar_core.protocol.messages import Reason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
 from loscar_proto.rpc.admin_client import Client
@@ -53,7 +53,7 @@ def drawn(history: History, width: int = 160, height: int | None = None) -> str:
     """What somebody sees."""
     console = Console(width=width, force_terminal=False, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     with console.file:
-        console.print(view(history.since(0), width, height))
+        console.print(render_state(history.since(0), width, height))
     return console.export_text()
 
 
@@ -79,26 +79,26 @@ def test_a_silent_worker_is_said_to_be_silent() -> None:
 
 
 def test_every_reason_has_words() -> None:
-    assert set(REASONS) == set(Reason)
+    assert set(DEPARTURE_REASONS) == set(Reason)
 
 
 def test_memory_is_bounded_whatever_comes_and_goes() -> None:
     kept = History(clock=lambda: 0.0)
     gone: list[DepartureStatus] = []
-    for second in range(3 * MOST_POINTS):
+    for second in range(3 * MAX_POINTS):
         passer_by = replace(MEMBER, stream=second + 2, name=f"passer-by {second}", slot=1)
         steady = replace(MEMBER, elapsed_s=second + 1.0, idle_s=0.5, loss=1.0)
         kept.add(at(second, steady, passer_by, gone=tuple(gone[-256:]), departed=len(gone)), float(second))
         gone.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
     found = kept.since(0)
-    assert len(found["traces"]) == MOST_TRACES
+    assert len(found["traces"]) == MAX_TRACES
     assert f"passer-by {second}" in found["traces"]
-    assert len(found["events"]) == MOST_EVENTS
-    assert MOST_POINTS / 2 <= len(found["traffic"]) <= MOST_POINTS
+    assert len(found["events"]) == MAX_EVENTS
+    assert MAX_POINTS / 2 <= len(found["traffic"]) <= MAX_POINTS
     trace = found["traces"]["w0"]
-    assert MOST_POINTS / 2 <= len(trace["losses"]) <= MOST_POINTS
+    assert MAX_POINTS / 2 <= len(trace["losses"]) <= MAX_POINTS
     assert len({b[1] - a[1] for a, b in zip(trace["losses"], trace["losses"][1:], strict=False)}) == 1, "equal steps"
-    assert len(trace["segments"]) == len(trace["marks"]) == LANE_LOOKS
+    assert len(trace["segments"]) == len(trace["marks"]) == TIMELINE_SAMPLES
 
 
 def test_the_last_loss_stays_when_the_workers_have_gone() -> None:
@@ -118,10 +118,10 @@ def test_many_departures_between_two_looks_are_all_told() -> None:
 
 def test_of_a_crowd_some_are_shown_and_the_others_counted() -> None:
     kept = History()
-    kept.add(at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MOST_MEMBERS + 2))), 0.0)
+    kept.add(at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MAX_MEMBERS + 2))), 0.0)
     found = kept.since(0)
-    assert found["tiles"]["members"] == f"{MOST_MEMBERS + 2} active"
-    assert len(found["members"]) == len(found["traces"]) == MOST_MEMBERS
+    assert found["tiles"]["members"] == f"{MAX_MEMBERS + 2} active"
+    assert len(found["members"]) == len(found["traces"]) == MAX_MEMBERS
     assert found["hidden"] == 2
 
 
@@ -171,7 +171,7 @@ def test_every_part_of_the_page_is_there(history: History) -> None:
     assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
     assert "w0 active 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
     assert re.search(r"traffic 2\.0 MB/s in [▁-█]+, 1\.0 MB/s out [▁-█]+", text)
-    assert f"1.5 s ago: [w1] left: stream-closed, {REASONS[Reason.STREAM_CLOSED]} (reset by peer)" in text
+    assert f"1.5 s ago: [w1] left: stream-closed, {DEPARTURE_REASONS[Reason.STREAM_CLOSED]} (reset by peer)" in text
     assert "9 s ago: w0 joined at slot 0" in text
 
 

@@ -16,7 +16,7 @@ from paths import HARNESS
 from processes import Processes
 
 from loscar_cli.main import main
-from loscar_cli.monitor.trackers import Writers, scalars_of
+from loscar_cli.monitor.trackers import Trackers, status_scalars
 from loscar_core.server.status import MemberStatus, RunStatus
 
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
@@ -198,7 +198,7 @@ class Noting:
 
 def test_one_that_fails_is_left_out_and_the_others_go_on(caplog: pytest.LogCaptureFixture) -> None:
     good, bad = Noting(), Noting(broken=True)
-    writers = Writers({"bad": bad, "good": good})
+    writers = Trackers({"bad": bad, "good": good})
     with caplog.at_level(logging.WARNING, "loscar"):
         writers.evaluation({"round": 3, "loss": None, "accuracy": 0.5})
         writers.result({"loss": 1.0, "accuracy": 0.5})
@@ -215,7 +215,7 @@ def test_every_number_of_a_status_is_a_scalar() -> None:
     worker = MemberStatus(name="a/b", state="active", steps=2, loss=0.5, idle_fraction=0.25)
     new = replace(worker, name="new", loss=None)
     status = RunStatus(elapsed_s=1.5, round=9, members=(worker, new), departure_counts={"left": 2})
-    found = scalars_of(status)
+    found = status_scalars(status)
     assert (found["run/loss"], found["run/workers"], found["run/round"], found["departures/left"]) == (0.5, 2, 9, 2)
     assert (found["idle_fraction/a/b"], found["steps/new"], found["loss/new"]) == (0.25, 2, None)
     assert not any("state" in name for name in found)

@@ -214,8 +214,10 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
     server = build_parser().parse_args(shlex.split(lines["server"])[1:])
     attempt = build_parser().parse_args(shlex.split(lines["try"])[1:])
     for args in (server, attempt):
-        assert options.run_config(args) == RunConfig(density=0.02)
-        assert options.server_limits(args) == ServerLimits(min_workers=options.server_limits(args).min_workers)
+        assert options.read_run_config(args) == RunConfig(density=0.02)
+        assert options.read_server_limits(args) == ServerLimits(
+            min_workers=options.read_server_limits(args).min_workers
+        )
     assert plan["round_cap_seconds"] is None
     assert (server.listen, server.advertise, server.min_workers) == ("0.0.0.0:50051", "train.example.org", "8")
     assert (attempt.link, attempt.step_time, attempt.slowdown) == ("4g", "350ms", "1")

@@ -13,8 +13,8 @@ from cryptography import x509
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from loscar_cli.tls.certificates import make_identity
-from loscar_cli.tls.join_urls import how_to_join
+from loscar_cli.tls.certificates import create_identity
+from loscar_cli.tls.join_urls import format_join_help
 from loscar_core.errors import AuthenticationError, ConfigError, JoinUrlError
 from loscar_proto.rpc.address import DEFAULT_SERVER, parse_server, parse_servers
 from loscar_proto.rpc.auth import call_metadata, check_token
@@ -117,7 +117,7 @@ def test_a_file_may_have_the_ticket(tmp_path: Path) -> None:
     file = tmp_path / "ticket"
     with pytest.raises(ConfigError, match="ticket: No such file"):
         parse_server(f"@{file}", "--join")
-    for text in (WHOLE, how_to_join(WHOLE), f'{{"join": "{WHOLE}"}}'):
+    for text in (WHOLE, format_join_help(WHOLE), f'{{"join": "{WHOLE}"}}'):
         file.write_text(text, encoding="utf-8")
         assert parse_server(f"@{file}", "--join").token == TOKEN  # type: ignore[attr-defined]
     file.write_text("nothing", encoding="utf-8")
@@ -131,7 +131,7 @@ def test_a_file_may_have_the_ticket(tmp_path: Path) -> None:
 @pytest.fixture
 def issuer(tmp_path: Path) -> JoinUrlIssuer:
     folder = tmp_path / "kept"
-    make_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
+    create_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
     assert folder.stat().st_mode & 0o077 == 0
     assert [file.stat().st_mode & 0o777 for file in folder.iterdir()] == [0o600]
     made = JoinUrlIssuer(folder)

@@ -6,7 +6,7 @@ import json
 from itertools import pairwise
 from pathlib import Path
 
-from loscar_cli.run_dir.writer import RunFolder
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large, rotated_log_path
@@ -27,7 +27,7 @@ def test_series_stays_bounded_and_covers_the_whole_run(tmp_path: Path) -> None:
 
 
 def test_run_folder_downsamples_its_metrics(tmp_path: Path) -> None:
-    folder = RunFolder(tmp_path)
+    folder = RunDirectory(tmp_path)
     line = to_json(RunStatus(elapsed_s=0.0)).replace('"elapsed_s":0.0', '"elapsed_s":%d') + "\n"
     folder.metrics.write_text("".join(line % second for second in range(MAX_FILE_BYTES // len(line) + 1000)))
     folder.append_metrics(RunStatus(elapsed_s=1e5))

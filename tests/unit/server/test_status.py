@@ -11,7 +11,7 @@ from scripted_server import Desk
 
 from loscar_cli.monitor.dashboard.history import History
 from loscar_cli.monitor.progress_table import status_table
-from loscar_cli.monitor.trackers import scalars_of
+from loscar_cli.monitor.trackers import status_scalars
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
 from loscar_core.server.status import MemberStatus, RunStatus, build_status
@@ -59,7 +59,7 @@ def test_a_figure_that_people_see_is_in_every_view() -> None:
     """All of them go by the fields of the status: none has a list of its own."""
     member = MemberStatus(name="w0", state="active")
     status = RunStatus(phase="running", progress=0.5, eta_s=1.0, members=(member,))
-    scalars = scalars_of(status)
+    scalars = status_scalars(status)
     console = Console(width=400, record=True, file=io.StringIO())
     console.print(status_table(status, 400))
     text = console.export_text()

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 
 from loscar_cli.monitor.dashboard.history import History
-from loscar_cli.tls.join_urls import reachable
+from loscar_cli.tls.join_urls import advertised_addresses
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.address import format_address, is_loopback, make_listen_error, parse_address
 from loscar_proto.rpc.auth import ServerSecurity, check_server_security
@@ -20,7 +20,7 @@ from loscar_server.service import ParameterService
 log = logging.getLogger("loscar")
 
 OPTION = "--dashboard"
-EVERY_S = 1.0
+SAMPLE_INTERVAL_S = 1.0
 
 
 class Dashboard:
@@ -52,7 +52,7 @@ class Dashboard:
             self._socket = socket.create_server((host, port), family=family)
         except OSError as error:
             raise make_listen_error(OPTION, host, port, error) from None
-        address = reachable(format_address(host, self._socket.getsockname()[1]), None)
+        address = advertised_addresses(format_address(host, self._socket.getsockname()[1]), None)
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
     def watch(
@@ -67,12 +67,12 @@ class Dashboard:
         self._serving.add_done_callback(_say_why)
 
     async def _serve(self, service: ParameterService, history: History) -> None:
-        from loscar_cli.monitor.dashboard.http import Pages, serving
+        from loscar_cli.monitor.dashboard.http import RequestHandlers, serve_app
 
         history.add(service.current_status(), time.monotonic())
-        async with serving(Pages(history, self._token, self._local_only).app(), self._socket, self._tls):
+        async with serve_app(RequestHandlers(history, self._token, self._local_only).app(), self._socket, self._tls):
             while True:
-                await asyncio.sleep(EVERY_S)
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
                 try:
                     history.add(service.current_status(), time.monotonic())
                 except Exception as error:  # the run goes on without the page
@@ -104,7 +104,7 @@ def _tls(security: ServerSecurity) -> ssl.SSLContext | None:
 
 
 @contextlib.contextmanager
-def dashboard_at(listen: str | None, security: ServerSecurity) -> Iterator[Dashboard | None]:
+def open_dashboard(listen: str | None, security: ServerSecurity) -> Iterator[Dashboard | None]:
     """The page of --dashboard; None without the option. Raises the same errors as `Dashboard`."""
     if listen is None:
         yield None

@@ -16,20 +16,29 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any
 
-from loscar_cli.monitor.status_text import COLUMNS, DOING, REASONS, cells, mean_loss, tiles, upload_state, written
+from loscar_cli.monitor.status_text import (
+    COLUMNS,
+    DEPARTURE_REASONS,
+    UPLOAD_STATE_LABELS,
+    format_field,
+    format_member_cells,
+    format_run_fields,
+    mean_loss,
+    upload_state,
+)
 from loscar_core.protocol.messages import Reason
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
 from loscar_core.units import size, span
 
-LANE_LOOKS = 180
+TIMELINE_SAMPLES = 180
 """Number of statuses that the lanes show, one per second."""
-MOST_MEMBERS = 128
+MAX_MEMBERS = 128
 """Number of members that are shown one by one."""
-MOST_POINTS = 400
-MOST_EVENTS = 200
-MOST_TRACES = 2 * MOST_MEMBERS
+MAX_POINTS = 400
+MAX_EVENTS = 200
+MAX_TRACES = 2 * MAX_MEMBERS
 """Number of workers whose history is kept, including those that have left."""
-RATE_LOOKS = 15
+RATE_SAMPLES = 15
 """Number of statuses over which rates are averaged."""
 MINUTE_S = 60.0
 
@@ -37,7 +46,7 @@ Point = list[Any]
 """Its first value is the number of the status."""
 
 
-class Thinned:
+class DownsampledSeries:
     """Points of a whole run, fewer and fewer per second as it goes on: `MOST_POINTS` at most, equally spaced."""
 
     def __init__(self) -> None:
@@ -48,7 +57,7 @@ class Thinned:
     def add(self, point: Point) -> None:
         if self._count % self._stride == 0:
             self.points.append(point)
-            if len(self.points) > MOST_POINTS:
+            if len(self.points) > MAX_POINTS:
                 del self.points[1::2]
                 self._stride *= 2
         self._count += 1
@@ -68,9 +77,9 @@ class _Trace:
 
     seen: MemberStatus | None = None
     reported_s: float = 0.0
-    losses: Thinned = field(default_factory=Thinned)
-    segments: deque[Point] = field(default_factory=lambda: deque(maxlen=LANE_LOOKS))
-    marks: deque[Point] = field(default_factory=lambda: deque(maxlen=LANE_LOOKS))
+    losses: DownsampledSeries = field(default_factory=DownsampledSeries)
+    segments: deque[Point] = field(default_factory=lambda: deque(maxlen=TIMELINE_SAMPLES))
+    marks: deque[Point] = field(default_factory=lambda: deque(maxlen=TIMELINE_SAMPLES))
 
 
 class History:
@@ -91,10 +100,10 @@ class History:
         self._status = RunStatus()
         self._began_s: float | None = None
         self._now_s = 0.0
-        self._traffic = Thinned()
-        self._recent: deque[tuple[float, int, int, int]] = deque(maxlen=RATE_LOOKS + 1)
+        self._traffic = DownsampledSeries()
+        self._recent: deque[tuple[float, int, int, int]] = deque(maxlen=RATE_SAMPLES + 1)
         self._traces: dict[str, _Trace] = {}  # the longest absent first
-        self._events: deque[tuple[int, dict[str, Any]]] = deque(maxlen=MOST_EVENTS)
+        self._events: deque[tuple[int, dict[str, Any]]] = deque(maxlen=MAX_EVENTS)
 
     # --- in -------------------------------------------------------------------------------------------------
 
@@ -110,7 +119,7 @@ class History:
         self.number += 1
         self._loss = self._loss if (loss := mean_loss(status)) is None else loss
         self._note_departures(before)
-        for m in status.members[:MOST_MEMBERS]:
+        for m in status.members[:MAX_MEMBERS]:
             self._note_member(m)
         if status.phase != before.phase:
             reason = f": {status.stop_reason}" if status.stop_reason else ""
@@ -118,7 +127,7 @@ class History:
         self._traffic.add([self.number, self._now_s, status.bytes_in, status.bytes_out])
         self._recent.append((now, status.round, status.bytes_in, status.bytes_out))
         gone = [name for name, trace in self._traces.items() if trace.seen is None]
-        for name in gone[: max(0, len(self._traces) - MOST_TRACES)]:
+        for name in gone[: max(0, len(self._traces) - MAX_TRACES)]:
             del self._traces[name]
 
     def _event(self, ago_s: float, kind: str, name: str, text: str, **more: Any) -> None:
@@ -131,10 +140,10 @@ class History:
         new = min(sum(status.departure_counts.values()) - sum(before.departure_counts.values()), len(status.departures))
         for d in status.departures[len(status.departures) - new :]:
             detail = f" ({d.detail})" if d.detail else ""
-            text = f"{d.name} left: {d.reason}, {REASONS.get(d.reason, '')}{detail}"
+            text = f"{d.name} left: {d.reason}, {DEPARTURE_REASONS.get(d.reason, '')}{detail}"
             expected = d.reason in (Reason.FINISHED, Reason.LEFT)
             self._event(d.ago_s, "left", d.name, text, reason=d.reason, expected=expected)
-        present = {m.name: m.stream for m in status.members[:MOST_MEMBERS]}
+        present = {m.name: m.stream for m in status.members[:MAX_MEMBERS]}
         for name, trace in list(self._traces.items()):
             if trace.seen is not None and present.get(name) != trace.seen.stream:
                 trace.seen = None
@@ -180,14 +189,14 @@ class History:
             "instance": self.instance,
             "look": self.number,
             "now_s": self._now_s,
-            "window_s": LANE_LOOKS,
+            "window_s": TIMELINE_SAMPLES,
             "run": {"name": status.run_name, "phase": status.phase, "round": status.round, "done": status.progress},
             "heartbeat": span(status.heartbeat_s),
             "tiles": {**self._tiles(), **self._rates()},
             "reach": self._reach,
             "columns": list(COLUMNS.values()),
-            "members": [self._member(m) for m in status.members[:MOST_MEMBERS]],
-            "hidden": max(0, len(status.members) - MOST_MEMBERS),
+            "members": [self._member(m) for m in status.members[:MAX_MEMBERS]],
+            "hidden": max(0, len(status.members) - MAX_MEMBERS),
             "traces": {
                 name: {
                     "present": trace.seen is not None,
@@ -203,9 +212,9 @@ class History:
 
     def _tiles(self) -> dict[str, str]:
         """After the run, when its workers have left, with their last loss."""
-        found = tiles(self._status)
+        found = format_run_fields(self._status)
         if self._status.phase == "finished" and self._loss is not None:
-            found["loss"] = written("loss", self._loss)
+            found["loss"] = format_field("loss", self._loss)
         return found
 
     def _rates(self) -> dict[str, str]:
@@ -217,7 +226,7 @@ class History:
 
     def _member(self, m: MemberStatus) -> dict[str, Any]:
         doing = upload_state(m, self._status.heartbeat_s)
-        words = [f"silent for {span(m.last_seen_s)}" if doing == "silent" else DOING[doing]]
+        words = [f"silent for {span(m.last_seen_s)}" if doing == "silent" else UPLOAD_STATE_LABELS[doing]]
         segments = self._traces[m.name].segments
         if segments and doing != "silent":
             waiting = segments[-1][3]
@@ -226,7 +235,7 @@ class History:
         return {
             "name": m.name,
             "doing": " · ".join(words),
-            "cells": cells(m, self._status.heartbeat_s),
+            "cells": format_member_cells(m, self._status.heartbeat_s),
         }
 
 

@@ -28,16 +28,16 @@ from loscar_proto.rpc.join_url import JoinUrlIssuer
 
 log = logging.getLogger("loscar")
 
-MOST_CONNECTIONS = 32
-LONGEST_S = 30.0
+MAX_CONNECTIONS = 32
+CONNECTION_LIFETIME_S = 30.0
 """Every connection ends after this time, or up to twice as long."""
-HANDSHAKE_S = 5.0
-ACCEPT_S = 0.005
+HANDSHAKE_TIMEOUT_S = 5.0
+ACCEPT_INTERVAL_S = 0.005
 """Between two connections: a handshake takes up to a millisecond of the loop's time."""
 
-PAUSE = 9.0
+PAUSE_FACTOR = 9.0
 """The pause after an answer, in units of the time that the answer took."""
-LEAST_PAUSE_S = 0.001
+MIN_PAUSE_S = 0.001
 
 FILES = {"page.html": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
 HEADERS = {
@@ -54,7 +54,7 @@ HEADERS = {
 """Headers of every answer: the page loads nothing from elsewhere, sends nothing elsewhere, and cannot be framed."""
 
 
-class Pages:
+class RequestHandlers:
     """Answers requests, one at a time.
 
     Args:
@@ -94,7 +94,7 @@ class Pages:
                 log.warning("the dashboard could not answer: %r", error)
                 return web.Response(text="the dashboard could not answer\n", status=503)
             finally:  # gives the loop to the run in between
-                await asyncio.sleep(max(LEAST_PAUSE_S, PAUSE * (time.monotonic() - began)))
+                await asyncio.sleep(max(MIN_PAUSE_S, PAUSE_FACTOR * (time.monotonic() - began)))
 
     async def _state(self, request: web.Request) -> web.Response:
         given = request.headers.get("Authorization")
@@ -111,7 +111,7 @@ class Pages:
 
 
 @contextlib.asynccontextmanager
-async def serving(app: web.Application, listening: socket.socket, tls: ssl.SSLContext | None) -> AsyncIterator[None]:
+async def serve_app(app: web.Application, listening: socket.socket, tls: ssl.SSLContext | None) -> AsyncIterator[None]:
     """Serve an app on a socket within the block; at its end all connections are closed."""
     silent = logging.Logger("", logging.CRITICAL)  # no tracebacks for bad requests
     runner = web.AppRunner(app, access_log=None, logger=silent, lingering_time=0, shutdown_timeout=0)
@@ -135,7 +135,7 @@ async def serving(app: web.Application, listening: socket.socket, tls: ssl.SSLCo
 async def _accept(listening: socket.socket, connections: web.Server, tls: ssl.SSLContext | None) -> None:
     """Accept connections one after another; asyncio's servers do not limit unfinished handshakes."""
     loop = asyncio.get_running_loop()
-    timeout = None if tls is None else HANDSHAKE_S
+    timeout = None if tls is None else HANDSHAKE_TIMEOUT_S
     opening: set[asyncio.Task[None]] = set()
 
     async def open_(client: socket.socket) -> None:
@@ -144,10 +144,10 @@ async def _accept(listening: socket.socket, connections: web.Server, tls: ssl.SS
 
     listening.setblocking(False)
     while True:
-        await asyncio.sleep(ACCEPT_S)
+        await asyncio.sleep(ACCEPT_INTERVAL_S)
         with contextlib.suppress(OSError):  # the peer is gone, or there are too many open files
             client, _ = await loop.sock_accept(listening)
-            if max(len(opening), len(connections.connections)) >= MOST_CONNECTIONS:
+            if max(len(opening), len(connections.connections)) >= MAX_CONNECTIONS:
                 client.close()
             else:
                 opening.add(task := asyncio.create_task(open_(client)))
@@ -157,7 +157,7 @@ async def _accept(listening: socket.socket, connections: web.Server, tls: ssl.SS
 async def _cut_long_ones(connections: web.Server) -> None:
     before: set[web.RequestHandler] = set()
     while True:
-        await asyncio.sleep(LONGEST_S)
+        await asyncio.sleep(CONNECTION_LIFETIME_S)
         _end(before.intersection(connections.connections))
         before = set(connections.connections)
 
