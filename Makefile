@@ -110,7 +110,7 @@ fuzz: $(VENV)/fuzz.stamp
 
 # Far more random schedules of the state machines than in `make test`.
 schedules: $(VENV)/dev.stamp
-	PYTHONPATH=tests/harness $(BIN)/python -P benchmarks/reliability/schedules.py $(ARGS)
+	PYTHONPATH=tests/harness:tests/protocol $(BIN)/python -P benchmarks/reliability/schedules.py $(ARGS)
 
 # An hour of rounds with workers that come and go.
 soak: $(VENV)/worker.stamp

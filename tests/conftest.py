@@ -20,6 +20,7 @@ import pytest
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 sys.path.insert(0, str(Path(__file__).parent / "harness"))
+sys.path.insert(0, str(Path(__file__).parent / "protocol"))
 sys.path.insert(0, str(Path(__file__).parent / "protocol" / "fuzz"))
 
 from processes import Processes

@@ -110,13 +110,13 @@ def test_forked_processes_leave_the_model_alone(processes: Processes, script: Pa
 import multiprocessing
 from loscar._torch.flat_model import FlatModel
 
-release = FlatModel.release
+release = FlatModel.unflatten
 
 def told(view):
     print("released", flush=True)
     release(view)
 
-FlatModel.release = told
+FlatModel.unflatten = told
 child = multiprocessing.get_context("fork").Process(target=int)
 child.start()
 child.join()
@@ -489,7 +489,7 @@ import multiprocessing, sys, threading
 from loscar._attach.exit_status import ExitWatcher
 
 watcher = ExitWatcher()
-threading._register_atexit(lambda: print("failed" if watcher.failure() else "succeeded", flush=True))
+threading._register_atexit(lambda: print("failed" if watcher.find_failure() else "succeeded", flush=True))
 """
 
 

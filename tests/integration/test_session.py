@@ -311,7 +311,7 @@ def test_the_runs_model_for_a_while(processes: Processes) -> None:
         with session.global_model():
             learned = state()
             for call in (session.step, session.state_dict, session.finish, session.global_model().__enter__):
-                with pytest.raises(SessionFailedError, match="not within consensus"):
+                with pytest.raises(SessionFailedError, match="not within global_model"):
                     call()
         counted = "norm.num_batches_tracked"  # which is not averaged
         torch.testing.assert_close({**learned, counted: 0}, {**merged, counted: 0})
@@ -465,7 +465,7 @@ def test_an_overlapped_step_never_blocks(processes: Processes, frozen: Callable[
 def test_a_worker_says_how_far_the_run_is(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("loscar._sync.progress_log.FIRST_S", 0.0)  # after every step
+    monkeypatch.setattr("loscar._sync.progress_log.INITIAL_LOG_INTERVAL_S", 0.0)  # after every step
     server, trainer = processes.server(*QUICK, "--rounds", "4"), Trainer()
     with caplog.at_level(logging.INFO, "loscar.worker"), join(server, trainer) as session:
         trainer.run(session)
@@ -509,8 +509,8 @@ def test_a_blocking_step_waits_and_counts_it(processes: Processes, frozen: Calla
 def test_who_waits_says_what_for_and_how_far_it_is(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("loscar._sync.wait_log.FIRST_S", 0.2)
-    monkeypatch.setattr("loscar.session.WAIT_SLICE_S", 0.1)
+    monkeypatch.setattr("loscar._sync.wait_log.INITIAL_LOG_INTERVAL_S", 0.2)
+    monkeypatch.setattr("loscar.session.WAIT_POLL_INTERVAL_S", 0.1)
     server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         coming = pool.submit(join, server, Trainer(), "early")

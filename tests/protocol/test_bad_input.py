@@ -148,7 +148,7 @@ def test_ready_without_a_position_is_refused_before_the_first_round() -> None:
     assert isinstance(desk.error(1), MalformedMessageError)
 
 
-@pytest.mark.parametrize("bad", ["purpose", "total", "offset", "odd", "empty", "long", "nan"])
+@pytest.mark.parametrize("bad", ["kind", "total", "offset", "odd", "empty", "long", "nan"])
 def test_an_initial_model_that_makes_no_sense(bad: str) -> None:
     desk = Desk(limits={"min_workers": 2})
     desk.hello(1)

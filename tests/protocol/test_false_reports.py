@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from cluster import Cluster
 from scripted_server import Desk, incarnation
-from test_begun_anew import after, claimed
+from test_unconfirmed_run import after, claimed
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, RejectedError, RoundMismatchError

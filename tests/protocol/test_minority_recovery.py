@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from cluster import Cluster, SimWorker
 from scripted_server import Desk
-from test_begun_anew import claimed
-from test_false_claims import Returned
-from test_state_saving import come_back as resume
-from test_state_saving import counted, save
+from test_false_reports import Returned
+from test_saved_state import come_back as resume
+from test_saved_state import counted, save
+from test_unconfirmed_run import claimed
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig

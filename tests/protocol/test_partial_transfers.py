@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from cluster import cluster_of
 from scripted_server import Desk
-from test_begun_anew import claimed
+from test_unconfirmed_run import claimed
 
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.replica import state_checksum

@@ -6,7 +6,7 @@ import pytest
 from cluster import Cluster
 from scripted_server import Desk, layout
 from small_sizes import SMALL
-from test_begun_anew import after, claimed
+from test_unconfirmed_run import after, claimed
 
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.protocol.config import RunConfig

@@ -12,7 +12,7 @@ from cluster import Cluster, SimWorker
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripted_server import Desk
-from test_begun_anew import after, claimed
+from test_unconfirmed_run import after, claimed
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.rice_coding import encode_indices

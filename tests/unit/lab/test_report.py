@@ -322,7 +322,7 @@ def test_a_run_that_had_not_begun(runs: Path, tmp_path: Path, capsys: pytest.Cap
         ("summary.json", "{", "it is not a JSON object"),
         ("metrics.jsonl", "{}\n", "line 1 has no elapsed_s"),
         ("evaluations.jsonl", "no JSON\n", "line 1 is not a JSON object"),
-        ("workers/w0.rounds.jsonl", '{"round": 1}\n', "line 1 has no received_s"),
+        ("workers/w0.rounds.jsonl", '{"round": 1}\n', "line 1 has no bytes_down"),
         ("workers/w0.json", "\udcff", "it is not a JSON object"),
     ],
 )

@@ -114,7 +114,7 @@ def test_the_series_are_there_before_the_worker_has_joined() -> None:
     before = scrape(metrics)
     check_conventions(before)
     assert before.labels("loscar_worker_info")["worker"] == ""
-    metrics.set_session(session(round_trip_s=None))
+    metrics.set_session(session(rtt_s=None))
     metrics.record_round(RECORD)
     after = scrape(metrics)
     check_conventions(after)
