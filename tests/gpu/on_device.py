@@ -22,7 +22,7 @@ import loscar
 from loscar._sync import mailbox
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy
+from loscar._torch.host_copy import HostCopy
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind

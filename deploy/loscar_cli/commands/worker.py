@@ -114,7 +114,8 @@ def run_command(args: Namespace) -> int:
     """
     require_torch()
     from loscar._attach import startup
-    from loscar._attach.attach import ATTACH_ENV_VAR, no_optimizer_step_error
+    from loscar._attach.attach import no_optimizer_step_error
+    from loscar._attach.process import ATTACH_ENV_VAR
     from loscar_proto.system.signals import ShutdownSignalHandler
 
     others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}

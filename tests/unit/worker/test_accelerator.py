@@ -18,7 +18,7 @@ from loscar._sync import mailbox, model_sync
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy
+from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig

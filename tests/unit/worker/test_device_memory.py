@@ -15,7 +15,8 @@ from torch.utils._pytree import tree_leaves
 
 from loscar._sync.mailbox import PreparedUpdate
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy, PreparedSelection, SweepIndex
+from loscar._torch.host_copy import HostCopy
+from loscar._torch.indexing import PreparedSelection, SweepIndex
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS
 from loscar_core.worker.effects import RoundResolved

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from loscar._torch import flat_model
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy
+from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.sizes import Sizes

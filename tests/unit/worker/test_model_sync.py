@@ -21,7 +21,7 @@ from loscar._sync import communicator
 from loscar._sync.model_sync import MIN_TIME_SLICE_S, SessionHooks, SyncOverrides
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy
+from loscar._torch.host_copy import HostCopy
 from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype

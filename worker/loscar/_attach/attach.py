@@ -6,31 +6,24 @@ PyTorch tells of each step that an optimizer takes. Before the first one, the mo
 from __future__ import annotations
 
 import gc
-import json
 import logging
-import os
-import signal
 import sys
-import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from itertools import chain, pairwise
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from loscar._attach.exit_status import ExitWatcher
+from loscar._attach.discovery import find_model, has_stepped, is_in_open_session, live_instances, trainable_parameters
 from loscar._attach.loaders import DataLoaderSplitter
 from loscar._group_session import MultiRankSession
 from loscar._join import join
-from loscar._sync.log_handler import TqdmLogHandler
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import pre_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -39,13 +32,8 @@ from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
 
-ATTACH_ENV_VAR = "LOSCAR_ATTACH"
-"""Tells a command's processes what `attach_process` needs, as JSON."""
-
 SPLIT_CHECK_STEP = 100
 """The step by which a loader must have read assigned samples, if the data is to be split."""
-
-T = TypeVar("T")
 
 _together: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process, each with a mark that those of one session share."""
@@ -148,7 +136,7 @@ class AttachContext:
         assert self._counted is not None
         latest, self._beside[optimizer] = self._beside.get(optimizer), session.steps
         if latest is None:
-            trained = set(map(id, _trained(optimizer)))
+            trained = set(map(id, trainable_parameters(optimizer)))
             if not trained <= self._averaged:
                 log.warning(
                     "%s trains parameters that the run does not average: no optimizer had them when the first model "
@@ -157,7 +145,7 @@ class AttachContext:
                 )
             if trained.isdisjoint(self._averaged):
                 self._strangers.add(optimizer)
-            if trained.isdisjoint(map(id, _trained(self._counted))):
+            if trained.isdisjoint(map(id, trainable_parameters(self._counted))):
                 return
         elif latest != session.steps:
             return
@@ -167,23 +155,29 @@ class AttachContext:
 
     def _join(self, optimizer: Optimizer) -> None:
         gc.collect()  # or models that a script has given up, as after a search for a learning rate, would join too
-        mark, stepped = _together.get(optimizer), _has_stepped(optimizer)
-        alive = (each for each in _alive(Optimizer) if each is not optimizer)
+        mark, stepped = _together.get(optimizer), has_stepped(optimizer)
+        alive = (each for each in live_instances(Optimizer) if each is not optimizer)
         # Others may be left of a notebook's cell that was run before.
-        others = [each for each in alive if _together.get(each) is mark and (mark or stepped or not _has_stepped(each))]
+        others = [each for each in alive if _together.get(each) is mark and (mark or stepped or not has_stepped(each))]
         _together.update(dict.fromkeys([optimizer, *others], mark or object()))
-        if any(_has_joined(each, optimizer) for each in _alive(Session)):
+        if any(is_in_open_session(each, optimizer) for each in live_instances(Session)):
             raise ConfigError("this model has joined a run already, by a call of loscar's").with_hint(
                 "leave one of the two out: start the script without `loscar worker`, or take its own join away"
             )
         if self._shared is not None:
             self._shared.require_shuffled_loader()
         # A GAN's critic may be frozen while the generator takes the first step.
-        resting = [p for each in others if not _trained(each) for group in each.param_groups for p in group["params"]]
+        resting = [
+            p
+            for each in others
+            if not trainable_parameters(each)
+            for group in each.param_groups
+            for p in group["params"]
+        ]
         for p in resting:
             p.requires_grad_(True)
         try:
-            model = _model_of([optimizer, *others])
+            model = find_model([optimizer, *others])
             self._averaged = {id(p) for p in model.parameters() if p.requires_grad}
             self._counted = optimizer
             metadata = {**self._script_metadata(), **(self._options.get("metadata") or {})}
@@ -199,7 +193,7 @@ class AttachContext:
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
         module = sys.modules.get("transformers.tokenization_utils_base")
-        tokenizers = [] if module is None else _alive(module.PreTrainedTokenizerBase)
+        tokenizers = [] if module is None else live_instances(module.PreTrainedTokenizerBase)
         return dataset_metadata(self._data.latest) | tokenizer_metadata(tokenizers)
 
 
@@ -233,104 +227,6 @@ def attach(
         LoscarError: at any step, as `join` and `Session.step`.
     """
     return AttachContext(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
-
-
-def _alive(kind: type[T]) -> list[T]:
-    """All objects of a class in this process."""
-    frozen = gc.get_freeze_count()  # they are hidden
-    gc.unfreeze()
-    found = [each for each in gc.get_objects() if issubclass(type(each), kind)]
-    if frozen:
-        gc.freeze()
-    return found
-
-
-def _has_joined(session: Session, optimizer: Optimizer) -> bool:
-    """Whether what this optimizer trains is in that session, which is still open."""
-    joined = {id(p) for p in session._view._parameters}
-    return not session.closed and any(id(p) in joined for p in _trained(optimizer))
-
-
-def _has_stepped(optimizer: Optimizer) -> bool:
-    """Whether its state says so. Some have a state from the beginning, with a count of 0."""
-    parameters = (p for group in optimizer.param_groups for p in group["params"])
-    return any(optimizer.state[p].get("step", 1) > 0 for p in parameters if p in optimizer.state)
-
-
-def _trained(optimizer: Optimizer) -> list[torch.Tensor]:
-    return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-
-
-def _model_of(optimizers: Iterable[Optimizer]) -> nn.Module:
-    """The module whose parameters these train; several as a list, if no module has them all.
-
-    Of modules with the same trained parameters it is the outermost that can be saved by itself, so that names are those
-    in the library's files, or else the innermost, since losses and trainers may hold a model too.
-
-    Raises:
-        ConfigError: the first optimizer trains what no module has, or two train models that look alike, so that another
-            machine might take one for the other.
-    """
-    own = [({id(p) for p in module.parameters() if p.requires_grad}, module) for module in _alive(nn.Module)]
-    held = set().union(*(ids for ids, _ in own))
-    first, *others = {frozenset(map(id, parts)): parts for parts in map(_trained, optimizers)}.values()
-    if not held.issuperset(map(id, first)):
-        raise ConfigError("no module has all parameters that the optimizer trains").with_hint(
-            "join with a module that has them: loscar.join(…, optimizer=…)"
-        )
-    # In the same order on all machines.
-    by_shape = sorted(
-        ([list(p.shape) for p in parts], id(parts), parts) for parts in others if held.issuperset(map(id, parts))
-    )
-    left = dict.fromkeys(map(id, chain(first, *(parts for *_, parts in by_shape))))
-    able = [(len(ids), module) for ids, module in own if left.keys() <= ids]
-    if able:
-        least = min(size for size, _ in able)
-        nearest = (module for size, module in able if size == least)
-        return max(nearest, key=lambda m: (hasattr(m, "save_pretrained"), sum(1 for _ in m.modules())))
-    if any(one == other for (one, *_), (other, *_) in pairwise(by_shape)):
-        raise ConfigError("two optimizers train models that look alike: which is which on another machine?").with_hint(
-            "join with a module that has both by name, such as nn.ModuleDict: loscar.join(…, optimizer=…)"
-        )
-    found = nn.ModuleList()
-    while left:
-        parts, module = max(
-            ((ids, m) for ids, m in own if next(iter(left)) in ids <= left.keys()), key=lambda e: len(e[0])
-        )
-        found.append(module)
-        left = {p: None for p in left if p not in parts}
-    return found
-
-
-def attach_process() -> None:
-    """As `attach`, from now on until this process ends, as `loscar worker … -- COMMAND` has asked for."""
-    told = json.loads(os.environ[ATTACH_ENV_VAR])
-    log_lines = TqdmLogHandler()
-    log_lines.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
-    logging.getLogger("loscar").addHandler(log_lines)
-    logging.getLogger("loscar").propagate = False  # a script that sets up logging would show each line twice
-    logging.getLogger("loscar").setLevel(told.pop("log_level").upper())
-    attached = AttachContext(None, **{**told, "joined": Path(told["joined"])})
-    attached.__enter__()
-
-    process = os.getpid()  # forked ones call both functions, too
-    exit_watcher = ExitWatcher()
-
-    def at_exit() -> None:
-        if attached.session is not None and os.getpid() == process:
-            error = exit_watcher.find_failure()
-            attached.__exit__(type(error) if error else None, error, None)
-
-    def terminated(number: int, _: object) -> None:
-        if attached.session is not None and os.getpid() == process:
-            attached.session.close()  # otherwise the others would wait for this worker to come back
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
-
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, terminated)
-    # Python's own `atexit` comes after the end of all thread pools, and a connection that is lost needs one.
-    threading._register_atexit(at_exit)  # type: ignore[attr-defined]
 
 
 class _TrainingData:

@@ -21,7 +21,8 @@ from loscar._sync.mailbox import Mailbox, PendingRound, PreparedUpdate, Snapshot
 from loscar._sync.observer import Observer
 from loscar._sync.prefetch import SnapshotPrefetcher, can_prefetch, canonical_sweep_plan
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy, PreparedSelection, empty_bfloat16
+from loscar._torch.host_copy import HostCopy, empty_bfloat16
+from loscar._torch.indexing import PreparedSelection
 from loscar_core.methods import MergeInput, Method, require_selection
 from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import Merge

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from loscar._torch.indexing import HostCopy, PreparedSelection, copy_to_device, round_to_dtype
+from loscar._torch.host_copy import HostCopy, round_to_dtype
+from loscar._torch.indexing import PreparedSelection, copy_to_device
 from loscar_core.errors import LoscarError, SessionFailedError
 from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.round_plan import RoundPlan

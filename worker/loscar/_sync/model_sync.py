@@ -21,7 +21,8 @@ from loscar._sync.mailbox import PendingRound, PreparedUpdate, Snapshot, StagedS
 from loscar._sync.observer import Observer
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import HostCopy, copy_to_device
+from loscar._torch.host_copy import HostCopy
+from loscar._torch.indexing import copy_to_device
 from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method

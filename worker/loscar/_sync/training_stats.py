@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar._torch.indexing import HostCopy
+from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.worker.machine import WorkerEngine

@@ -21,12 +21,13 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from loscar._torch.buffers import BufferSync, classify_tensors, fingerprint_tensors, make_tensor_spec
+from loscar._torch.buffers import BufferSync, classify_tensors, make_tensor_spec
 from loscar._torch.change_detection import ModelChangeDetector
 from loscar._torch.constraints import WeightConstraints
+from loscar._torch.frozen import fingerprint_tensors
+from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
     GPU_DEVICE_TYPES,
-    HostCopy,
     PreparedSelection,
     SweepIndex,
     copy_to_device,

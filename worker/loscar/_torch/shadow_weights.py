@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from loscar._torch.indexing import HostCopy, copy_to_host
+from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 from loscar_core.errors import ConfigError
 

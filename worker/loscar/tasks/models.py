@@ -144,3 +144,6 @@ class Gpt(nn.Module):
         for block in self.blocks:
             x = block(x, mask, is_causal=True)
         return cast(Tensor, self.head(self.norm(x)))
+
+
+__all__ = ["Gpt", "ResNet", "mlp", "resnet18", "resnet20"]

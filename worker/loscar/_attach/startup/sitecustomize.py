@@ -28,7 +28,7 @@ class TorchImportHook:
 
             def then(module: ModuleType) -> None:
                 execute(module)
-                from loscar._attach.attach import attach_process
+                from loscar._attach.process import attach_process
 
                 attach_process()
 
