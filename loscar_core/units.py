@@ -94,3 +94,8 @@ def speed(bytes_per_s: float) -> str:
     """A rate for people: 40.8 Mbit/s."""
     rate = 8 * bytes_per_s
     return f"{rate / 1e6:.3g} Mbit/s" if rate >= 1e5 else f"{rate / 1e3:.3g} kbit/s"
+
+
+def ceil_div(numerator: int, denominator: int) -> int:
+    """Divide two integers and round up."""
+    return -(-numerator // denominator)

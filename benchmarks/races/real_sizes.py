@@ -42,7 +42,7 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
 from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.server.config import ServerLimits
 from loscar_lab.report import plots
 from loscar_netem.link_spec import LinkSpec, parse_links
@@ -74,11 +74,14 @@ PICTURE = _bench.PICTURES / "real-sizes.png"
 
 def sizes_of(weight: float) -> Sizes:
     """The protocol's limits of size, as the large model would meet them."""
-    usual, names = (
-        Sizes(),
-        ("max_bucket_size", "min_bucket_size", "top_k_bucket_size", "max_partial_catch_up", "large_model_size"),
-    )
-    return Sizes(**{name: max(256, int(getattr(usual, name) / weight)) for name in names})
+
+    def scaled(size: int) -> int:
+        return max(256, int(size / weight))
+
+    defaults = Sizes()
+    names = ("max_bucket_size", "min_bucket_size", "top_k_bucket_size", "max_partial_catch_up")
+    memory = MemoryLimits(large_model_size=scaled(defaults.memory.large_model_size))
+    return Sizes(**{name: scaled(getattr(defaults, name)) for name in names}, memory=memory)
 
 
 def product(options: argparse.Namespace, aggregation: Aggregation, machines: int, seed: int) -> dict[str, Any]:

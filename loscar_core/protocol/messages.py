@@ -22,7 +22,8 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import Layout, Shard
-from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS, HistoryEntry, RoundPlan
+from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 
 
 class Reason(StrEnum):

@@ -27,6 +27,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import (
     Indexer,
@@ -42,9 +43,6 @@ from loscar_core.selection.selectors import (
 
 HISTORY_ROUNDS = 256
 """Committed rounds whose plans and digests are kept, so that a worker catches up cheaply after a short absence."""
-
-MAX_FULL_SYNC_ROUNDS = 32
-"""Number of rounds that carry everything together, if the model is much larger than that."""
 
 MAX_COPY_FRACTION_PER_STEP = 1 / 8
 """Largest share of a large model that a worker copies between two steps, for the rounds during the next one."""
@@ -161,15 +159,11 @@ def _last_parts(plan: RoundPlan, seed: int, dimension: int, statistics: int, siz
     return make_buckets(plan.size(seed, dimension), statistics, sizes)
 
 
-def min_sweep_length(num_parameters: int, sizes: Sizes) -> int:
-    """The fewest ordinary rounds that carry all coordinates together, if the server chooses. A coordinate is in flight
-    for a quarter of the time at most; of a large model, each process keeps a few rounds in memory."""
-    return MAX_FULL_SYNC_ROUNDS if sizes.is_large(num_parameters) else 4
-
-
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: Sizes) -> SelectionKind:
     """How the coordinates of ordinary rounds are chosen."""
-    return config.selection or (SelectionKind.RANGE if sizes.is_large(num_parameters) else SelectionKind.SWEEP)
+    if config.selection is not None:
+        return config.selection
+    return SelectionKind.RANGE if MemoryPolicy.for_model(num_parameters, sizes).selects_ranges else SelectionKind.SWEEP
 
 
 def resolve_count(config: RunConfig, num_parameters: int, sizes: Sizes) -> int | None:
@@ -234,7 +228,7 @@ def make_full_sync_plan(plan: RoundPlan, num_parameters: int, sizes: Sizes) -> R
 
 def _of_everything(plan: RoundPlan, dimension: int, sizes: Sizes) -> RoundPlan:
     """The same round with all coordinates, or one of the rounds that carry them together."""
-    count = max(sizes.large_model_size, -(-dimension // MAX_FULL_SYNC_ROUNDS))
+    count = MemoryPolicy.for_model(dimension, sizes).full_sync_count
     if count >= dimension:
         return replace(plan, selection=SelectionKind.ALL, count=dimension)
     return replace(plan, selection=SelectionKind.RANGE, count=count)

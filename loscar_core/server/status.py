@@ -189,6 +189,9 @@ class RunStatus:
         0.0, "Epochs completed on the first dataset that is split among the workers; 0 if there is none."
     )
     num_parameters: int = status_field(0, "Number of model parameters (coordinates); 0 if not known yet.", "parameters")
+    memory_policy: str = status_field(
+        "", "Memory policy for the model's size: standard, large or very large; empty before the run has a model."
+    )
     coordinates: int = status_field(0, "Number of coordinates in the open round; 0 if no round is open.", "round size")
     density: float = status_field(
         0.0, "Fraction of the model that the open round covers; 0 if no round is open.", "density"
@@ -280,6 +283,7 @@ def build_status(
         term=machine.term,
         epochs=next((each.epochs for each in machine.data_dispatcher.datasets.values()), 0.0),
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
+        memory_policy=machine.aggregator.memory_policy.name if machine.aggregator else "",
         coordinates=open_round.plan.count if open_round else 0,
         density=open_round.plan.count / state.vector.size if open_round and state else 0.0,
         wire_dtype=open_round.plan.wire_dtype.value if open_round else "",

@@ -13,6 +13,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.inclusion import InclusionTable
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.replica import Floats, Replica, as_bytes, positions_within, slice_indexer
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, missed_coordinates
@@ -172,7 +173,7 @@ class SnapshotReceiver:
         if statistics > anchor.buffers.size:
             raise MalformedMessageError(f"{statistics} statistics are to follow, of {anchor.buffers.size}")
         replaces = missed is None and not is_first
-        spills = replaces and self._sizes.is_very_large(dimension)
+        spills = replaces and MemoryPolicy.for_model(dimension, self._sizes).spills_to_disk
 
         def room(count: int) -> Floats:
             return self._buffers.allocate_on_disk(count) if spills else np.empty(count, np.float32)

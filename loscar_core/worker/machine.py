@@ -30,6 +30,7 @@ from loscar_core.protocol.buffers import diff_buffers
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout, Shard
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     AggregateChunk,
@@ -218,6 +219,11 @@ class WorkerEngine:
             inclusion=anchor.inclusion.entries_for_worker(self.incarnation),
             probed_position=self.probed_position,
         )
+
+    @property
+    def memory_policy(self) -> MemoryPolicy:
+        """The memory policy for this worker's model."""
+        return MemoryPolicy.for_model(self.layout.num_parameters, self.sizes)
 
     @property
     def _is_free(self) -> bool:
@@ -432,7 +438,7 @@ class WorkerEngine:
 
         Another thread may call both: if the anchor changes meanwhile, the copy is old, and is not contributed.
         """
-        if self.config is None or plan.kind.ends_training or not self.sizes.is_very_large(self.anchor.vector.size):
+        if self.config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
             return None
         where = plan.indexer(self.config.seed, self.anchor.vector.size)
         if not isinstance(where, slice):
@@ -556,7 +562,7 @@ class WorkerEngine:
             if mask and any(m.values for m in record.messages if m.bucket < len(current.parameter_buckets)):
                 self.unsent_steps.on_included(plan.count, record.messages[0].total_steps)
         if 2 * current.min_contributors > commit.members:  # R7: a majority has committed the round before
-            size = 0 if self.sizes.is_large(anchor.vector.size) else anchor.vector.size
+            size = anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
             ledger.prune(number, anchor.term_history, self.term_start_s, self.elapsed_s, size)
         if complete and record is not None and plan.is_top_k:
             covers = slice(0, anchor.vector.size) if record.sent_all_progress else record.indexer

@@ -13,6 +13,7 @@ from loscar_core.compression.dtypes import WireDtype, decode, decode_into, encod
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.buffers import from_bytes, to_bytes
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats, positions_within
 from loscar_core.protocol.round_plan import RoundPlan
@@ -73,7 +74,9 @@ class WorkerRound:
         self.buckets = plan.buckets(seed, num_parameters, buffer_size, sizes)
         self.parameter_buckets = [part for part in self.buckets if not part.is_buffer]
         self._buffers = array_pool or ArrayPool()
-        self._keeps = not sizes.is_very_large(num_parameters)  # what it sends; else that is decoded from the messages
+        self._keeps = not MemoryPolicy.for_model(
+            num_parameters, sizes
+        ).keeps_contributions_encoded  # what it sends; else that is decoded from the messages
         self._statistics: dict[int, Floats] = {}  # by part, the new ones of those that have changed
         self._skipped: list[int] = []  # where these parts begin
         self.included = [b""] * len(self.buckets)

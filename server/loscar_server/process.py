@@ -221,6 +221,8 @@ class ServerProcess:
         if self._events is not None:
             self._events.record(effect, self.service.machine.term)
         if isinstance(effect, fx.RunStarted):
+            if (aggregator := self.service.machine.aggregator) is not None:
+                log.info("memory policy: %s", aggregator.memory_policy.describe())
             self._report_ignored_options()
         if self._ending != self._saved_ending and not self.service.machine.members.by_peer:
             self._worth_saving.set()  # No worker would repeat the request to stop to the next server.

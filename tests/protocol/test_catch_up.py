@@ -15,7 +15,7 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, Contribution, SnapshotChunk
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Notice
@@ -395,7 +395,10 @@ def loading() -> Desk:
     """Peer 2 was just sent a very large model, and says and reads nothing while it loads that."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "wire_dtype": WireDtype.INT8}
     desk = Desk(
-        dimension=1 << 14, config=config, limits={"worker_timeout_s": 15.0}, sizes=Sizes(very_large_model_size=1)
+        dimension=1 << 14,
+        config=config,
+        limits={"worker_timeout_s": 15.0},
+        sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1)
     desk.contribute(1)
     desk.hello(2)

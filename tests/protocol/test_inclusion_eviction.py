@@ -11,7 +11,7 @@ from scripted_server import Desk
 from sim_worker import SimWorker
 
 from loscar_core.errors import ConfigError
-from loscar_core.protocol import history as state_module
+from loscar_core.protocol import inclusion as state_module
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.inclusion import EVICTED_INCARNATION, InclusionEntry, InclusionTable, encode_bitmap
 from loscar_core.selection.selectors import SelectionKind

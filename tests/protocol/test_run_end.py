@@ -16,7 +16,7 @@ from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
 from loscar_core.server.membership.members import Caller
@@ -54,7 +54,13 @@ def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
 
 
 def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None:
-    sizes = Sizes(max_bucket_size=8, min_bucket_size=4, alignment=4, max_partial_catch_up=10, large_model_size=10)
+    sizes = Sizes(
+        max_bucket_size=8,
+        min_bucket_size=4,
+        alignment=4,
+        max_partial_catch_up=10,
+        memory=MemoryLimits(large_model_size=10),
+    )
     run = Weather(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)
     run.slow_s = 1.0
     run.change("a thin link")
@@ -170,7 +176,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
 
 def test_long_pause_adds_no_progress_that_nobody_made() -> None:
     """A bfloat16 sum would stop growing at 256 times its terms. The worker that trains on is no outlier."""
-    size, sizes = 64, Sizes(large_model_size=16, very_large_model_size=1)
+    size, sizes = 64, Sizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=1))
     run = Cluster(2, RunConfig(density=0.5), dimension=size, sizes=sizes, booked=False)
     busy, paused = run.workers
     busy.rng, paused.rng = Steady(0.01), Steady(0.0)

@@ -64,7 +64,7 @@ def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pyte
     """But for the rounding of averages that wait, which the book does not follow."""
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     for seed in range(3):
-        replace(SCHEDULES[name], sizes=replace(SMALL, very_large_model_size=1)).run(seed)
+        replace(SCHEDULES[name], sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1))).run(seed)
 
 
 def test_some_parts_in_and_others_not() -> None:

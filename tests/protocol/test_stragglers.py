@@ -18,7 +18,7 @@ from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import AsyncUpdateApplied, Notice
 from loscar_core.server.membership.members import MemberState
@@ -367,7 +367,7 @@ def test_a_slow_link_does_not_stall_rounds_of_a_fixed_size(config: dict[str, obj
 
 def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_for_memory(tmp_path: Path) -> None:
     road = Road(
-        sizes=Sizes(straggler_memory_size=39),
+        sizes=Sizes(memory=MemoryLimits(straggler_memory_size=39)),
         limits={"file_allocator": lambda size: allocate_file_backed(size, tmp_path)},
     )
     road.until_aside()
@@ -382,7 +382,7 @@ def test_the_replica_of_a_straggler_is_kept_in_a_file_if_the_model_is_too_large_
     [
         ({"selection": SelectionKind.TOPK}, "top-k"),
         ({"overlap_steps": 1}, "fixed local or overlap steps"),
-        ({"sizes": Sizes(straggler_memory_size=39)}, "no disk space"),
+        ({"sizes": Sizes(memory=MemoryLimits(straggler_memory_size=39))}, "no disk space"),
     ],
 )
 def test_the_log_says_once_why_rounds_keep_waiting_for_a_slow_link(settings: dict[str, Any], reason: str) -> None:
@@ -499,9 +499,12 @@ def test_a_large_model_whose_end_takes_several_rounds() -> None:
 def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
     """Until a worker knows how long its steps are, it has no copies ready. Its empty messages say nothing either."""
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(very_large_model_size=1)).start(
-        1, 2
-    )
+    desk = Desk(
+        dimension=64,
+        config=automatic,
+        limits={"min_workers": 2},
+        sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
+    ).start(1, 2)
     for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
         desk.now += 0.4
         desk.contribute(1)
@@ -515,9 +518,12 @@ def test_who_waited_for_its_first_long_steps_is_not_put_aside() -> None:
 @pytest.mark.parametrize(("slow", "state"), [(3, MemberState.ACTIVE), (20, MemberState.STRAGGLER)])
 def test_a_few_slow_rounds_put_nobody_aside_with_a_very_large_model(slow: int, state: MemberState) -> None:
     automatic = {"selection": None, "local_steps": None}
-    desk = Desk(dimension=64, config=automatic, limits={"min_workers": 2}, sizes=Sizes(very_large_model_size=1)).start(
-        1, 2
-    )
+    desk = Desk(
+        dimension=64,
+        config=automatic,
+        limits={"min_workers": 2},
+        sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
+    ).start(1, 2)
     for late_s in [0.0] * 16 + [5.0] * slow:
         if desk.member(2).state is MemberState.ACTIVE:
             desk.now += 0.4

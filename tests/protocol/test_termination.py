@@ -26,7 +26,7 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.protocol.round_plan import RoundKind, plan_round
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
@@ -41,7 +41,11 @@ from loscar_core.server.phases.handler import Phase
 @pytest.mark.parametrize(("at_once", "rounds"), [(40, 1), (7, 6), (2, 20)])
 def test_the_last_rounds_bring_everything_in(wire_dtype: WireDtype, last: WireDtype, at_once: int, rounds: int) -> None:
     run = cluster_of(
-        3, sizes=Sizes(large_model_size=at_once), density=0.1, wire_dtype=wire_dtype, aggregation=Aggregation.MEAN
+        3,
+        sizes=Sizes(memory=MemoryLimits(large_model_size=at_once)),
+        density=0.1,
+        wire_dtype=wire_dtype,
+        aggregation=Aggregation.MEAN,
     )
     run.run(until=lambda: all(w.session.in_final_round for w in run.workers))
     mean, steps = np.mean([w.live for w in run.workers], axis=0), [w.steps for w in run.workers]
@@ -373,7 +377,9 @@ def test_the_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> Non
 
 def test_whoever_only_says_that_it_is_ready_holds_up_the_end_once() -> None:
     """The final round of a large model is many."""
-    desk = Desk(dimension=32, limits={"round_timeout_s": 100.0}, sizes=Sizes(large_model_size=2)).start(1, 2, 3)
+    desk = Desk(
+        dimension=32, limits={"round_timeout_s": 100.0}, sizes=Sizes(memory=MemoryLimits(large_model_size=2))
+    ).start(1, 2, 3)
     desk.stop()
     since = desk.now
     while desk.machine.phase is not Phase.FINISHED:

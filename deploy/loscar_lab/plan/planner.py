@@ -20,6 +20,7 @@ from loscar.tasks.base import ArrayDataset, Batch, Task
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import FinalRound, RunConfig
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, resolve_count
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
@@ -206,15 +207,23 @@ class Plan:
         small model, a worker has the sum of its contributions to a new server term, and the server the rounding errors
         of narrow value types.
         """
-        d, k, small = self.question.dimension, self.count, not Sizes().is_large(self.question.dimension)
+        d, k = self.question.dimension, self.count
+        policy = MemoryPolicy.for_model(d)
         narrow = self.question.config.wire_dtype is not WireDtype.FLOAT32
         making = 19 * k if self.question.config.selection is SelectionKind.RANDOM else 0
         arriving = min(d, k * max(seat.step_s for seat in self.question.seats) / self.round_s)
-        if Sizes().is_very_large(d):  # in two bytes each, and the rest in files
+        if policy.spills_to_disk:  # in two bytes each, and the rest in files
             arriving = min(arriving, MAX_PENDING_FRACTION * d) / 2
-        worker = (8 if small else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
-        server = (12 if narrow and small else 8) * d + (16 if narrow else 12) * k + 2 * self.payload + making
-        replicas = min(self.workers_aside, Sizes().straggler_memory_size // d)  # Further ones are kept in files.
+        worker = (
+            (8 if policy.keeps_unconfirmed_sum else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
+        )
+        server = (
+            (12 if narrow and not policy.residual_on_disk else 8) * d
+            + (16 if narrow else 12) * k
+            + 2 * self.payload
+            + making
+        )
+        replicas = min(self.workers_aside, policy.max_stragglers_in_memory)  # Further ones are kept in files.
         return worker, server + 4 * k * self.question.workers + 4 * d * replicas
 
 
@@ -249,12 +258,18 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
         return replace(direction, delay_s=direction.delay_s + direction.jitter_s, jitter_s=0.0)
 
     usual = Sizes()
-    part, large = max(_PART, usual.max_bucket_size * small // size), max(1, usual.large_model_size * small // size)
+    part, large = (
+        max(_PART, usual.max_bucket_size * small // size),
+        max(1, usual.memory.large_model_size * small // size),
+    )
     sizes = replace(
         usual,
         max_bucket_size=part,
-        large_model_size=large,
-        very_large_model_size=small if usual.is_very_large(size) else small + 1,
+        memory=replace(
+            usual.memory,
+            large_model_size=large,
+            very_large_model_size=small if MemoryPolicy.for_model(size).spills_to_disk else small + 1,
+        ),
     )
     plan = SimulationPlan(
         _SmallModel(small, len(seats), alike=alike),

@@ -19,6 +19,7 @@ from loscar_core.errors import MalformedMessageError, RoundMismatchError, Select
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.buffers import MAX_MAGNITUDE, average_buffers, from_bytes, to_bytes, validate_buffer_changes
 from loscar_core.protocol.inclusion import encode_bitmap
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.round_plan import RoundPlan
@@ -106,7 +107,10 @@ class RoundAccumulator:
         self._remainder = residual
         self._weigh = weight_fn
         # Decoded, the waiting contributions of 32 workers would take as much memory as the model.
-        self._waits_encoded = limits.sizes.is_very_large(dimension) and plan.wire_dtype is not WireDtype.FLOAT32
+        self._waits_encoded = (
+            MemoryPolicy.for_model(dimension, limits.sizes).keeps_contributions_encoded
+            and plan.wire_dtype is not WireDtype.FLOAT32
+        )
 
     def attach_residual(self, residual: Floats) -> None:
         """There is a remainder now, though there was none when the round opened. Nothing is answered yet."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion import InclusionEntry
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.round_plan import RoundPlan, make_end_plan
@@ -37,6 +38,11 @@ class Aggregator:
         self.ended = False
         self.async_applied: dict[bytes, InclusionEntry] = {}
         self.reset_tuner()
+
+    @property
+    def memory_policy(self) -> MemoryPolicy:
+        """The memory policy for this run's model."""
+        return MemoryPolicy.for_model(self.replica.vector.size, self.limits.sizes)
 
     def reset_tuner(self) -> None:
         """Measure anew what rounds cost, since other members take part; begin with rounds like the last ones."""

@@ -17,8 +17,9 @@ from collections.abc import Collection
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, min_sweep_length, resolve_count
+from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_count
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 
@@ -162,12 +163,11 @@ class AutoTuner:
             num_parameters if config.selection is SelectionKind.ALL else resolve_count(config, num_parameters, sizes)
         )
         self._dimension = num_parameters
-        self._fewest = min_sweep_length(num_parameters, sizes)
+        policy = MemoryPolicy.for_model(num_parameters, sizes)
+        self._fewest = policy.min_sweep_length
         self._has_length, self._has_type = fixed is None, config.wire_dtype is None
-        self._cycle_steps = (
-            MIN_SWEEP_STEPS_LARGE_MODEL if sizes.is_large(num_parameters) and fixed is None else MIN_SWEEP_STEPS
-        )
-        self._saves_memory = sizes.is_very_large(num_parameters)
+        self._cycle_steps = MIN_SWEEP_STEPS_LARGE_MODEL if policy.limits_prefetch and fixed is None else MIN_SWEEP_STEPS
+        self._saves_memory = policy.prefers_small_rounds
         self._has_pause = config.sync_interval_s is None and not config.has_fixed_schedule
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S

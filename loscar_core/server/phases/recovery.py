@@ -14,6 +14,7 @@ from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.messages import (
     Contribution,
     Hello,
@@ -25,7 +26,7 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS, RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import sweep_length
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.members import Member

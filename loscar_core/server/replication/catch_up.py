@@ -157,7 +157,7 @@ class CatchUpSender:
         self._clock = clock
         self._members, self._config, self._limits = aggregator.members, aggregator.config, aggregator.limits
         self._sizes = aggregator.limits.sizes
-        self._very_large = self._sizes.is_very_large(aggregator.replica.vector.size)
+        self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
 
     # --- the state ------------------------------------------------------------------------------------------
 
@@ -269,7 +269,7 @@ class CatchUpSender:
             if self._skips(member) and self._rounds.open_round is not None:
                 messages += self._rounds.open_round.closed_chunks()
             member.finish_snapshot()
-            if stream.indices is None and self._very_large:
+            if stream.indices is None and self._avoids_snapshots:
                 member.load_deadline_s = now + self._limits.round_timeout_s
         return messages
 
@@ -308,7 +308,7 @@ class CatchUpSender:
     def on_commit(self, current: RoundAccumulator) -> None:
         """A round was committed, and its answers were queued for all members that follow."""
         plan, state = current.plan, self._rounds.replica
-        room = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._very_large else 0
+        room = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
         size = sum(len(answer.values) + len(answer.indices) for answer in current.closed_chunks())
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:

@@ -71,7 +71,7 @@ def find_straggler(aggregator: SyncAggregator) -> Member | None:
         return None
     slowest, usual = members[-1], members[(len(members) - 1) // 2]
     cycle_s, times = slowest.recent_latency_s, slowest.rounds_contributed
-    if aggregator.limits.sizes.is_very_large(aggregator.replica.vector.size) and slowest not in aggregator.late_members:
+    if aggregator.memory_policy.avoids_snapshots and slowest not in aggregator.late_members:
         # A mistake costs models of memory and a whole transfer: a busy moment, or the first long steps, are no reason.
         cycle_s, times = min(cycle_s, slowest.latency_s), min(times, slowest.num_latency_samples)
     costly = _is_costly(aggregator, cycle_s, usual.recent_latency_s)

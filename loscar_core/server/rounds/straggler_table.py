@@ -43,7 +43,7 @@ class StragglerTable:
         """Let the others go on without a member. Returns False if neither memory nor a file can hold its replica."""
         common = self._common
         dimension, limits = common.replica.vector.size, common.limits
-        fits_in_memory = (len(self._aside) + 1) * dimension <= limits.sizes.straggler_memory_size
+        fits_in_memory = len(self._aside) < common.memory_policy.max_stragglers_in_memory
         storage = np.empty(dimension, np.float32) if fits_in_memory else limits.file_allocator(dimension)
         if storage is None:
             return False

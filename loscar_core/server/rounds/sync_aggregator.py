@@ -21,10 +21,10 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import DTYPE_EPSILON
+from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, AggregateChunk, Contribution
 from loscar_core.protocol.replica import Floats, Replica
 from loscar_core.protocol.round_plan import (
-    MAX_FULL_SYNC_ROUNDS,
     RoundKind,
     RoundPlan,
     completes_sweep,
@@ -102,14 +102,14 @@ class SyncAggregator(Aggregator):
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
         self.pending_workers: dict[bytes, float] = {}
         self.late_members: list[Member] = []
-        rounds_off = config.wire_dtype is not WireDtype.FLOAT32 and not limits.sizes.is_large(replica.vector.size)
+        rounds_off = config.wire_dtype is not WireDtype.FLOAT32 and not self.memory_policy.residual_on_disk
         self.residual = np.zeros(replica.vector.size, np.float32) if rounds_off else None
         if residual is not None:
             self.residual = residual.copy()
         self.members = members
         self._attendance = quorum
         self._first_opened_s = 0.0  # server clock when the open round was opened for the first time
-        merge_precision = DTYPE_EPSILON["bfloat16" if limits.sizes.is_very_large(replica.vector.size) else "float32"]
+        merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
         self.weighting = Weighting(
             config.aggregation_rule, limits.divergence_factor, replica.vector.size, merge_precision
         )

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from loscar_core.compression.dtypes import WireDtype, decode, encode_view
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
@@ -152,7 +153,7 @@ class Account:
 
     def __init__(self, seed: int, dimension: int, sizes: Sizes) -> None:
         self._sizes = sizes
-        self._keeps = not sizes.is_large(dimension)
+        self._keeps = not MemoryPolicy.for_model(dimension, sizes).residual_on_disk
         self._seed = seed
         self._dimension = dimension
         self._taken: dict[tuple[bytes, RoundPlan], list[Taken]] = defaultdict(list)

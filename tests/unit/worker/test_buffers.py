@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError, ModelMismatchError
 from loscar_core.protocol.layout import require_same_layout
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 
 
 class Buffers(nn.Module):
@@ -131,9 +131,11 @@ def test_what_keras_calls_a_variable_is_no_frozen_weight() -> None:
 
 
 def test_too_large_ones_are_compared() -> None:
-    layout = FlatModel(Buffers(), sizes=Sizes(synced_buffer_budget=70)).layout
+    layout = FlatModel(Buffers(), sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70))).layout
     assert {segment.name for segment in layout.frozen} == {"places"}
-    layout = FlatModel(Buffers(), sizes=Sizes(synced_buffer_budget=70, max_integer_buffer_size=4)).layout
+    layout = FlatModel(
+        Buffers(), sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70, max_integer_buffer_size=4))
+    ).layout
     assert {segment.name for segment in layout.frozen} >= {"order"}
 
 
@@ -159,11 +161,14 @@ def next_bits(values: Tensor) -> Tensor:
 def test_it_does_not_matter_what_new_tensors_are_by_default() -> None:
     """Scripts set these to make a model in bfloat16, or on a GPU."""
     model = frozen(torch.randn(5000))
-    usual, values = FlatModel(model, sizes=Sizes(synced_buffer_budget=70)).layout, FlatModel(model).read_parameters()
+    usual, values = (
+        FlatModel(model, sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70))).layout,
+        FlatModel(model).read_parameters(),
+    )
     try:
         torch.set_default_dtype(torch.bfloat16)
         torch.set_default_device("meta")
-        view = FlatModel(model, sizes=Sizes(synced_buffer_budget=70))
+        view = FlatModel(model, sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70)))
         assert view.layout == usual
         assert np.array_equal(view.read_parameters(), values)
         view.load_parameters(np.arange(6, dtype=np.float32))

@@ -18,7 +18,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection, SweepIndex
 from loscar_core.array_pool import ArrayPool
-from loscar_core.protocol.round_plan import MAX_FULL_SYNC_ROUNDS
+from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.worker.effects import RoundResolved
 
 DIMENSION, MOST = 124_000_000, 0.05

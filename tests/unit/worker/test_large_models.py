@@ -21,7 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
@@ -34,11 +34,10 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere nothi
 
 SIZE = 1 << 20
 SIZES = Sizes(
-    large_model_size=1 << 10,
-    very_large_model_size=1,
     max_partial_catch_up=0,
     snapshot_chunk_size=1 << 12,
     max_snapshot_growth=1,
+    memory=MemoryLimits(large_model_size=1 << 10, very_large_model_size=1),
 )
 RANGES: dict[str, Any] = {"selection": SelectionKind.RANGE, "density": 1 / 32, "wire_dtype": WireDtype.INT4}
 
@@ -146,7 +145,9 @@ def test_contributions_wait_for_a_late_one_as_they_were_sent() -> None:
         assert desk.round == 1
         return desk.machine.replica.vector.tobytes()
 
-    assert consensus(SIZES, 0.25) == consensus(replace(SIZES, very_large_model_size=SIZE + 1), 1.0)
+    assert consensus(SIZES, 0.25) == consensus(
+        replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=SIZE + 1)), 1.0
+    )
 
 
 def test_a_checkpoint_takes_no_memory_until_the_run_goes_on_from_it(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import StopRun, WorkerMessage
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Close, Send
@@ -388,7 +388,8 @@ def test_nothing_is_lost_while_a_gpu_is_behind_its_host(
 
 @pytest.mark.parametrize("density", [0.3, None])
 @pytest.mark.parametrize(
-    ("local_steps", "rounded"), [(1, SMALL.very_large_model_size), (None, SMALL.very_large_model_size), (None, 1)]
+    ("local_steps", "rounded"),
+    [(1, SMALL.memory.very_large_model_size), (None, SMALL.memory.very_large_model_size), (None, 1)],
 )
 @pytest.mark.slow
 def test_a_large_model_learns_what_its_workers_do(
@@ -398,7 +399,9 @@ def test_a_large_model_learns_what_its_workers_do(
     very large one round off is not lost, whether it is merged in parts or at once."""
     monkeypatch.setattr(LoscarSgd, "elementwise", density is None)
     config = {"density": density, "local_steps": local_steps, "wire_dtype": WireDtype.FLOAT32, "selection": None}
-    bench = Bench(4, rounds=300, sizes=replace(SMALL, very_large_model_size=rounded), **config)
+    bench = Bench(
+        4, rounds=300, sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=rounded)), **config
+    )
     run_through_a_death(bench, turns=1500)
     plans = [entry.plan for entry in bench.machine.aggregator.replica.history.last(306)]
     assert {plan.selection for plan in plans} == {SelectionKind.RANGE}
@@ -409,7 +412,11 @@ def test_a_large_model_learns_what_its_workers_do(
 
 def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
     bench = Bench(
-        3, rounds=200, sizes=replace(SMALL, very_large_model_size=1), local_steps=None, wire_dtype=WireDtype.FLOAT32
+        3,
+        rounds=200,
+        sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1)),
+        local_steps=None,
+        wire_dtype=WireDtype.FLOAT32,
     )
     *quick, slow = bench.halves
     quick[0].steps_on = slice(0, 40)
@@ -449,7 +456,7 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
 
 def test_narrow_weights_take_an_average_without_another_copy_of_the_anchors_values() -> None:
     def peak(dtype: torch.dtype) -> int:
-        sizes = Sizes(very_large_model_size=1, max_bucket_size=1 << 12)
+        sizes = Sizes(max_bucket_size=1 << 12, memory=MemoryLimits(very_large_model_size=1))
         bench = Bench(1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25)
         (half,) = bench.halves
         bench.deliver()

@@ -224,7 +224,7 @@ class Communicator:
                 for total, values in zip(sums, new.values, strict=True):
                     torch.add(values, total, alpha=new.keep, out=total)
                 return replace(new, values=sums, keep=old.keep * new.keep)
-        return self._spilled(new) if self.engine.sizes.is_very_large(dimension) else new
+        return self._spilled(new) if self.engine.memory_policy.spills_to_disk else new
 
     def _spilled(self, new: PreparedUpdate) -> PreparedUpdate:
         """An average with its values in a file, if too many wait already. Several share one, since each stays open."""
@@ -306,7 +306,7 @@ class Communicator:
                 if merge is None:
                     return PreparedUpdate(_light(effect), now, EMPTY_SELECTION, staged_snapshot=taken)
                 values = view.split_by_storage(selected, merge.values)
-                if merge.keep and self.engine.sizes.is_very_large(self.engine.layout.num_parameters):
+                if merge.keep and self.engine.memory_policy.stages_in_bfloat16:
                     # What this rounds off stays in x - a.
                     values = [empty_bfloat16(each.numel(), self.engine.array_pool).copy_(each) for each in values]
                 return PreparedUpdate(

@@ -84,7 +84,7 @@ class PendingRound:
 @dataclass(frozen=True, slots=True)
 class PreparedUpdate:
     """An update with its values in the host's memory, one tensor per piece of the selection: float32, or bfloat16
-    for an average of a model that is `Sizes.very_large_model_size`.
+    for an average of a model whose `MemoryPolicy` has `stages_in_bfloat16`.
 
     The model takes it as z ← keep · z + values. Nothing else of it is kept, since many averages may wait during a long
     step.

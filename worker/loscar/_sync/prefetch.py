@@ -196,11 +196,11 @@ class SnapshotPrefetcher:
         """Choose what to copy at the next boundary: for the open round, if it still waits, and for those that will open
         before the boundary after that."""
         ahead = 0 if self._per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH else int(self._per_step) + 2
-        if is_large := self._engine.sizes.is_large(self._dimension):
+        if limits_prefetch := self._engine.memory_policy.limits_prefetch:
             ahead = min(ahead, int(MAX_COPY_FRACTION_PER_STEP * sweep_length(self._dimension, plan.count)))
         turns = [
             canonical_sweep_plan(plan, self._dimension, later) for later in range(self._waiting is None, ahead + 1)
         ]
         self.prefetch_requests = {each: self.prepare_selection(each) for each in turns}
-        if is_large:  # of others the prepared selections of a whole sweep are kept
+        if limits_prefetch:  # of others the prepared selections of a whole sweep are kept
             self._selected = dict(self.prefetch_requests)

@@ -187,11 +187,15 @@ def classify_tensors(
         return first, []
     compared = list(frozen)
     travel = []
-    for group, room in ((state, max(sizes.synced_buffer_budget, trained)), (frozen, trained)):
+    for group, room in ((state, max(sizes.memory.synced_buffer_budget, trained)), (frozen, trained)):
         for kept, tensor in sorted(group, key=lambda each: each[0].spec.size):
             room -= kept.spec.size
             plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-            if room >= 0 and plain and (tensor.is_floating_point() or tensor.numel() <= sizes.max_integer_buffer_size):
+            if (
+                room >= 0
+                and plain
+                and (tensor.is_floating_point() or tensor.numel() <= sizes.memory.max_integer_buffer_size)
+            ):
                 travel.append(kept)
             elif group is state:
                 compared.append((kept, tensor))

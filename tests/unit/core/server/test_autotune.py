@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.round_plan import RoundKind, min_sweep_length, plan_round
+from loscar_core.protocol.round_plan import RoundKind, plan_round
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.aggregation.autotune import (
     DTYPE_STEP_BUDGETS,
@@ -139,7 +140,7 @@ def test_it_settles_within_its_bounds(
     for _ in range(20):
         tuning = link.run(50)
         assert 1 <= tuning.count <= dimension
-        fewest = min(dimension, min_sweep_length(dimension, Sizes()))
+        fewest = min(dimension, MemoryPolicy.for_model(dimension).min_sweep_length)
         assert dimension / MAX_SWEEP_LENGTH - 1 <= tuning.count <= -(-dimension // fewest)
         assert tuning.wire_dtype in [kind for kind, _ in DTYPE_STEP_BUDGETS]
         assert 0 <= tuning.pause_s <= max(MIN_ROUND_INTERVAL_S, 1.6 * 1.5 * step_s)

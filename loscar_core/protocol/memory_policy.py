@@ -1,0 +1,93 @@
+"""The memory policy: every decision that depends on the size of the model.
+
+`MemoryPolicy.for_model` is the only code that compares a model's size with a threshold. The server and the workers
+derive the same policy from the number of parameters. docs/design.md lists what each policy gives up.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.units import ceil_div
+
+MAX_FULL_SYNC_ROUNDS = 32
+"""Maximum number of rounds over which a full sync, or the end of a run, is spread."""
+
+MIN_SWEEP_LENGTH = 4
+"""Minimum number of rounds in an auto-tuned sweep. A coordinate is then in flight for at most a quarter of the time."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryPolicy:
+    """The trade-offs between memory and speed or precision for one model.
+
+    Attributes:
+        name: "standard", "large" or "very large", for the log and the status.
+        selects_ranges: Whether rounds select contiguous ranges by default, which need no index arrays.
+        min_sweep_length: Minimum number of rounds that cover the model once, if the server chooses the density.
+        full_sync_count: Number of coordinates in each round of a full sync and in each final round.
+        limits_prefetch: Whether a worker copies only a fraction of the model ahead between two steps.
+        keeps_unconfirmed_sum: Whether a worker keeps the sum of its contributions to an unconfirmed term, so that it
+            can send them again if that term is abandoned.
+        residual_on_disk: Whether the server keeps its error-feedback residual in a memory-mapped file.
+        prefers_small_rounds: Whether the auto-tuner makes rounds smaller than speed alone would require.
+        stages_in_bfloat16: Whether a worker holds staged deltas and pending merges in bfloat16. The rounding error
+            remains in the worker's unsent progress.
+        keeps_contributions_encoded: Whether waiting contributions are kept only in their wire dtype, and decoded
+            again when they are needed.
+        spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files.
+        avoids_snapshots: Whether the server tolerates more lag before it demotes a member or sends it a full snapshot.
+        max_stragglers_in_memory: Number of stragglers' replicas that the server keeps in RAM. Others are in files.
+    """
+
+    name: str
+    selects_ranges: bool
+    min_sweep_length: int
+    full_sync_count: int
+    limits_prefetch: bool
+    keeps_unconfirmed_sum: bool
+    residual_on_disk: bool
+    prefers_small_rounds: bool
+    stages_in_bfloat16: bool
+    keeps_contributions_encoded: bool
+    spills_to_disk: bool
+    avoids_snapshots: bool
+    max_stragglers_in_memory: int
+
+    @staticmethod
+    @lru_cache(maxsize=16)
+    def for_model(num_parameters: int, sizes: Sizes = Sizes()) -> MemoryPolicy:
+        """Return the policy for a model with `num_parameters` parameters. It is computed once and then cached."""
+        limits = sizes.memory
+        large = num_parameters > limits.large_model_size
+        very_large = num_parameters >= limits.very_large_model_size
+        full_sync_count = max(limits.large_model_size, ceil_div(num_parameters, MAX_FULL_SYNC_ROUNDS))
+        return MemoryPolicy(
+            name="very large" if very_large else "large" if large else "standard",
+            selects_ranges=large,
+            min_sweep_length=MAX_FULL_SYNC_ROUNDS if large else MIN_SWEEP_LENGTH,
+            full_sync_count=min(num_parameters, full_sync_count),
+            limits_prefetch=large,
+            keeps_unconfirmed_sum=not large,
+            residual_on_disk=large,
+            prefers_small_rounds=very_large,
+            stages_in_bfloat16=very_large,
+            keeps_contributions_encoded=very_large,
+            spills_to_disk=very_large,
+            avoids_snapshots=very_large,
+            max_stragglers_in_memory=limits.straggler_memory_size // max(1, num_parameters),
+        )
+
+    def describe(self) -> str:
+        """Return the policy's name and its main consequences, for the log."""
+        consequences = {
+            "rounds select contiguous ranges by default": self.selects_ranges,
+            "workers cannot resend progress from an abandoned term": not self.keeps_unconfirmed_sum,
+            "the error-feedback residual is kept in a file": self.residual_on_disk,
+            "workers stage updates in bfloat16": self.stages_in_bfloat16,
+            "workers spill backlogs to disk": self.spills_to_disk,
+        }
+        active = [text for text, applies in consequences.items() if applies]
+        return f"{self.name} ({'; '.join(active)})" if active else self.name
