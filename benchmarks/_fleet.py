@@ -81,10 +81,9 @@ class FleetSimulation(Simulation):
 
     def evaluate(self) -> Evaluation:
         """Run the simulation to its end, and return the test metrics of the final global model."""
-        result = self.run()
-        self._evaluation_view.load_parameters(result.consensus)
-        self._evaluation_view.load_buffers(result.statistics)
-        return self._plan.task.evaluate(self._evaluation_model)
+        model = self.run().global_model
+        assert model is not None
+        return self._evaluator.evaluate(model.parameters, model.buffers)
 
     def logged(self, text: str) -> list[str]:
         """Return the server's log lines that contain `text`."""
@@ -92,23 +91,23 @@ class FleetSimulation(Simulation):
 
     def _make_batches(self, index: int, incarnation: int) -> BatchIterator:
         if self._shared_data:
-            self._shares[index] = partition(self._plan.task.labels(), "iid", 1, 0, self._plan.config.seed)
+            self._partitions[index] = partition(self._plan.task.labels(), "iid", 1, 0, self._plan.config.seed)
         return super()._make_batches(index, incarnation)
 
-    def _carry_out(self, effects: Sequence[ServerEffect]) -> None:
+    def _on_server_effects(self, effects: Sequence[ServerEffect]) -> None:
         self.log += [effect.text for effect in effects if isinstance(effect, Notice)]
-        super()._carry_out(effects)
+        super()._on_server_effects(effects)
 
-    def _train(self, worker: Any) -> None:
-        progress = max(0.0, self._server.elapsed_s(self._now)) / self._duration_s
+    def _start_step(self, worker: Any) -> None:
+        progress = max(0.0, self._server.elapsed_s(self._events.now)) / self._duration_s
         if self._fleet.is_working(worker.index, progress):
             if self._schedule is not None:
                 for group in worker.trainer.optimizer.param_groups:
                     group["lr"] = self._schedule(worker.index, min(1.0, progress))
-            super()._train(worker)
+            super()._start_step(worker)
         elif self._fleet.pause is not None:
-            resumes_s = self._now + (self._fleet.pause[1] - progress) * self._duration_s + 1e-6
-            self._at(resumes_s, lambda: self._boundary(worker))
+            resumes_s = self._events.now + (self._fleet.pause[1] - progress) * self._duration_s + 1e-6
+            self._events.call_at(resumes_s, lambda: self._on_step_boundary(worker))
         else:
-            self._send_up(worker, Leave(Reason.LEFT))
+            self._network.send_to_server(worker, Leave(Reason.LEFT))
             worker.alive = False

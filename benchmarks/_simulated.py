@@ -111,7 +111,7 @@ def simulate_method(
 
 def average(task: Task, result: SimulationResult, train_loss: bool = True) -> tuple[float, float, float]:
     """Test loss, test accuracy and training loss of the average of a run's vectors."""
-    mean = np.mean([v.astype(np.float64) for v in result.vectors], axis=0).astype(np.float32)
+    mean = np.mean([v.astype(np.float64) for v in result.per_worker.vectors], axis=0).astype(np.float32)
     model = task.make_model(0)
     view = FlatModel(model)
     view.load_parameters(mean[: view.layout.num_parameters])

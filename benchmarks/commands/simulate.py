@@ -29,13 +29,15 @@ CLOSE = 1e-4
 """Largest difference of a coordinate that counts as rounding."""
 
 
-def timed(workers: int, rounds: int, interval_s: float, *, separate: bool) -> tuple[float, float, SimulationResult]:
+def timed(
+    workers: int, rounds: int, interval_s: float, *, separate_steps: bool
+) -> tuple[float, float, SimulationResult]:
     """Processor seconds until the first merge and after it, and the result."""
     config = RunConfig(rounds=rounds, density=1.0, wire_dtype=WireDtype.FLOAT32, sync_interval_s=interval_s)
     links = parse_links("rtt=100ms,rate=20mbit", workers)
     limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=2.0, max_workers=4096)
     plan = SimulationPlan(
-        load_task("digits"), config, workers, links, (0.01,) * workers, limits=limits, separate=separate
+        load_task("digits"), config, workers, links, (0.01,) * workers, limits=limits, separate_steps=separate_steps
     )
     times = [time.process_time()]
     result = Simulation(plan, on_merge=lambda *_: times.append(time.process_time())).run()
@@ -49,18 +51,22 @@ def main() -> int:
     parser.add_argument("--interval", type=float, default=1.0, help="virtual seconds before each round (default 1)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    timed(2, 1, 0.1, separate=False)  # imports what the first run needs
+    timed(2, 1, 0.1, separate_steps=False)  # imports what the first run needs
     runs = {
-        name: timed(arguments.workers, arguments.rounds, arguments.interval, separate=name == "separate")
+        name: timed(arguments.workers, arguments.rounds, arguments.interval, separate_steps=name == "separate")
         for name in ("together", "separate")
     }
     (_, fast_s, fast), (_, slow_s, slow) = runs["together"], runs["separate"]
-    assert fast.consensus is not None
-    assert slow.consensus is not None
-    difference = float(np.abs(fast.consensus - slow.consensus).max())
-    same = fast.steps == slow.steps and fast.virtual_seconds == slow.virtual_seconds and difference <= CLOSE
+    assert fast.global_model is not None
+    assert slow.global_model is not None
+    difference = float(np.abs(fast.global_model.parameters - slow.global_model.parameters).max())
+    same = (
+        fast.per_worker.steps == slow.per_worker.steps
+        and fast.virtual_seconds == slow.virtual_seconds
+        and difference <= CLOSE
+    )
     rows = [
-        [name, f"{sum(run.steps):,}", f"{before_s:.1f} s", f"{after_s:.1f} s"]
+        [name, f"{sum(run.per_worker.steps):,}", f"{before_s:.1f} s", f"{after_s:.1f} s"]
         for name, (before_s, after_s, run) in runs.items()
     ]
     headings = ["steps", "number", "until the first merge", "after it"]

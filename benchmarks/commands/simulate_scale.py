@@ -19,7 +19,7 @@ from unittest.mock import patch
 from benchmarks import _bench
 from loscar._runner.trainer import Trainer
 from loscar_lab.commands.simulate import add_arguments, simulation_plan
-from loscar_lab.simulator.batched_steps import StepsTogether
+from loscar_lab.simulator.batched_steps import BatchedSgd
 from loscar_lab.simulator.simulator import Simulation
 
 RATIO, MANY_S = 10, 120
@@ -37,7 +37,7 @@ def timed(workers: int, way: str) -> Timed:
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     plan = simulation_plan(parser.parse_args(["--workers", str(workers), "--task", "digits", "--rounds", "20"]))
-    owner, name = (Trainer, "step") if way == "separate" else (StepsTogether, "take")
+    owner, name = (Trainer, "step") if way == "separate" else (BatchedSgd, "run_steps")
     take, steps_s = getattr(owner, name), 0.0
 
     def counted(*arguments: Any) -> Any:
@@ -49,9 +49,9 @@ def timed(workers: int, way: str) -> Timed:
 
     began = time.process_time()
     with patch.object(owner, name, counted):
-        result = Simulation(replace(plan, separate=way == "separate")).run()
-    assert result.consensus is not None
-    return Timed(workers, way, time.process_time() - began, steps_s, result.consensus.tobytes())
+        result = Simulation(replace(plan, separate_steps=way == "separate")).run()
+    assert result.global_model is not None
+    return Timed(workers, way, time.process_time() - began, steps_s, result.global_model.parameters.tobytes())
 
 
 def main() -> int:

@@ -44,7 +44,7 @@ def main() -> int:
                 task = (task_of if name == "cifar10" else _simulated.load_task)(name, arguments.data_dir)
                 result = Simulation(SimulationPlan(task, config, WORKERS, parse_links(LINK, WORKERS), steps_s)).run()
                 loss, accuracy, _ = _simulated.average(task, result, train_loss=False)
-                found.append((accuracy, loss, result.rounds, statistics.fmean(result.bytes_up) / 1e6))
+                found.append((accuracy, loss, result.rounds, statistics.fmean(result.per_worker.bytes_up) / 1e6))
             accuracies, test_losses, rounds, sent = zip(*found, strict=True)
             means[name, way] = statistics.fmean(accuracies)
             spreads = _bench.spread(accuracies, 4), _bench.spread(test_losses)

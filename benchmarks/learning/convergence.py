@@ -88,7 +88,7 @@ def measure(task: Task, selection: str, wire_dtype: str, seed: int, rounds: int)
         train_loss=False,
         eval_every=max(1, rounds // POINTS),
     )
-    bytes_up = outcome.result.bytes_up[0]
+    bytes_up = outcome.result.per_worker.bytes_up[0]
     return {
         "selection": selection,
         "wire_dtype": wire_dtype,

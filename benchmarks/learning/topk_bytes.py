@@ -47,8 +47,8 @@ def measure(selection: str, density: float, kind: str, seeds: list[int]) -> dict
             seed=seed,
             train_loss=False,
         )
-        up.append(statistics.fmean(found.result.bytes_up) / ROUNDS)
-        down.append(statistics.fmean(found.result.bytes_down) / ROUNDS)
+        up.append(statistics.fmean(found.result.per_worker.bytes_up) / ROUNDS)
+        down.append(statistics.fmean(found.result.per_worker.bytes_down) / ROUNDS)
         loss.append(found.loss)
         accuracy.append(found.accuracy)
     case = {"selection": selection, "density": density, "values": kind, "loss": loss, "accuracy": accuracy}

@@ -55,8 +55,8 @@ def main() -> int:
                     "seed": seed,
                     "accuracy": outcome.accuracy,
                     "loss": outcome.loss,
-                    "bytes_up": outcome.result.bytes_up[0],
-                    "steps": outcome.result.steps,
+                    "bytes_up": outcome.result.per_worker.bytes_up[0],
+                    "steps": outcome.result.per_worker.steps,
                 }
             )
             print(f"density {density:g} {selection}, seed {seed}: {outcome.accuracy:.4f}", file=sys.stderr, flush=True)

@@ -18,6 +18,7 @@ from loscar.tasks import Task
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
+from loscar_lab.simulator.result import Churn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_netem.link_spec import LinkSpec
 
@@ -34,7 +35,7 @@ def simulate(task: Task, workers: int, seed: int) -> SimulationResult:
     links = (LinkSpec.parse("rtt=100ms,rate=20mbit"),) * workers
     step_s = tuple(0.1 * (1 + 3 * i / max(1, workers - 1)) for i in range(workers))
     limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=5.0, max_workers=4096)
-    churn = {"churn": 0.01, "churn_every_s": 10.0, "downtime_s": 5.0}
+    churn = {"churn": Churn(0.01, interval_s=10.0, downtime_s=5.0)}
     return Simulation(SimulationPlan(task, config, workers, links, step_s, limits=limits, **churn)).run()
 
 
@@ -47,7 +48,7 @@ def main() -> int:
     task = _simulated.task_of("a9a", arguments)
     for seed in _bench.seeds_of(arguments):
         result = simulate(task, n, seed)
-        carried = (sum(result.wire_up) + sum(result.wire_down)) / result.virtual_seconds
+        carried = (sum(result.per_worker.wire_up) + sum(result.per_worker.wire_down)) / result.virtual_seconds
         counts = result.contributions
         balanced = counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]
         link = f"{8 * carried / 1e6:.1f}"
@@ -63,7 +64,7 @@ def main() -> int:
                 "rounds": result.rounds,
                 "deaths": result.deaths,
                 "server_bytes_per_s": carried,
-                "steps_total": sum(result.steps),
+                "steps_total": sum(result.per_worker.steps),
                 "contributions": counts,
                 "ledger_balances": balanced,
                 "evaluations": [{"time": e.time, "loss": e.loss, "accuracy": e.accuracy} for e in result.evaluations],

@@ -90,10 +90,10 @@ def product(options: argparse.Namespace, aggregation: Aggregation, machines: int
     seconds, steps_s = options.steps * STEP_S, steps_of(machines, STEP_S, SLOW)
     config = RunConfig(seed=seed, aggregation=aggregation, duration_s=seconds, eval_every=options.eval_every)
     limits = ServerLimits(machines, worker_timeout_s=1e9, round_timeout_s=1e9, sizes=sizes_of(weight))
-    large = {"limits": limits, "max_virtual_s": 1e9, "value_weight": weight}
+    large = {"limits": limits, "max_virtual_s": 1e9, "payload_scale": weight}
     result, curve = simulated(config, options.lr, steps_s, parse_links(options.link, machines), **large)
-    assert result.tuning is not None
-    every = result.tuning.sweep_length * seconds / max(1, result.rounds) / STEP_S
+    assert result.tuner is not None
+    every = result.tuner.sweep_length * seconds / max(1, result.rounds) / STEP_S
     return {"curve": curve, "every": round(every, 1)}
 
 

@@ -234,7 +234,7 @@ def run_job(job: Job, data_dir: Path | None) -> float:
         lambda _, done: rate_at(done, task.lr),
         shared_data=workload.shared_data,
         limits=limits,
-        value_weight=weight,
+        payload_scale=weight,
     )
     loss = simulation.evaluate().loss
     if alarms := simulation.logged("may be diverging"):

@@ -99,7 +99,7 @@ def simulated(
     task = Characters(lr, [config.duration_s / step_s for step_s in steps_s])
     result = Simulation(SimulationPlan(task, config, len(steps_s), tuple(links), steps_s, **more)).run()
     model = task.make_model(config.seed)
-    nn.utils.vector_to_parameters(torch.from_numpy(result.consensus), model.parameters())
+    nn.utils.vector_to_parameters(torch.from_numpy(result.global_model.parameters), model.parameters())
     curve = [(each.time, each.loss) for each in result.evaluations]
     return result, [*curve, (config.duration_s, task.evaluate(model).loss)]
 
@@ -116,10 +116,10 @@ def race(options: argparse.Namespace, workers: int, seed: int) -> dict[str, Any]
         "lr": options.lr,
         "curve": curve,
         "rounds": result.rounds,
-        "steps": result.steps,
-        "idle": max(result.idle_fraction),
-        "bytes_up": statistics.fmean(result.bytes_up),
-        "bytes_down": statistics.fmean(result.bytes_down),
+        "steps": result.per_worker.steps,
+        "idle": max(result.per_worker.idle_fraction),
+        "bytes_up": statistics.fmean(result.per_worker.bytes_up),
+        "bytes_down": statistics.fmean(result.per_worker.bytes_down),
     }
 
 

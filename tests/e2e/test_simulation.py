@@ -21,7 +21,8 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summary_of
+from loscar_lab.simulator.result import Churn
+from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 from loscar_netem.link_spec import parse_links
 
 
@@ -38,8 +39,8 @@ def _plan(workers: int = 3, link: str = "none", **changes: object) -> Simulation
 
 
 def _consensus(result: SimulationResult) -> bytes:
-    assert result.consensus is not None
-    return result.consensus.tobytes()
+    assert result.global_model is not None
+    return result.global_model.parameters.tobytes()
 
 
 @pytest.mark.slow
@@ -75,7 +76,7 @@ def test_the_same_bits_twice_and_others_with_another_seed() -> None:
     second = Simulation(_plan(sync_interval_s=0.2, **plan)).run()
     other = Simulation(_plan(sync_interval_s=0.2, seed=1, **plan)).run()
     assert _consensus(first) == _consensus(second)
-    assert first.steps == second.steps
+    assert first.per_worker.steps == second.per_worker.steps
     assert first.virtual_seconds == second.virtual_seconds
     assert _consensus(first) != _consensus(other)
 
@@ -85,10 +86,10 @@ def test_time_is_that_of_the_links_and_steps() -> None:
     # Six rounds of three steps of the slowest worker and one round trip each.
     assert blocking.virtual_seconds == pytest.approx(6 * (3 * 0.02 + 0.2), rel=0.01)
     # The fast ones wait for the slow one and for the link; the slow one for the link only.
-    assert blocking.idle_fraction[2] == pytest.approx(0.2 / 0.26, abs=0.03)
-    assert blocking.idle_fraction[0] > blocking.idle_fraction[2]
+    assert blocking.per_worker.idle_fraction[2] == pytest.approx(0.2 / 0.26, abs=0.03)
+    assert blocking.per_worker.idle_fraction[0] > blocking.per_worker.idle_fraction[2]
     overlapped = Simulation(_plan(link="rtt=200ms", overlap_steps=None, final_round=FinalRound.NONE)).run()
-    assert max(overlapped.idle_fraction) == 0
+    assert max(overlapped.per_worker.idle_fraction) == 0
 
 
 def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
@@ -98,7 +99,7 @@ def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
     assert result.rounds < 400
     losses = [e.loss for e in result.evaluations]
     assert losses[-1] <= 1.0 < losses[0]
-    summary = summary_of(plan, result)
+    summary = summarize(plan, result)
     assert summary["accuracy"] > 0.5
     assert summary["evaluations"][-1]["time"] <= summary["virtual_seconds"]
 
@@ -118,7 +119,7 @@ def test_a_worker_aside_is_not_in_the_average_that_is_tested(monkeypatch: pytest
     """Its rounds have other numbers."""
     links = "rtt=20ms,rate=100mbit;" * 2 + "rtt=20ms,rate=500kbit"
     pace = {"local_steps": None, "overlap_steps": None, "sync_interval_s": None}
-    plan = replace(_plan(link=links, rounds=60, eval_every=1, density=None, **pace), value_weight=100.0)
+    plan = replace(_plan(link=links, rounds=60, eval_every=1, density=None, **pace), payload_scale=100.0)
     last: dict[int, str] = {}
     merged, exposed = set(), set()
 
@@ -126,7 +127,7 @@ def test_a_worker_aside_is_not_in_the_average_that_is_tested(monkeypatch: pytest
         last[index] = told.kind
         merged.add((index, told.kind))
 
-    monkeypatch.setattr(Simulation, "_collect", lambda _, index, __: exposed.add((index, last[index])))
+    monkeypatch.setattr(Simulation, "_collect_model", lambda _, index, __: exposed.add((index, last[index])))
     Simulation(plan, on_merge=note).run()
     assert (2, "aside") in merged
     assert exposed == {(0, "train"), (1, "train"), (2, "train")}
@@ -137,11 +138,11 @@ def test_a_worker_aside_is_not_in_the_average_that_is_tested(monkeypatch: pytest
 def test_workers_die_and_come_back(selection: SelectionKind) -> None:
     pace = {"rounds": 40, "local_steps": 8, "overlap_steps": None}
     plan = _plan(workers=6, link="rtt=50ms", selection=selection, **pace)
-    plan = replace(plan, churn=0.3, churn_every_s=1.0, downtime_s=0.5)
+    plan = replace(plan, churn=Churn(0.3, interval_s=1.0, downtime_s=0.5))
     result = Simulation(plan).run()
     assert result.deaths > 3
     assert result.rounds == 41
-    assert summary_of(plan, result)["accuracy"] > 0.9
+    assert summarize(plan, result)["accuracy"] > 0.9
 
 
 @pytest.mark.parametrize(
@@ -159,28 +160,28 @@ def test_workers_die_and_come_back(selection: SelectionKind) -> None:
 def test_steps_computed_together_are_separate_ones_within_rounding(workers: int, pace: dict[str, object]) -> None:
     plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", eval_every=2, **pace)
     step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))
-    changes = {"step_s": step_s, "churn": 0.2, "churn_every_s": 0.3, "downtime_s": 0.1}
+    changes = {"step_s": step_s, "churn": Churn(0.2, interval_s=0.3, downtime_s=0.1)}
     separate, together, again = (
-        Simulation(replace(plan, **changes, separate=each)).run() for each in (True, False, False)
+        Simulation(replace(plan, **changes, separate_steps=each)).run() for each in (True, False, False)
     )
-    assert (separate.together, together.together) == (False, True)
-    assert together.steps == separate.steps
+    assert (separate.batched_steps, together.batched_steps) == (False, True)
+    assert together.per_worker.steps == separate.per_worker.steps
     assert together.virtual_seconds == separate.virtual_seconds
     assert together.contributions == separate.contributions
     assert [e.steps for e in together.evaluations] == [e.steps for e in separate.evaluations]
-    assert together.consensus is not None
-    np.testing.assert_allclose(together.consensus, separate.consensus, atol=1e-5)
+    assert together.global_model is not None
+    np.testing.assert_allclose(together.global_model.parameters, separate.global_model.parameters, atol=1e-5)
     assert _consensus(together) == _consensus(again)
 
 
 def test_momentum_and_weight_decay_are_computed_together_too() -> None:
     plan = _plan(workers=5, link="rtt=50ms")
     plan.task.lr, plan.task.momentum, plan.task.weight_decay = 0.02, 0.9, 0.01
-    separate, together = (Simulation(replace(plan, separate=each)).run() for each in (True, False))
-    assert (separate.together, together.together) == (False, True)
-    assert together.steps == separate.steps
-    assert together.consensus is not None
-    np.testing.assert_allclose(together.consensus, separate.consensus, atol=1e-5)
+    separate, together = (Simulation(replace(plan, separate_steps=each)).run() for each in (True, False))
+    assert (separate.batched_steps, together.batched_steps) == (False, True)
+    assert together.per_worker.steps == separate.per_worker.steps
+    assert together.global_model is not None
+    np.testing.assert_allclose(together.global_model.parameters, separate.global_model.parameters, atol=1e-5)
 
 
 def test_the_steps_of_other_optimizers_are_computed_one_by_one(
@@ -188,8 +189,8 @@ def test_the_steps_of_other_optimizers_are_computed_one_by_one(
 ) -> None:
     plan = _plan()
     monkeypatch.setattr(plan.task, "make_optimizer", lambda model: torch.optim.Adam(model.parameters()))
-    result = Simulation(replace(plan, separate=False)).run()
-    assert not result.together
+    result = Simulation(replace(plan, separate_steps=False)).run()
+    assert not result.batched_steps
     assert "one by one" in caplog.text
     assert _consensus(result) == _consensus(Simulation(plan).run())
 

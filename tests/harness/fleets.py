@@ -14,7 +14,6 @@ from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import LoscarError, NonFiniteError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, Reason
-from loscar_core.server import effects as fx
 
 STEP_S = 0.1
 LINK = "rtt=300ms,rate=20mbit"
@@ -78,33 +77,22 @@ class Run(FleetSimulation):
     @property
     def final_model(self) -> nn.Module:
         """The global model, after `loss` has been called."""
-        return self._evaluation_model
+        return self._evaluator.model
 
     def loss(self) -> float:
         """Run to the end, and return the test loss of the global model."""
         with np.errstate(over="ignore", invalid="ignore"):
             return self.evaluate().loss
 
-    def _at(self, when_s: float, what: Callable[[], None]) -> None:
-        def guarded() -> None:
-            try:
-                what()
-            except NonFiniteError as error:
-                worker = next(
-                    w for w in self._workers if w.alive and not np.isfinite(w.session.copy_local_values()).all()
-                )
-                self._send_up(worker, Leave(Reason.FAILED, str(error)))
-                self._fail(worker, error)
+    def _run_next_event(self) -> None:
+        try:
+            super()._run_next_event()
+        except NonFiniteError as error:
+            worker = next(w for w in self._workers if w.alive and not np.isfinite(w.session.copy_local_values()).all())
+            self._network.send_to_server(worker, Leave(Reason.FAILED, str(error)))
+            self._on_error(worker, error)
 
-        super()._at(when_s, guarded)
-
-    def _carry_out(self, effects: Sequence[fx.ServerEffect]) -> None:
-        for effect in effects:
-            if isinstance(effect, fx.Close) and effect.error is not None and effect.peer in self._streams:
-                self._fail(self._streams[effect.peer], effect.error)
-        super()._carry_out(effects)
-
-    def _fail(self, worker: Any, error: LoscarError) -> None:
+    def _on_error(self, worker: Any, error: LoscarError) -> None:
         self.errors.setdefault(worker.index, error)
         worker.alive = False
         worker.peer = None

@@ -22,6 +22,7 @@ from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.worker.machine import WorkerEngine
+from loscar_lab.simulator.result import Churn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
 
@@ -34,7 +35,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     """Two fast workers and a slow one, some of which die and are replaced."""
     config = RunConfig(local_steps=3, overlap_steps=2, density=0.3, **end)
     links, step_s = parse_links("rtt=20ms", 3), (0.2, 0.2, 0.5)
-    more: dict[str, Any] = {"churn": 0.3, "churn_every_s": 15.0, "downtime_s": 2.0}
+    more: dict[str, Any] = {"churn": Churn(0.3, interval_s=15.0, downtime_s=2.0)}
     seen: dict[object, list[float]] = defaultdict(list)
     spread: list[float] = []
 
@@ -51,7 +52,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     assert [session.progress for session in before] == [0, 0, 0]
     result = simulation.run()
     assert result.deaths > 0
-    assert [w.session.progress for w in simulation._workers if w.alive] == [1.0] * sum(result.finished)
+    assert [w.session.progress for w in simulation._workers if w.alive] == [1.0] * sum(result.per_worker.finished)
     assert all(early <= late for shares in seen.values() for early, late in pairwise(shares))
     # The others' steps are known two heartbeats later at most; rounds and times with the next message.
     assert max(spread) <= (2 * BEAT_S / 0.2 / 300 if "max_steps" in end else 0.03)

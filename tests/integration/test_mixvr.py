@@ -25,7 +25,7 @@ from loscar_core.protocol.history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.result import SimulationPlan
+from loscar_lab.simulator.result import Churn, SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker import SimulatedSession
 from loscar_netem.link_spec import LinkSpec
@@ -221,7 +221,7 @@ def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
     found = []
     for churn in (0.0, 0.34):
         plan = SimulationPlan(
-            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=churn, churn_every_s=0.4, downtime_s=0.1
+            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=Churn(churn, interval_s=0.4, downtime_s=0.1)
         )
         result = Simulation(plan).run()
         counts = result.contributions

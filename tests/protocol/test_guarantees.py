@@ -85,8 +85,8 @@ def nor_for_a_slower_machine(seed: int) -> None:
     """A step of the last one takes as long as thirty of the others'."""
     result, waited_s = simulated(seed, 3, "20s", "1,1,30", LINK)
     assert waited_s == 0
-    assert result.steps[2] < 10
-    assert result.rounds > 5 * result.steps[2], "rounds have waited for its steps"
+    assert result.per_worker.steps[2] < 10
+    assert result.rounds > 5 * result.per_worker.steps[2], "rounds have waited for its steps"
 
 
 def one_thin_link_does_not_hold_up_the_others(seed: int) -> None:
@@ -128,8 +128,10 @@ def through(seed: int, changes: list[str]) -> None:
 
 def all_workers_hold_the_same_model(seed: int) -> None:
     result, _ = simulated(seed, 3, "5s", "1,1,3", LINK)
-    assert result.consensus is not None
-    assert {vector.tobytes() for vector in result.vectors} == {result.consensus.tobytes()}, "their models differ"
+    assert result.global_model is not None
+    assert {vector.tobytes() for vector in result.per_worker.vectors} == {result.global_model.parameters.tobytes()}, (
+        "their models differ"
+    )
 
 
 def a_loop_learns_what_it_learns_alone(seed: int) -> None:
@@ -140,10 +142,10 @@ def a_loop_learns_what_it_learns_alone(seed: int) -> None:
     start = parameters_to_vector(model.parameters()).detach().clone()
     mine = partition(task.labels(), plan.partition, 1, 0, seed)
     trainer = Trainer(task, model, LoscarSgd(), BatchIterator(task.train, mine, task.batch_size, seed=seed, slot=0))
-    for _ in range(joined.steps[0]):
+    for _ in range(joined.per_worker.steps[0]):
         trainer.step()
     alone = parameters_to_vector(model.parameters()).detach()
-    away = (torch.from_numpy(joined.vectors[0]) - alone).norm() / (alone - start).norm()
+    away = (torch.from_numpy(joined.per_worker.vectors[0]) - alone).norm() / (alone - start).norm()
     assert away < 0.02, "it has learned something else"
 
 

@@ -82,7 +82,7 @@ def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None
     result = run.run()
     assert result.virtual_seconds < 300 * STEP_S + 3
     assert run.logged("the final model lacks the last progress of worker w1: it has taken no steps recently")
-    assert result.vectors[1].tobytes() == result.vectors[0].tobytes()
+    assert result.per_worker.vectors[1].tobytes() == result.per_worker.vectors[0].tobytes()
 
 
 @pytest.mark.slow
@@ -99,7 +99,9 @@ def test_many_workers_with_momentum_and_different_data_are_not_worse_than_the_me
     aggressive = Imitation()
     aggressive.configure(lr=0.1)
     adaptive, mean = (
-        Run(aggressive, [1] * 32, steps=150, partition="by-label", separate=False, config={"aggregation": rule}).loss()
+        Run(
+            aggressive, [1] * 32, steps=150, partition="by-label", separate_steps=False, config={"aggregation": rule}
+        ).loss()
         for rule in (None, Aggregation.MEAN)
     )
     assert adaptive <= 1.03 * mean

@@ -72,7 +72,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     import torch
 
     from loscar.tasks import load_task
-    from loscar_lab.simulator.result import SimulationPlan
+    from loscar_lab.simulator.result import Churn, SimulationPlan
 
     torch.set_num_threads(1)
     sizes = machines.batch_sizes
@@ -88,9 +88,11 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
         tuple(worker["step_time_s"] * factor for factor in machines.slowdown),
         partition=args.partition,
         target_loss=target_loss,
-        churn=options.parse_float("--churn", args.churn),
-        churn_every_s=options.parse_seconds("--churn-every", args.churn_every, positive=True),
-        downtime_s=options.parse_seconds("--downtime", args.downtime),
+        churn=Churn(
+            options.parse_float("--churn", args.churn),
+            interval_s=options.parse_seconds("--churn-every", args.churn_every, positive=True),
+            downtime_s=options.parse_seconds("--downtime", args.downtime),
+        ),
         batch_sizes=sizes,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
     )

@@ -279,7 +279,7 @@ def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: b
         tuple(seat.step_s for seat in seats),
         limits=ServerLimits(min_workers=len(seats), worker_timeout_s=1e12, round_timeout_s=1e12, sizes=sizes),
         max_virtual_s=1e12,
-        value_weight=size / small,
+        payload_scale=size / small,
     )
     merges: Merges = [[] for _ in seats]
     return Simulation(plan, on_merge=lambda worker, *merge: merges[worker].append(merge)).run(), merges
@@ -291,7 +291,7 @@ def make_plan(question: Question) -> Plan:
     rounds = COUNTED if question.config.has_fixed_schedule else SETTLING + COUNTED
     config = replace(question.config, rounds=rounds, final_round=FinalRound.NONE)
     told, merges = _simulate(seats, config, dimension, alike=True)
-    tuning = told.tuning
+    tuning = told.tuner
     assert tuning is not None
     count = resolve_count(question.config, dimension, Sizes()) or -(-dimension // tuning.sweep_length)
     courses, flights_s = [], []
@@ -329,7 +329,7 @@ def _course(seat: Seat, merges: list[tuple[RoundRecord, int, int]]) -> Course:
     num_rounds = max(1e-9, last.merged_s - first.merged_s) / round_s
     up, down = (last_up - first_up) / num_rounds, (last_down - first_down) / num_rounds
     return Course(
-        steps=(last.steps - first.steps) / num_rounds,
+        steps=(last.steps - first.per_worker.steps) / num_rounds,
         overlap_steps=fmean(record.overlap_steps for record in records),
         idle=fmean(record.waited_s for record in records) / round_s,
         wire_up=up,

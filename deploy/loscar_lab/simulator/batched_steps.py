@@ -1,14 +1,15 @@
-"""Computes the optimizer steps of many simulated workers together.
+"""Computes the optimizer steps of many simulated workers in one batch.
 
-A small model's step is nearly all overhead. Here the models are rows of one matrix, and each operation serves all of
-them. The result is that of separate steps within rounding, and the same bits each time.
+A step of a small model is almost entirely overhead. This module stacks the workers' models into one matrix and uses
+`vmap`, so that each operation serves all workers. The result is deterministic, and equals that of separate steps up to
+rounding.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
@@ -20,15 +21,20 @@ from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task
 from loscar.tasks.base import Batch
 
-BLOCK = 1 << 22
-"""Coordinates that are trained at a time, so that they stay in the processor's cache."""
+MAX_BLOCK_SIZE = 1 << 22
+"""Total number of parameters that are trained at a time, so that they stay in the CPU cache."""
 
-Due = tuple[FlatModel, Trainer, int]
-"""A worker's model, its trainer, and the number of steps to take, at least 1."""
+
+class StepRequest(NamedTuple):
+    """A request to take `num_steps` (at least 1) optimizer steps with one worker's model."""
+
+    flat_model: FlatModel
+    trainer: Trainer
+    num_steps: int
 
 
 class _Loss(nn.Module):
-    """A task's loss as a module, so that penalties see the replaced parameters, too."""
+    """A module that computes a task's loss, so that `functional_call` also replaces the parameters in penalty terms."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
@@ -39,110 +45,116 @@ class _Loss(nn.Module):
         return self._task.loss(self.model, (inputs, targets))
 
 
-class StepsTogether:
-    """Takes steps of SGD for many models of one task.
+class BatchedSgd:
+    """Takes SGD steps for many models of one task at once.
 
     Args:
-        task: the workers' task.
-        view: one of their models; it stays as it is.
-        model: its module.
+        task: The workers' task.
+        flat_model: Flat view of `model`, which defines where each parameter is stored.
+        model: A module of the task. Its parameters are not changed.
     """
 
-    def __init__(self, task: Task, view: FlatModel, model: nn.Module) -> None:
+    def __init__(self, task: Task, flat_model: FlatModel, model: nn.Module) -> None:
         self._task = task
-        self._segments = [f"model.{segment.name}" for segment in view.layout.parameters]
-        self._shapes = [segment.shape for segment in view.layout.parameters]
-        self._dimension = view.layout.num_parameters
-        self._starts = [start for _, start in view.storage_offsets]
+        self._names = [f"model.{spec.name}" for spec in flat_model.layout.parameters]
+        self._shapes = [torch.Size(spec.shape) for spec in flat_model.layout.parameters]
+        self._num_parameters = flat_model.layout.num_parameters
+        self._offsets = [offset for _, offset in flat_model.storage_offsets]
+        self._momentum_buffers: WeakKeyDictionary[Trainer, Tensor] = WeakKeyDictionary()
         loss = _Loss(task, model)
-        self._velocities: WeakKeyDictionary[Trainer, Tensor] = WeakKeyDictionary()  # with momentum, like the storage
-        self._losses = vmap(lambda parameters, *batch: functional_call(loss, parameters, batch))
+        self._batched_loss = vmap(lambda parameters, *batch: functional_call(loss, parameters, batch))
 
     @classmethod
-    def of(cls, task: Task, view: FlatModel, model: nn.Module, trainer: Trainer) -> StepsTogether | None:
-        """None if this task's steps have to be taken one by one: its samples or its model are random, the model has
-        buffers or several dtypes, or the optimizer is not SGD, perhaps with momentum."""
+    def try_create(cls, task: Task, flat_model: FlatModel, model: nn.Module, trainer: Trainer) -> BatchedSgd | None:
+        """Return a `BatchedSgd` for the task, or None if its steps cannot be batched.
+
+        Batching requires plain SGD (momentum and weight decay are allowed), deterministic samples, and a deterministic
+        model that has one dtype and no buffers.
+        """
         optimizer = trainer.optimizer
         if type(optimizer) is not torch.optim.SGD or len(optimizer.param_groups) > 1:
             return None
-        if any(optimizer.param_groups[0][option] for option in ("dampening", "nesterov", "maximize")):
+        param_group = optimizer.param_groups[0]
+        if any(param_group[option] for option in ("dampening", "nesterov", "maximize")):
             return None
-        if task.train.has_random_transform or len(view.storages) > 1 or any(True for _ in model.buffers()):
+        if task.train.has_random_transform or len(flat_model.storages) > 1 or list(model.buffers()):
             return None
-        made = cls(task, view, model)
+        sgd = cls(task, flat_model, model)
+        models = flat_model.storages[0].clone()[None]
         try:
-            models, none = view.storages[0].clone()[None], torch.zeros(1, dtype=torch.int64)
-            made._step(models, torch.zeros_like(models), made._take([none]), optimizer.param_groups[0])
-        except RuntimeError:  # the model draws random numbers, or looks at values
+            batch = sgd._load_batches([torch.zeros(1, dtype=torch.int64)])
+            sgd._step(models, torch.zeros_like(models), batch, param_group)
+        except RuntimeError:  # vmap supports neither random numbers nor data-dependent control flow.
             return None
-        return made
+        return sgd
 
-    def take(self, due: Sequence[Due]) -> list[list[float]]:
-        """Take the steps that are due; returns each worker's losses."""
-        alike: dict[object, list[int]] = defaultdict(list)
-        for i, (_, trainer, _) in enumerate(due):
-            alike[trainer.batches.batch_size_key].append(i)
-        losses: list[list[float]] = [[] for _ in due]
-        size = max(1, BLOCK // self._dimension)
-        for group in alike.values():
-            group.sort(key=lambda i: -due[i][2])
-            for start in range(0, len(group), size):
-                block = group[start : start + size]
-                for i, found in zip(block, self._take_block([due[i] for i in block]), strict=True):
-                    losses[i] = found
+    def run_steps(self, requests: Sequence[StepRequest]) -> list[list[float]]:
+        """Take the requested steps in place, and return the losses of each request's steps."""
+        by_batch_size: dict[object, list[int]] = defaultdict(list)
+        for index, request in enumerate(requests):
+            by_batch_size[request.trainer.batches.batch_size_key].append(index)
+        losses: list[list[float]] = [[] for _ in requests]
+        models_per_block = max(1, MAX_BLOCK_SIZE // self._num_parameters)
+        for indices in by_batch_size.values():
+            indices.sort(key=lambda i: -requests[i].num_steps)
+            for start in range(0, len(indices), models_per_block):
+                block = indices[start : start + models_per_block]
+                for index, step_losses in zip(block, self._run_block([requests[i] for i in block]), strict=True):
+                    losses[index] = step_losses
         return losses
 
-    def _take_block(self, due: Sequence[Due]) -> list[list[float]]:
-        """The same for workers whose batches have equal sizes, those with the most steps first."""
-        models = torch.stack([view.storages[0] for view, _, _ in due])
-        batches = [trainer.batches for _, trainer, _ in due]
-        whole = [share for each in batches if (share := each.full_batch_indices) is not None]
-        group = due[0][1].optimizer.param_groups[0]
-        velocities = models  # without momentum nobody reads them
-        if group["momentum"]:
-            still = torch.zeros_like(models[0])
-            velocities = torch.stack([self._velocities.get(trainer, still) for _, trainer, _ in due])
-        most = due[0][2]
-        # A share that is one batch gives the same samples at each step; their order makes no difference but rounding.
-        same = self._take(whole) if whole else None
-        losses = torch.zeros(most, len(due))
-        active = len(due)
-        for step in range(most):
-            while due[active - 1][2] <= step:
+    def _run_block(self, requests: Sequence[StepRequest]) -> list[list[float]]:
+        """Take the steps of requests that have equal batch sizes and are sorted by descending `num_steps`."""
+        models = torch.stack([request.flat_model.storages[0] for request in requests])
+        iterators = [request.trainer.batches for request in requests]
+        param_group = requests[0].trainer.optimizer.param_groups[0]
+        momenta = models  # A placeholder: without momentum, `_step` does not use it.
+        if param_group["momentum"]:
+            zeros = torch.zeros_like(models[0])
+            momenta = torch.stack([self._momentum_buffers.get(request.trainer, zeros) for request in requests])
+        # A partition that fits into one batch yields the same samples at every step, so load them only once.
+        full_indices = [indices for iterator in iterators if (indices := iterator.full_batch_indices) is not None]
+        full_batch = self._load_batches(full_indices) if full_indices else None
+        max_steps = requests[0].num_steps
+        losses = torch.zeros(max_steps, len(requests))
+        active = len(requests)
+        for step in range(max_steps):
+            while requests[active - 1].num_steps <= step:
                 active -= 1
-            if same is None:
-                batch = self._take([each.next_indices() for each in batches[:active]])
+            if full_batch is None:
+                batch = self._load_batches([iterator.next_indices() for iterator in iterators[:active]])
             else:
-                batch = same[0][:active], same[1][:active]
-            losses[step, :active] = self._step(models[:active], velocities[:active], batch, group)
-        for (view, trainer, _), model, velocity in zip(due, models, velocities, strict=True):
-            view.storages[0].copy_(model)
-            if group["momentum"]:
-                self._velocities[trainer] = velocity.clone()  # a view would keep those of the whole block
-        return [row[:steps] for row, (_, _, steps) in zip(losses.T.tolist(), due, strict=True)]
+                batch = full_batch[0][:active], full_batch[1][:active]
+            losses[step, :active] = self._step(models[:active], momenta[:active], batch, param_group)
+        for request, model, momentum in zip(requests, models, momenta, strict=True):
+            request.flat_model.storages[0].copy_(model)
+            if param_group["momentum"]:
+                self._momentum_buffers[request.trainer] = momentum.clone()  # A view would keep the block alive.
+        return [row[: request.num_steps] for row, request in zip(losses.T.tolist(), requests, strict=True)]
 
-    def _take(self, indices: Sequence[Tensor]) -> Batch:
-        """The samples of n batches of b as tensors (n, b, …)."""
+    def _load_batches(self, indices: Sequence[Tensor]) -> Batch:
+        """Return the inputs and targets of n batches of b sample indices each, with shapes (n, b, …)."""
         inputs, targets = self._task.train.take(torch.cat(tuple(indices)))
         shape = len(indices), len(indices[0])
         return inputs.view(*shape, *inputs.shape[1:]), targets.view(*shape, *targets.shape[1:])
 
-    def _parts(self, storages: Tensor) -> list[Tensor]:
-        """The parameters in n storages, each (n, …)."""
+    def _split_parameters(self, storages: Tensor) -> list[Tensor]:
+        """Return a view of shape (n, …) for each parameter in n stacked flat models."""
         return [
-            storages[:, start : start + shape.numel()].view(-1, *shape)
-            for start, shape in zip(self._starts, map(torch.Size, self._shapes), strict=True)
+            storages[:, offset : offset + shape.numel()].view(-1, *shape)
+            for offset, shape in zip(self._offsets, self._shapes, strict=True)
         ]
 
-    def _step(self, models: Tensor, velocities: Tensor, batch: Batch, group: Mapping[str, Any]) -> Tensor:
-        """One step of all models, n storages, with the optimizer's settings; returns their losses, (n,)."""
-        parts = [part.requires_grad_() for part in self._parts(models)]
-        losses: Tensor = self._losses(dict(zip(self._segments, parts, strict=True)), *batch)
-        gradients = torch.autograd.grad(losses.sum(), parts)
+    def _step(self, models: Tensor, momenta: Tensor, batch: Batch, param_group: Mapping[str, Any]) -> Tensor:
+        """Take one SGD step in place for n stacked flat models, and return their losses with shape (n,)."""
+        parameters = [parameter.requires_grad_() for parameter in self._split_parameters(models)]
+        losses: Tensor = self._batched_loss(dict(zip(self._names, parameters, strict=True)), *batch)
+        gradients = torch.autograd.grad(losses.sum(), parameters)
+        weight_decay = param_group["weight_decay"]
         with torch.no_grad():
-            for part, gradient, velocity in zip(parts, gradients, self._parts(velocities), strict=True):
-                change = gradient.add(part, alpha=group["weight_decay"]) if group["weight_decay"] else gradient
-                if group["momentum"]:
-                    change = velocity.mul_(group["momentum"]).add_(change)
-                part.sub_(change, alpha=group["lr"])
+            for parameter, gradient, buffer in zip(parameters, gradients, self._split_parameters(momenta), strict=True):
+                update = gradient.add(parameter, alpha=weight_decay) if weight_decay else gradient
+                if param_group["momentum"]:
+                    update = buffer.mul_(param_group["momentum"]).add_(update)
+                parameter.sub_(update, alpha=param_group["lr"])
         return losses.detach()

@@ -1,4 +1,4 @@
-"""Writes the run folder of a simulation, with the same files as that of a real run."""
+"""Writes the run directory of a simulation, with the same files as a real run."""
 
 from __future__ import annotations
 
@@ -17,61 +17,68 @@ from loscar_proto.system.log_rotation import append_to_series
 if TYPE_CHECKING:
     from loscar_lab.simulator.result import SimulatedEvaluation, SimulationPlan, SimulationResult
 
-STATUS_EVERY_S = 1.0
-LINES_KEPT = 100
+STATUS_INTERVAL_S = 1.0
+MAX_BUFFERED_LINES = 100
 
 
 class Recorder:
-    """Records one simulation.
+    """Writes the rounds, evaluations and status of one simulation to a run directory.
 
     Args:
-        folder: the run folder.
-        workers: their number; with very many, the status is written less often.
+        run_dir: The directory to write to.
+        workers: Number of workers. Above 100, the status is written less often.
 
     Attributes:
-        status_every_s: interval at which `status` should be called.
+        status_interval_s: Virtual seconds between two calls of `record_status`.
     """
 
-    def __init__(self, folder: RunDirectory, workers: int) -> None:
-        self._folder = folder
-        # Lines are collected here, since the files of thousands of workers cannot all be open.
+    def __init__(self, run_dir: RunDirectory, workers: int) -> None:
+        self._run_dir = run_dir
+        # Lines are buffered, because the files of thousands of workers cannot all stay open.
         self._lines: dict[str, list[str]] = defaultdict(list)
-        self.status_every_s = STATUS_EVERY_S * max(1.0, workers / 100)
+        self.status_interval_s = STATUS_INTERVAL_S * max(1.0, workers / 100)
 
-    def round(self, name: str, record: RoundRecord) -> None:
-        """Record a worker's merge of a round."""
+    def record_round(self, name: str, record: RoundRecord) -> None:
+        """Append the record of a merged round to the log of worker `name`."""
         lines = self._lines[name]
         lines.append(json.dumps(asdict(record)) + "\n")
-        if len(lines) >= LINES_KEPT:
+        if len(lines) >= MAX_BUFFERED_LINES:
             self._write(name)
 
-    def status(self, found: RunStatus) -> None:
-        """Record the server's status."""
-        self._folder.append_metrics(found)
+    def record_status(self, status: RunStatus) -> None:
+        self._run_dir.append_metrics(status)
 
-    def evaluation(self, found: SimulatedEvaluation) -> None:
-        """Record a test of the live models' average."""
-        line = {"round": found.round, "elapsed_s": found.time, "steps": found.steps}
-        self._folder.append_evaluation({**line, "loss": found.loss, "accuracy": found.accuracy})
+    def record_evaluation(self, evaluation: SimulatedEvaluation) -> None:
+        line = {"round": evaluation.round, "elapsed_s": evaluation.time, "steps": evaluation.steps}
+        self._run_dir.append_evaluation({**line, "loss": evaluation.loss, "accuracy": evaluation.accuracy})
 
     def finish(self, plan: SimulationPlan, result: SimulationResult, summary: dict[str, Any]) -> None:
-        """Write the rest of the folder: each worker's figures, the model, the summary."""
-        for i in range(plan.workers):
-            name = f"w{i}"
-            figures = {"name": name, "slot": i, "finished": result.finished[i], "steps": result.steps[i]}
-            figures |= {"run_seconds": result.run_seconds[i], "idle_fraction": result.idle_fraction[i]}
-            figures |= {"step_seconds_median": plan.step_s[i]}
-            figures |= {"bytes_up": result.bytes_up[i], "bytes_down": result.bytes_down[i]}
-            figures |= {"contributions": result.ledgers[i], "reconnects": 0}
-            write_json(self._folder.worker_result(name), figures)
-        if result.layout is not None and result.consensus is not None and result.statistics is not None:
-            save_model(self._folder.model, result.layout, result.consensus, result.statistics)
-        self._folder.write_summary(summary)
+        """Write each worker's result, the global model and the summary."""
+        per_worker = result.per_worker
+        for slot in range(plan.workers):
+            name = f"w{slot}"
+            worker_result = {
+                "name": name,
+                "slot": slot,
+                "finished": per_worker.finished[slot],
+                "steps": per_worker.steps[slot],
+                "run_seconds": per_worker.run_seconds[slot],
+                "idle_fraction": per_worker.idle_fraction[slot],
+                "step_seconds_median": plan.step_s[slot],
+                "bytes_up": per_worker.bytes_up[slot],
+                "bytes_down": per_worker.bytes_down[slot],
+                "contributions": per_worker.contributions[slot],
+                "reconnects": 0,
+            }
+            write_json(self._run_dir.worker_result(name), worker_result)
+        if (model := result.global_model) is not None:
+            save_model(self._run_dir.model, model.layout, model.parameters, model.buffers)
+        self._run_dir.write_summary(summary)
 
     def flush(self) -> None:
-        """Write the collected lines."""
+        """Write the buffered round records of all workers."""
         for name in list(self._lines):
             self._write(name)
 
     def _write(self, name: str) -> None:
-        append_to_series(self._folder.worker_rounds(name), "".join(self._lines.pop(name, [])), "merged_s")
+        append_to_series(self._run_dir.worker_rounds(name), "".join(self._lines.pop(name, [])), "merged_s")

@@ -1,11 +1,11 @@
-"""A simulation's plan, its result, and its summary, which has the form of a real run's."""
+"""The input and the result of a simulation, and its summary in the format of a real run."""
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task
 from loscar_cli.run_dir.writer import method_options, summarize_settings, valley_width
 from loscar_core.errors import ConfigError
@@ -16,35 +16,55 @@ from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
+from loscar_lab.simulator.evaluator import Evaluator
 from loscar_netem.link_spec import LinkSpec
 
-MANY = 64
-"""Workers from which on their steps are computed together."""
+MIN_WORKERS_FOR_BATCHING = 64
+"""Number of workers from which their optimizer steps are batched by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class Churn:
+    """Periodic crashes of simulated workers.
+
+    Attributes:
+        fraction: Probability that a worker crashes in each interval.
+        interval_s: Virtual seconds between two waves of crashes.
+        downtime_s: Virtual seconds until a new worker replaces a crashed one.
+    """
+
+    fraction: float = 0.0
+    interval_s: float = 10.0
+    downtime_s: float = 5.0
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.fraction <= 1:
+            raise ConfigError(f"churn must be in [0, 1], got {self.fraction:g}")
+        if self.interval_s <= 0:
+            raise ConfigError(f"the churn interval must be positive, got {self.interval_s:g} s")
 
 
 @dataclass(frozen=True, slots=True)
 class SimulationPlan:
-    """What to simulate.
+    """The description of a run to simulate.
 
     Attributes:
-        task: model, data and loss.
-        config: the run's configuration; it must end by rounds, duration, steps or target.
-        workers: their number.
-        links: one per worker.
-        step_s: seconds of one local step of each worker, slowdown included; above 0.
-        partition: as `loscar worker --partition`.
-        target_loss: test loss of the average that ends the run, or None.
-        churn: share of the workers that die (and are replaced) every `churn_every_s`, until the run is to end.
-        churn_every_s: see `churn`.
-        downtime_s: time until a dead worker is replaced.
-        limits: the server's limits.
-        max_virtual_s: virtual time after which the simulation gives up.
-        batch_sizes: each worker's; None stands for the task's.
-        devices: each worker's; None stands for the CPU.
-        value_weight: bytes on a link for each byte of values; above 1, a small model stands for a large one.
-        separate: whether each worker's steps are computed on their own, which gives the same bits as real processes.
-            Otherwise those of all workers are computed together if the task allows it, which is many times as fast and
-            equal within rounding. None: separate for fewer than `MANY` workers.
+        task: Model, data and loss.
+        config: Configuration of the run. The run must end by rounds, duration, steps or `target_loss`.
+        workers: Number of workers.
+        links: The link of each worker.
+        step_s: Duration of one optimizer step of each worker, in virtual seconds. Must be positive.
+        partition: How the training data is split among the workers, in the syntax of `--partition`.
+        target_loss: Test loss of the mean model at which the run stops. None sets no target.
+        churn: Periodic crashes of workers.
+        limits: The server's limits. None selects defaults that wait for all workers.
+        max_virtual_s: Virtual time after which the simulation fails.
+        batch_sizes: Batch size of each worker. None uses the task's batch size.
+        devices: Device of each worker. None uses the CPU.
+        payload_scale: Bytes on a link per byte of model values. Above 1, a small model stands in for a large one.
+        separate_steps: True computes each worker's steps separately, which matches real processes bit for bit. False
+            batches the steps if the task allows it, which is much faster and equal up to rounding. None batches
+            them if there are at least `MIN_WORKERS_FOR_BATCHING` workers.
     """
 
     task: Task
@@ -54,42 +74,45 @@ class SimulationPlan:
     step_s: tuple[float, ...]
     partition: str = "iid"
     target_loss: float | None = None
-    churn: float = 0.0
-    churn_every_s: float = 10.0
-    downtime_s: float = 5.0
+    churn: Churn = Churn()
     limits: ServerLimits | None = None
     max_virtual_s: float = 1e6
     batch_sizes: tuple[int, ...] | None = None
     devices: tuple[str, ...] | None = None
-    value_weight: float = 1.0
-    separate: bool | None = None
+    payload_scale: float = 1.0
+    separate_steps: bool | None = None
 
     @property
     def sizes(self) -> Sizes:
-        """How the server and the workers cut the model."""
+        """The size limits by which the server and the workers split the model into buckets and chunks."""
         return Sizes() if self.limits is None else self.limits.sizes
 
     @property
-    def together(self) -> bool:
-        """Whether to compute the workers' steps together."""
-        return self.workers >= MANY if self.separate is None else not self.separate
+    def server_limits(self) -> ServerLimits:
+        """`limits`, or the simulation's defaults if it is None."""
+        if self.limits is not None:
+            return self.limits
+        return ServerLimits(min_workers=self.workers, max_workers=self.workers, worker_timeout_s=60.0, heartbeat_s=2.0)
+
+    @property
+    def prefers_batched_steps(self) -> bool:
+        """Whether the workers' steps should be batched if the task allows it."""
+        if self.separate_steps is None:
+            return self.workers >= MIN_WORKERS_FOR_BATCHING
+        return not self.separate_steps
 
     def __post_init__(self) -> None:
-        if len(self.links) != self.workers or len(self.step_s) != self.workers:
-            raise ConfigError(f"links and step times for {self.workers} workers are needed")
-        if any(given is not None and len(given) != self.workers for given in (self.batch_sizes, self.devices)):
-            raise ConfigError(f"batch sizes and devices for {self.workers} workers are needed, or none")
+        for name in ("links", "step_s", "batch_sizes", "devices"):
+            values = getattr(self, name)
+            if values is not None and len(values) != self.workers:
+                raise ConfigError(f"{name} must have one entry for each of {self.workers} workers, got {len(values)}")
         if min(self.step_s) <= 0:
-            raise ConfigError("a simulated step takes time: give --step-time")
-        if not 0 <= self.churn <= 1:
-            raise ConfigError(f"churn {self.churn:g} is outside [0, 1]")
-        if self.churn_every_s <= 0:
-            raise ConfigError("churn every 0 s would never let the time pass")
+            raise ConfigError("--step-time must be positive in a simulation")
 
 
 @dataclass(frozen=True, slots=True)
 class SimulatedEvaluation:
-    """A test of the live models' average after one round."""
+    """Test metrics of the mean of the workers' models after a round, with the run time and step counts."""
 
     round: int
     time: float
@@ -98,26 +121,30 @@ class SimulatedEvaluation:
     accuracy: float | None
 
 
-@dataclass
-class SimulationResult:
-    """The result of a simulation.
+@dataclass(frozen=True, slots=True)
+class GlobalModel:
+    """The server's model at the end of a simulation, as flat float32 vectors."""
+
+    layout: Layout
+    parameters: Floats
+    buffers: Floats
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerResults:
+    """The final state of the simulated workers. Each list is indexed by slot.
 
     Attributes:
-        started_s: virtual time at which the run's own time begins.
-        steps, idle_fraction, bytes_up, bytes_down, wire_up, wire_down: of each worker, by slot.
-        finished, run_seconds: whether each worker was there at the end, and its run time then, or at its death.
-        vectors: the workers' models at the end: parameters, d float32, and statistics.
-        ledgers: each worker's contributions by outcome; `contributions` has the sums.
-        tuning: the last settings of ordinary rounds.
-        together: whether the workers' steps were computed together.
-        distances: (round, distance to the average) of all merges, for methods that keep workers apart.
+        steps: Optimizer steps taken.
+        idle_fraction: Fraction of the run time in which training was blocked.
+        finished: Whether the worker was alive at the end of the run.
+        run_seconds: Elapsed time of the run when the worker finished or died.
+        bytes_up, bytes_down: Payload bytes sent and received.
+        wire_up, wire_down: Bytes sent and received on the link, including framing and heartbeats.
+        vectors: The local model as float32: the parameters, followed by the buffers.
+        contributions: Number of contributions by outcome.
     """
 
-    started_s: float = 0.0
-    virtual_seconds: float = 0.0
-    rounds: int = 0
-    evaluations: list[SimulatedEvaluation] = field(default_factory=list)
-    seconds_to_target: float | None = None
     steps: list[int] = field(default_factory=list)
     idle_fraction: list[float] = field(default_factory=list)
     finished: list[bool] = field(default_factory=list)
@@ -126,60 +153,86 @@ class SimulationResult:
     bytes_down: list[int] = field(default_factory=list)
     wire_up: list[int] = field(default_factory=list)
     wire_down: list[int] = field(default_factory=list)
-    contributions: dict[str, int] = field(default_factory=dict)
-    ledgers: list[dict[str, int]] = field(default_factory=list)
-    deaths: int = 0
     vectors: list[Floats] = field(default_factory=list)
-    consensus: Floats | None = None
-    statistics: Floats | None = None
-    layout: Layout | None = None
-    tuning: AutoTuner | None = None
-    stopped: str = ""
+    contributions: list[dict[str, int]] = field(default_factory=list)
+
+
+@dataclass
+class SimulationResult:
+    """The result of a simulation.
+
+    Attributes:
+        started_s: Virtual time at which the run's clock started.
+        virtual_seconds: Duration of the run, counted from `started_s`.
+        rounds: Committed rounds, including the final rounds.
+        seconds_to_target: Run time until the target loss was reached. None if it was not reached.
+        deaths: Number of workers that churn killed.
+        global_model: The final global model. None if training never started.
+        tuner: The auto-tuner, which holds the settings of the last training round.
+        lost_progress: The workers whose unsent progress is missing from the global model, with the reasons.
+        batched_steps: Whether the workers' steps were batched.
+        distances: (round, distance from the mean) for every merge, for methods that keep the workers apart.
+    """
+
+    started_s: float = 0.0
+    virtual_seconds: float = 0.0
+    rounds: int = 0
+    evaluations: list[SimulatedEvaluation] = field(default_factory=list)
+    seconds_to_target: float | None = None
+    per_worker: WorkerResults = field(default_factory=WorkerResults)
+    deaths: int = 0
+    global_model: GlobalModel | None = None
+    tuner: AutoTuner | None = None
+    stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
-    together: bool = False
+    batched_steps: bool = False
     distances: list[tuple[int, float]] = field(default_factory=list)
 
+    @property
+    def contributions(self) -> dict[str, int]:
+        """Number of contributions of all workers, by outcome."""
+        totals: Counter[str] = Counter()
+        for counts in self.per_worker.contributions:
+            totals.update(counts)
+        return dict(totals)
 
-def summary_of(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]:
-    """The summary in the form of a real run's, with `virtual_seconds` and the evaluations."""
-    config, task = plan.config, plan.task
-    last = 0 if result.layout is None else num_final_rounds(config, result.layout.num_parameters, plan.sizes)
-    loss: float | None = None
-    accuracy: float | None = None
-    if result.consensus is not None and result.statistics is not None:
-        model = task.make_model(config.seed)
-        view = FlatModel(model)
-        view.load_parameters(result.consensus[: view.layout.num_parameters])
-        view.load_buffers(result.statistics)
-        found = task.evaluate(model)
-        loss, accuracy = found.loss, found.accuracy
+
+def summarize(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]:
+    """Evaluate the final model, and return the contents of `summary.json` for a simulation."""
+    config = plan.config
+    task = plan.task
+    final_rounds = 0
+    metrics = None
+    if (model := result.global_model) is not None:
+        final_rounds = num_final_rounds(config, model.layout.num_parameters, plan.sizes)
+        metrics = Evaluator(task, config.seed).evaluate(model.parameters, model.buffers)
     return {
         "task": task.name,
         **summarize_settings(config, plan.workers),
         "term": 1,
         "first_round": 1,
-        "rounds": max(0, result.rounds - last),
+        "rounds": max(0, result.rounds - final_rounds),
         "final": config.final_round.value,
-        "steps": result.steps,
+        "steps": result.per_worker.steps,
         "virtual_seconds": result.virtual_seconds,
-        "loss": loss,
-        "accuracy": accuracy,
+        "loss": None if metrics is None else metrics.loss,
+        "accuracy": None if metrics is None else metrics.accuracy,
         "target_loss": plan.target_loss,
         "seconds_to_target": result.seconds_to_target,
-        "bytes_up": result.bytes_up,
-        "bytes_down": result.bytes_down,
-        "bytes_wire_up": result.wire_up,
-        "bytes_wire_down": result.wire_down,
+        "bytes_up": result.per_worker.bytes_up,
+        "bytes_down": result.per_worker.bytes_down,
+        "bytes_wire_up": result.per_worker.wire_up,
+        "bytes_wire_down": result.per_worker.wire_down,
         "step_seconds_median": list(plan.step_s),
-        "idle_fraction": result.idle_fraction,
+        "idle_fraction": result.per_worker.idle_fraction,
         "contributions": result.contributions,
         "deaths": result.deaths,
-        "steps_together": result.together,
+        "steps_together": result.batched_steps,
         "evaluations": [
             {"time": e.time, "round": e.round, "steps": e.steps, "loss": e.loss, "accuracy": e.accuracy}
             for e in result.evaluations
         ],
-        "stopped": result.stopped,
+        "stopped": result.stop_reason,
         "lost_progress": result.lost_progress,
         "method_options": method_options(config),
         **valley_width(result.distances),

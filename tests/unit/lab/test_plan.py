@@ -31,7 +31,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import question_of
 from loscar_lab.plan.planner import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
 from loscar_lab.plan.report import round_timeout_s
-from loscar_lab.simulator.simulator import FRAME_BYTES
+from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.speedup import expected_speedup
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message

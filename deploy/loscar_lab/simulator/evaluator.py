@@ -1,0 +1,44 @@
+"""Evaluates the mean of the simulated workers' local models."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from loscar._torch.flat_model import FlatModel
+from loscar.tasks.base import Evaluation, Task
+from loscar_core.protocol.replica import Floats
+
+
+class Evaluator:
+    """Collects the workers' models round by round, and evaluates models on the task's test data.
+
+    Attributes:
+        model: The module into which a model is loaded for evaluation.
+    """
+
+    def __init__(self, task: Task, seed: int) -> None:
+        self.model = task.make_model(seed)
+        self.flat_model = FlatModel(self.model)
+        self._task = task
+        self._vectors_by_round: dict[int, dict[int, Floats]] = {}
+
+    def add(self, round_: int, index: int, vector: Floats, num_expected: int) -> Evaluation | None:
+        """Add the parameters and buffers of worker `index` after a round.
+
+        Returns:
+            The evaluation of the mean if `num_expected` workers have now added their models, and otherwise None.
+        """
+        vectors = self._vectors_by_round.setdefault(round_, {})
+        vectors[index] = vector
+        if len(vectors) < num_expected:
+            return None
+        self._vectors_by_round = {later: v for later, v in self._vectors_by_round.items() if later > round_}
+        mean = np.mean([v.astype(np.float64) for v in vectors.values()], axis=0).astype(np.float32)
+        num_parameters = self.flat_model.layout.num_parameters
+        return self.evaluate(mean[:num_parameters], mean[num_parameters:])
+
+    def evaluate(self, parameters: Floats, buffers: Floats) -> Evaluation:
+        """Load flat parameters and buffers into `model`, and return its test metrics."""
+        self.flat_model.load_parameters(parameters)
+        self.flat_model.load_buffers(buffers)
+        return self._task.evaluate(self.model)

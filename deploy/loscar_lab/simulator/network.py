@@ -1,0 +1,134 @@
+"""The simulated transport between the server's state machine and the workers' sessions."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from loscar_core.errors import LoscarError
+from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.server import effects as fx
+from loscar_core.server.machine import ServerMachine
+from loscar_lab.simulator.events import EventQueue
+from loscar_lab.simulator.worker_state import SimulatedWorker
+from loscar_proto.convert.messages import encode_server_message, encode_worker_message
+
+FRAME_BYTES = 14
+"""Bytes that HTTP/2 and gRPC add to each message."""
+
+RECONNECT_DELAY_S = 0.25
+
+
+class SimulatedNetwork:
+    """Replaces the gRPC streams and the server's timer with events under a virtual clock.
+
+    Args:
+        events: The simulation's event queue.
+        server: The server's state machine.
+        payload_scale: Factor by which the size of a message's values is multiplied on the link.
+        on_effects: Called with the server's effects after their messages have been sent.
+        on_delivery: Called with a worker after it has received a message.
+        on_error: Called with a worker and the error with which the server closes its stream.
+    """
+
+    def __init__(
+        self,
+        events: EventQueue,
+        server: ServerMachine,
+        payload_scale: float,
+        on_effects: Callable[[Sequence[fx.ServerEffect]], None],
+        on_delivery: Callable[[SimulatedWorker], None],
+        on_error: Callable[[SimulatedWorker, LoscarError], None],
+    ) -> None:
+        self._events = events
+        self._server = server
+        self._payload_scale = payload_scale
+        self._on_effects = on_effects
+        self._on_delivery = on_delivery
+        self._on_error = on_error
+        self._streams: dict[int, SimulatedWorker] = {}
+        self._peer_ids = itertools.count(1)
+        self._next_tick_s: float | None = None
+
+    def connect(self, worker: SimulatedWorker) -> None:
+        """Open a new stream for `worker` and send its `Hello`."""
+        worker.peer = next(self._peer_ids)
+        worker.messages_in_flight = 0
+        self._streams[worker.peer] = worker
+        self.send_to_server(worker, worker.session.engine.make_hello())
+
+    def disconnect(self, worker: SimulatedWorker) -> None:
+        """Break the stream of `worker` without a `Leave` message, as a crash does."""
+        peer = worker.peer
+        worker.peer = None
+        if peer is not None and self._streams.pop(peer, None) is not None:
+            self.apply_effects(self._server.on_disconnect(peer, self._events.now))
+
+    def send_to_server(self, worker: SimulatedWorker, message: WorkerMessage) -> None:
+        """Send `message` over the worker's uplink. The message is dropped if the worker is disconnected."""
+        if worker.peer is None:
+            return
+        arrival_s = worker.uplink.send(self._events.now, self._wire_size(message, encode_worker_message(message)))
+        self._events.call_at(arrival_s, partial(self._deliver_to_server, worker.peer, message))
+
+    def apply_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
+        """Send the messages and close the streams that the server asks for, then update its timer."""
+        for effect in effects:
+            match effect:
+                case fx.Send(peers, message):
+                    size = self._wire_size(message, encode_server_message(message))
+                    for peer in peers:
+                        if peer in self._streams:
+                            self._send_to_worker(self._streams[peer], peer, message, size)
+                case fx.Close(peer, error, _):
+                    worker = self._streams.pop(peer, None)
+                    if worker is not None and worker.peer == peer:
+                        if error is not None:
+                            self._on_error(worker, error)
+                        self._events.call_at(worker.downlink.last_arrival_s, partial(self._on_closed, worker, peer))
+                case _:
+                    pass
+        self.schedule_tick()
+        self._on_effects(effects)
+
+    def schedule_tick(self) -> None:
+        """Schedule the server's next wakeup, unless an earlier one is already scheduled."""
+        due_s = self._server.next_wakeup()
+        if due_s is not None and (self._next_tick_s is None or due_s < self._next_tick_s):
+            self._next_tick_s = due_s
+            self._events.call_at(due_s, self._tick)
+
+    def _tick(self) -> None:
+        self._next_tick_s = None
+        self.apply_effects(self._server.tick(self._events.now))
+
+    def _wire_size(self, message: WorkerMessage | ServerMessage, encoded: bytes) -> int:
+        payload_bytes = len(getattr(message, "values", b""))
+        return len(encoded) + FRAME_BYTES + round((self._payload_scale - 1) * payload_bytes)
+
+    def _deliver_to_server(self, peer: int, message: WorkerMessage) -> None:
+        if peer in self._streams:
+            self.apply_effects(self._server.on_message(peer, message, self._events.now))
+
+    def _send_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage, size: int) -> None:
+        arrival_s = worker.downlink.send(self._events.now, size)
+        if not isinstance(message, HeartbeatReply):
+            worker.messages_in_flight += 1
+        self._events.call_at(arrival_s, partial(self._deliver_to_worker, worker, peer, message))
+
+    def _deliver_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage) -> None:
+        if worker.peer != peer:
+            return
+        worker.session.receive(message)
+        if not isinstance(message, HeartbeatReply):
+            worker.messages_in_flight -= 1
+            if worker.messages_in_flight == 0 and peer in self._streams:
+                self.apply_effects(self._server.on_drained(peer, self._events.now))
+        self._on_delivery(worker)
+
+    def _on_closed(self, worker: SimulatedWorker, peer: int) -> None:
+        if worker.peer == peer and worker.is_running:
+            worker.peer = None
+            worker.session.engine.on_disconnect()
+            self._events.call_later(RECONNECT_DELAY_S, partial(self.connect, worker))

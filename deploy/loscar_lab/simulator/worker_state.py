@@ -1,0 +1,84 @@
+"""The state that a simulation keeps for each worker and its link."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+from loscar._runner.trainer import Trainer
+from loscar._torch.flat_model import FlatModel
+from loscar_lab.simulator.worker import SimulatedSession
+from loscar_netem.link_model import DirectionModel
+
+
+@dataclass(eq=False)
+class OrderedChannel:
+    """One direction of a simulated link. Like TCP, it delivers messages in order even if the link has jitter.
+
+    Attributes:
+        model: Delay, bandwidth and outages of this direction.
+        bytes_sent: Total size of the messages so far, including framing.
+        last_arrival_s: Virtual time at which the latest message arrives.
+    """
+
+    model: DirectionModel
+    bytes_sent: int = 0
+    last_arrival_s: float = 0.0
+
+    def send(self, now: float, num_bytes: int) -> float:
+        """Account for a message of `num_bytes` that is sent at `now`, and return its arrival time."""
+        self.bytes_sent += num_bytes
+        self.last_arrival_s = max(self.last_arrival_s, self.model.transit(now, num_bytes))
+        return self.last_arrival_s
+
+
+@dataclass(eq=False)
+class DeferredSteps:
+    """The optimizer steps of one worker that `DeferredStepRunner` has not yet reported to the worker's session.
+
+    Attributes:
+        first: Virtual start and end time of the first unreported step. None while the worker is not training.
+        unscheduled: Whether no event is scheduled for the end of a step, because the session has nothing to do then.
+        losses: Losses of the steps that have been computed but not reported.
+    """
+
+    first: tuple[float, float] | None = None
+    unscheduled: bool = False
+    losses: deque[float] = field(default_factory=deque)
+
+
+@dataclass(eq=False)
+class SimulatedWorker:
+    """One incarnation of a simulated worker.
+
+    Attributes:
+        index: The worker's slot.
+        incarnation: Number of earlier workers in this slot.
+        step_s: Virtual duration of one optimizer step.
+        uplink: Channel to the server.
+        downlink: Channel from the server.
+        peer: ID of the worker's stream at the server. None while the worker is disconnected.
+        messages_in_flight: Messages from the server that have not arrived yet, not counting heartbeat replies.
+        waiting_since_s: Virtual time since which training has been blocked by a round. None if it is not blocked.
+        died_s: Elapsed time of the run when churn killed the worker.
+    """
+
+    index: int
+    incarnation: int
+    step_s: float
+    uplink: OrderedChannel
+    downlink: OrderedChannel
+    session: SimulatedSession
+    trainer: Trainer
+    flat_model: FlatModel
+    peer: int | None = None
+    messages_in_flight: int = 0
+    waiting_since_s: float | None = None
+    alive: bool = True
+    died_s: float = 0.0
+    deferred: DeferredSteps = field(default_factory=DeferredSteps)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the worker is alive and has not finished the run."""
+        return self.alive and not self.session.finished
