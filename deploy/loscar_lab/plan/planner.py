@@ -329,7 +329,7 @@ def _course(seat: Seat, merges: list[tuple[RoundRecord, int, int]]) -> Course:
     num_rounds = max(1e-9, last.merged_s - first.merged_s) / round_s
     up, down = (last_up - first_up) / num_rounds, (last_down - first_down) / num_rounds
     return Course(
-        steps=(last.steps - first.per_worker.steps) / num_rounds,
+        steps=(last.steps - first.steps) / num_rounds,
         overlap_steps=fmean(record.overlap_steps for record in records),
         idle=fmean(record.waited_s for record in records) / round_s,
         wire_up=up,
