@@ -48,7 +48,7 @@ class ServerLimits:
             (R5). If the run also goes on elsewhere, the progress of one of the two is lost.
         full_sync_fraction: largest share of the values sent that dense rounds may have; 0 for no such rounds. At a low
             density the consensus lags behind the workers, and a dense round makes it a model worth saving.
-        file_allocator: allocates a float32 array of the given size in a file, or returns None if there is no space.
+        file_allocator: allocates a zeroed float32 array of the given size in a file, or returns None if there is no space.
         initial_model: the file with the initial model, or None to take a worker's.
         sizes: how models are cut; workers must have the same.
     """

@@ -19,3 +19,10 @@ SMALL = Sizes(
 )
 """Rounds of many parts, parts of several messages, catch-ups of many slices, and soon of the whole vector; several
 rounds that consolidate the model or end a run; merges and copies with steps between their slices."""
+
+POLICY_SIZES = {
+    "standard": Sizes(),
+    "large": Sizes(memory=MemoryLimits(large_model_size=16)),
+    "very large": Sizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=17)),
+}
+"""Sizes that select each memory policy for a model of a few dozen parameters, by the policy's name."""

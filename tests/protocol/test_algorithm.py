@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import numpy as np
 import pytest
+import torch
 from cluster import Cluster, cluster_of
+from scripted_server import Desk
+from small_sizes import POLICY_SIZES
 
+from loscar._sync import communicator
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.selection.selectors import SelectionKind, select
 from loscar_core.worker.effects import AggregateUpdate
+from loscar_proto.system.memory import allocate_file_backed
 
 NARROW = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 
@@ -150,6 +158,33 @@ def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(wire_dtype: Wi
             total[s] += taken.sent / 3
         np.testing.assert_allclose(state.vector + remainder, start + total, atol=2e-5)
     assert np.abs(remainder).max() > 0
+
+
+@pytest.mark.parametrize("policy", POLICY_SIZES)
+def test_server_feeds_back_its_quantization_error_under_every_memory_policy(
+    policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The cluster's bookkeeping does not model the rounding of merges that are staged in bfloat16.
+    monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
+    settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": WireDtype.INT4}
+    run = cluster_of(3, sizes=POLICY_SIZES[policy], **settings)
+    run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 3)
+    assert run.machine.aggregator is not None
+    assert run.machine.aggregator.memory_policy.name == policy
+    assert run.machine.residual is not None
+    assert run.machine.residual.any()
+    run.check_server(run.machine)  # Recomputes the global model and the residual from the contributions.
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="needs file-backed arrays")
+@pytest.mark.parametrize(("policy", "in_file"), [("standard", False), ("large", True), ("very large", True)])
+def test_residual_of_a_large_model_is_kept_in_a_file(policy: str, in_file: bool, tmp_path: Path) -> None:
+    limits = {"file_allocator": lambda size: allocate_file_backed(size, tmp_path)}
+    config = {"wire_dtype": WireDtype.INT4}
+    residual = Desk(dimension=40, config=config, limits=limits, sizes=POLICY_SIZES[policy]).start(1, 2).machine.residual
+    assert residual is not None
+    assert isinstance(residual.base, np.memmap) is in_file
+    assert not residual.any()
 
 
 def test_statistics_are_averaged_as_they_are_and_assigned() -> None:

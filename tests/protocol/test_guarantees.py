@@ -16,11 +16,12 @@ import pytest
 import torch
 from audit_records import Records
 from rules import no_inclusion
+from small_sizes import POLICY_SIZES
 from torch.nn.utils import parameters_to_vector
 from unstable_links import Weather
 
 from loscar._runner.trainer import Trainer
-from loscar._sync import model_sync
+from loscar._sync import communicator, model_sync
 from loscar._sync.communicator import Communicator
 from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, partition
@@ -31,6 +32,8 @@ from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.history import Position
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.members import Member
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.worker import machine
@@ -45,6 +48,9 @@ MOST_SEEDS = 12
 
 LINK = "rtt=200ms,rate=20mbit"
 
+SIZES = Sizes()
+"""Sizes of all runs in this module. One test replaces them to select another memory policy."""
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _threads_as_before() -> Iterator[None]:
@@ -57,7 +63,11 @@ def planned(seed: int, workers: int, duration: str, slowdown: str, links: str) -
     """A run of a small model, whose steps take 0.1 s."""
     flags = ["--task", "tiny_task:Tiny", "--step-time", "100ms", "--seed", str(seed), "--duration", duration]
     flags += ["--workers", str(workers), "--slowdown", slowdown, "--link", links]
-    return simulation_plan(build_parser().parse_args(["simulate", *flags]))
+    plan = simulation_plan(build_parser().parse_args(["simulate", *flags]))
+    if Sizes() == SIZES:
+        return plan
+    limits = ServerLimits(min_workers=workers, max_workers=workers, worker_timeout_s=60.0)  # the simulator's defaults
+    return replace(plan, limits=replace(plan.limits or limits, sizes=SIZES))
 
 
 def simulated(*plan: Any) -> tuple[SimulationResult, float]:
@@ -114,7 +124,7 @@ def nor_when_the_server_dies(seed: int) -> None:
 
 def through(seed: int, changes: list[str]) -> None:
     """A run in which this happens. The audit must find all that each worker has learned in the model, once."""
-    run = Weather(seed)
+    run = Weather(seed, sizes=SIZES)
     for change in changes:
         run.go(1)
         for _ in range(run.draw.randrange(100)):
@@ -223,6 +233,19 @@ def test_the_promise_is_kept_but_not_without(promise: Callable[[int], None], kee
         broken = next((seed for seed in range(MOST_SEEDS) if not is_kept(promise, seed)), None)
     assert broken is not None, f"{MOST_SEEDS} runs kept it without {keeper.__name__}"
     promise(broken)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["large", "very large"])
+@pytest.mark.parametrize("promise", KEPT_BY, ids=lambda function: function.__name__)
+def test_guarantee_holds_under_the_memory_policy(
+    promise: Callable[[int], None], policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(globals(), "SIZES", POLICY_SIZES[policy])
+    if promise in (nothing_is_lost_when_links_break, nor_when_the_server_dies):
+        # The audit does not model the rounding of merges that are staged in bfloat16.
+        monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
+    promise(0)
 
 
 def test_these_runs_have_the_settings_of_loscar_run() -> None:

@@ -59,7 +59,7 @@ def test_everything_adds_up_in_many_parts(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["default settings", "deadlines", "refreshes", "int8", "newcomers to a large model"])
+@pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
 def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """But for the rounding of averages that wait, which the book does not follow."""
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))

@@ -76,8 +76,7 @@ class SyncAggregator(Aggregator):
         residual: the quantisation errors of earlier answers, d float32; copied. None if unknown.
 
     Attributes:
-        remainder: the present quantisation errors; None if all answers are float32, and for large models, where they
-            would take as much memory as the model and change the test loss by 0.02 at most. It also has the progress
+        remainder: the present quantisation errors; None if all answers are float32. It also has the progress
             from other lanes that no round has carried yet.
         residual_lost_round: see `CatchUp`.
         no_workers_since_s: server clock since when no member can contribute; None if there are some.
@@ -102,10 +101,10 @@ class SyncAggregator(Aggregator):
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
         self.pending_workers: dict[bytes, float] = {}
         self.late_members: list[Member] = []
-        rounds_off = config.wire_dtype is not WireDtype.FLOAT32 and not self.memory_policy.residual_on_disk
-        self.residual = np.zeros(replica.vector.size, np.float32) if rounds_off else None
-        if residual is not None:
-            self.residual = residual.copy()
+        needs_residual = residual is not None or config.wire_dtype is not WireDtype.FLOAT32
+        self.residual = self._allocate_residual() if needs_residual else None
+        if self.residual is not None and residual is not None:
+            self.residual[:] = residual
         self.members = members
         self._attendance = quorum
         self._first_opened_s = 0.0  # server clock when the open round was opened for the first time
@@ -122,6 +121,12 @@ class SyncAggregator(Aggregator):
         self._awaited_beside = 0  # how many of these the open round was not opened for
         self._sent_since_dense = 0  # values that each worker has sent since the last dense round
         self._copies: list[list[tuple[Floats, Floats]]] = []  # unfinished copies: (array, its copy)
+
+    def _allocate_residual(self) -> Floats:
+        """Return a zeroed residual: in a file if the memory policy asks for that and the disk has space."""
+        size = self.replica.vector.size
+        in_file = self.limits.file_allocator(size) if self.memory_policy.residual_on_disk else None
+        return np.zeros(size, np.float32) if in_file is None else in_file
 
     # --- opening --------------------------------------------------------------------------------------------
 
@@ -554,7 +559,7 @@ class SyncAggregator(Aggregator):
             entry: tells of it in the inclusion table, also of all other members from the next commit on.
         """
         if self.residual is None:
-            self.residual = np.zeros_like(self.replica.vector)
+            self.residual = self._allocate_residual()
             if self.open_round is not None:
                 self.open_round.attach_residual(self.residual)
         self.residual[indexer] += update

@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from loscar_core.compression.dtypes import WireDtype, decode, encode_view
 from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sizes import Sizes
@@ -104,21 +103,19 @@ class Content:
     Attributes:
         vector: c, d float32.
         remainder: e, d float32.
-        keeps: whether e has what answers round off. For a large model it does only since something came from aside.
         carried, waiting: by owner the sum of its contributions in c, and in e; d float64.
         inside: the contributions that are in, with a bitmap of their parts.
     """
 
     vector: Floats
     remainder: Floats
-    keeps: bool
     carried: dict[Hashable, Doubles] = field(default_factory=dict)
     waiting: dict[Hashable, Doubles] = field(default_factory=dict)
     inside: dict[Taken, int] = field(default_factory=dict)
 
     def copy(self) -> Content:
         carried, waiting = ({whose: sum_.copy() for whose, sum_ in of.items()} for of in (self.carried, self.waiting))
-        return Content(self.vector.copy(), self.remainder.copy(), self.keeps, carried, waiting, self.inside.copy())
+        return Content(self.vector.copy(), self.remainder.copy(), carried, waiting, self.inside.copy())
 
     def of(self, owner: Hashable) -> Doubles:
         """All that an owner has in it, d float64."""
@@ -153,14 +150,13 @@ class Account:
 
     def __init__(self, seed: int, dimension: int, sizes: Sizes) -> None:
         self._sizes = sizes
-        self._keeps = not MemoryPolicy.for_model(dimension, sizes).residual_on_disk
         self._seed = seed
         self._dimension = dimension
         self._taken: dict[tuple[bytes, RoundPlan], list[Taken]] = defaultdict(list)
 
     def initial(self, vector: Floats) -> Content:
         """The content of the run's first state."""
-        return Content(vector.copy(), np.zeros_like(vector), self._keeps)
+        return Content(vector.copy(), np.zeros_like(vector))
 
     def take(self, taken: Taken) -> None:
         """A worker has taken a contribution; tell them in order."""
@@ -182,7 +178,7 @@ class Account:
 
     def lose_remainder(self, content: Content) -> None:
         """A server goes on with this state from a worker's copy."""
-        content.remainder[:], content.keeps = 0, self._keeps
+        content.remainder[:] = 0
         content.waiting.clear()
 
     def take_in(self, content: Content, aside: FromAside) -> Taken:
@@ -201,7 +197,6 @@ class Account:
         for part, weights in zip(parts, aside.weights, strict=False):  # The last weights are those of the buffers.
             positions = slice(part.start, part.stop)
             content.remainder[where[positions]] += aggregate(weights, [taken.sent[positions]], part.size)
-        content.keeps = True
         return taken
 
     def close(self, content: Content, closed: Closed) -> Indices:
@@ -235,7 +230,7 @@ class Account:
             mean = aggregate(closed.weights[index], updates, where.size) + content.remainder[where]
             answer = self._rounded(mean, part, plan.wire_dtype)
             content.vector[where] += answer
-            content.remainder[where] = mean - answer if content.keeps else 0
+            content.remainder[where] = mean - answer
             content.carry(where)
             changed.append(where)
         return np.concatenate(changed)

@@ -476,7 +476,7 @@ def test_a_resumed_server_answers_as_the_one_that_never_died(two_states: list[Sa
     without = replace(state_of(trained(5).machine), residual=None)
     other = resumed(without)
     for peer in (1, 2):
-        other.make_hello(peer)
+        other.hello(peer)
     other.tick(other.now + 5)
     other.ready(1, 2)
     other.tick(other.now + 5)
