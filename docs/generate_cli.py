@@ -73,7 +73,7 @@ SIGUSR1, SIGUSR2, SIGXCPU (as clusters announce the end) and SIGPWR as a first S
 
 OTHER_CODES = {
     0: ("done", "", ""),
-    2: ("the command line cannot be read", "", "the usage line above the message shows what is expected"),
+    2: ("invalid command line", "", "the usage line above the message shows what is expected"),
     141: ("standard output was closed by its reader", "", "nothing: `loscar … \\| head` does that"),
 }
 

@@ -39,7 +39,7 @@ def read_duration(what: str, text: str) -> float:
 
 def read_count(what: str, text: str) -> Decimal:
     """A count, also as 1e6, 124M or 7B; may be a fraction."""
-    return _read(what, text, _COUNTS, "a whole number")
+    return _read(what, text, _COUNTS, "an integer")
 
 
 def read_size(what: str, text: str) -> Decimal:

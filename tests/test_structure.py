@@ -50,7 +50,7 @@ def test_sizes_are_handed_in() -> None:
     Times may be replaced, and these, which only their own module reads."""
     others = {
         "MIN_ZERO_COPY_BYTES",
-        "LEAST_DISK_BYTES",
+        "MIN_FREE_DISK_BYTES",
         "MIN_INCLUSION_TABLE_CAPACITY",
         "PROTOCOL_VERSION",
         "MAX_DOWNLOAD_RETRIES",

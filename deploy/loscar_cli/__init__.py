@@ -1,8 +1,8 @@
-"""Runs servers and workers: on one machine, over emulated links; and the command line."""
+"""The `loscar` command line, which starts, monitors and stops servers and workers."""
 
 from __future__ import annotations
 
 import os
 
-# Before gRPC is first imported: this package starts child processes, which gRPC need not prepare for.
+# This package starts child processes that never use the parent's gRPC state. Set this before gRPC is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

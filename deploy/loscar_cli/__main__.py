@@ -1,4 +1,4 @@
-"""`python -m loscar_cli` is `loscar`."""
+"""Makes `python -m loscar_cli` equivalent to the `loscar` command."""
 
 import sys
 

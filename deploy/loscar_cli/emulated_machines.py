@@ -14,10 +14,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class EmulatedMachines:
-    """The workers of a whole run; each tuple has an entry per worker.
+    """The emulated workers of a local or simulated run. Each tuple has one entry per worker.
 
     Attributes:
-        batch_sizes: None stands for the task's.
+        count: Number of workers.
+        links: Emulated network links to the server.
+        slowdown: Factors, at least 1, by which the workers' steps are slowed down.
+        devices: PyTorch device names, or "auto".
+        batch_sizes: Samples per batch, or None to use the task's batch size.
     """
 
     count: int
@@ -28,10 +32,12 @@ class EmulatedMachines:
 
 
 def read_machines(args: Namespace) -> EmulatedMachines:
-    """Parse the options of `add_machines` and the batch sizes. Sets defaults that depend on other options.
+    """Parse `--batch-size` and the options declared by `options.add_machines`.
+
+    This also sets the defaults in `args` that depend on other options: `duration`, `eval_every` and `slowdown`.
 
     Raises:
-        ConfigError: a wrong value, or a wrong number of them.
+        ConfigError: If a value is invalid, or a list does not match the number of workers.
     """
     from loscar_netem.link_spec import parse_links
 

@@ -1,4 +1,4 @@
-"""Says which extra of the package is missing."""
+"""Checks that optional dependencies are installed, and names the pip extra that provides them."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from importlib import metadata
 from loscar_core.errors import ConfigError
 
 
-def require_package(package: str, extra: str, what: str = "this command") -> None:
-    """Raises ConfigError saying what to install."""
+def require_package(package: str, extra: str, feature: str = "this command") -> None:
+    """Raise ConfigError if `package`, which `feature` needs and `loscar[extra]` provides, is not installed."""
     try:
-        metadata.distribution(package)  # a folder of that name could be imported too
+        metadata.distribution(package)  # An import would also succeed for any directory of that name.
     except metadata.PackageNotFoundError:
-        raise ConfigError(f"{what} needs {package}").with_hint(f"pip install 'loscar[{extra}]'") from None
+        raise ConfigError(f"{feature} needs {package}").with_hint(f"pip install 'loscar[{extra}]'") from None
 
 
 def require_torch() -> None:
-    """The same for PyTorch."""
+    """Raise ConfigError if PyTorch is not installed."""
     require_package("torch", "worker")

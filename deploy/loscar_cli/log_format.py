@@ -1,8 +1,8 @@
-"""The log of a command: text for people, or JSON lines for log collectors.
+"""Configures logging to standard error, as text for people or as JSON lines for log collectors.
 
-A JSON line has `time` (ISO 8601, UTC), `level`, `logger`, `message`, `role`, `run`, `run_id` and `worker` (null until
-they are known), and `exception` if there is a traceback. The error that ends a command is logged too, with `hint` and
-`exit_code`, and so are Python's warnings and uncaught exceptions. Everything goes to standard error.
+A JSON line has the fields `time` (ISO 8601, UTC), `level`, `logger`, `message`, `role`, `run`, `run_id` and `worker`
+(null until known), and `exception` if there is a traceback. In JSON mode, Python warnings, uncaught exceptions and the
+error that ends a command (with `hint` and `exit_code`) are logged too.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = logging.getLogger("loscar")
 
 
 class TextFormatter(logging.Formatter):
-    """One line of text per record. Unprintable characters are escaped, since peers choose their names."""
+    """Formats a record as one line. Unprintable characters are escaped, because remote peers choose their own names."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(message)s", "%H:%M:%S")
@@ -38,10 +38,10 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per record.
+    """Formats a record as one JSON object.
 
     Attributes:
-        context: fields of every line.
+        context: Fields that are added to every line.
     """
 
     def __init__(self) -> None:
@@ -62,25 +62,25 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(line)
 
 
-_json: JsonFormatter | None = None
+_json_formatter: JsonFormatter | None = None
 
 
 def default_format() -> str:
-    """The format that the environment asks for, else `auto`: text on a terminal, JSON lines otherwise."""
+    """Return the log format named by `LOSCAR_LOG_FORMAT`, or "auto" if the variable is not set."""
     return os.environ.get(FORMAT_ENV_VAR) or "auto"
 
 
 def configure(level: str, style: str) -> None:
-    """Set up this process's log.
+    """Configure logging for this process.
 
     Args:
-        level: debug, info, warning or error.
-        style: text, json, or auto: text on a terminal, JSON lines otherwise.
+        level: "debug", "info", "warning" or "error".
+        style: "text", "json", or "auto" for text on a terminal and JSON lines otherwise.
 
     Raises:
-        ConfigError: the style is another one.
+        ConfigError: If `style` is not one of these values.
     """
-    global _json
+    global _json_formatter
     if style not in FORMATS:
         raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(FORMATS)}")
     handler = TqdmLogHandler()
@@ -88,34 +88,36 @@ def configure(level: str, style: str) -> None:
         handler.setFormatter(TextFormatter())
         logging.basicConfig(level=level.upper(), handlers=[handler])
         return
-    _json = JsonFormatter()
-    handler.setFormatter(_json)
+    _json_formatter = JsonFormatter()
+    handler.setFormatter(_json_formatter)
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     logging.captureWarnings(True)
-    sys.excepthook = _uncaught
-    threading.excepthook = lambda args: _uncaught(args.exc_type, args.exc_value, args.exc_traceback)
+    sys.excepthook = _log_uncaught_exception
+    threading.excepthook = lambda args: _log_uncaught_exception(args.exc_type, args.exc_value, args.exc_traceback)
 
 
 def set_context(**context: str) -> None:
-    """Set fields of all further JSON lines: `role`, `run` (its name), `run_id`, `worker`."""
-    if _json is not None:
-        _json.context = {**_json.context, **context}
+    """Set the fields `role`, `run` (the run's name), `run_id` or `worker` in all later JSON log lines."""
+    if _json_formatter is not None:
+        _json_formatter.context = {**_json_formatter.context, **context}
 
 
 def stdout_is_collected() -> bool:
-    """Whether standard output goes to a collector of JSON lines, as the log does: no text belongs there then."""
-    return _json is not None and not sys.stdout.isatty()
+    """Return whether logs are JSON and standard output is not a terminal, so that plain text must not be printed."""
+    return _json_formatter is not None and not sys.stdout.isatty()
 
 
 def report_error(error: LoscarError) -> None:
-    """Print the error that ends the command, and its hint."""
-    if _json is not None:
+    """Print or log the error that ends the command, together with its hint."""
+    if _json_formatter is not None:
         log.error("%s", error, extra={"hint": error.hint, "exit_code": error.exit_code})
         return
     print(f"loscar: {error}", file=sys.stderr)
     print(f"  {error.hint}", file=sys.stderr)
 
 
-def _uncaught(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> None:
-    if error is not None and issubclass(kind, Exception):
-        log.critical("%r", error, exc_info=(kind, error, trace))
+def _log_uncaught_exception(
+    exc_type: type[BaseException], error: BaseException | None, traceback: TracebackType | None
+) -> None:
+    if error is not None and issubclass(exc_type, Exception):
+        log.critical("%r", error, exc_info=(exc_type, error, traceback))

@@ -1,8 +1,10 @@
-"""Makes command-line options from the fields of the configuration's dataclasses (`loscar_core.options`).
+"""Declares and parses command-line options, mostly from the fields of configuration dataclasses.
 
-`add` declares options, `read` parses their values, and `written` writes them into configuration files. Values are
-parsed here and not by argparse, so that a wrong one gives one readable line and a specific exit code instead of the
-usage.
+`add_fields` declares the options of a dataclass (see `loscar_core.options`), `read_fields` parses their values, and
+`to_settings` converts them back for a configuration file. argparse keeps the values as strings and this module parses
+them, so that an invalid value produces one line and a specific exit code instead of the usage text.
+
+All parsers raise a ConfigError that names the option. Their `option` argument is that name, such as "--workers".
 """
 
 from __future__ import annotations
@@ -34,24 +36,24 @@ Group: TypeAlias = argparse._ActionsContainer
 
 
 class Default(str):
-    """The default of an option that was not given; a training method may replace it."""
+    """Marks a string as an option's default, so that it can be distinguished from the same value given by the user."""
 
     __slots__ = ()
 
 
 DEFAULT_SERVER = "127.0.0.1:50051"
 DEFAULT_LINK = "rtt=100ms,rate=20mbit"
-_LONGEST_S = 1e9
+_MAX_DURATION_S = 1e9
 FULL_SYNC_FRACTION = 0.05
-"""Largest share of the values sent that dense rounds before checkpoints may have."""
+"""Maximum fraction of all transferred values that may be spent on full syncs before checkpoints."""
 
-_LARGEST = (1 << 63) - 1
+_MAX_INT = (1 << 63) - 1
 
 
 def parse_seconds(option: str, text: str, *, positive: bool = False) -> float:
-    """A duration such as 15ms, 2.5s or 10m; with `positive` not 0 either. Raises ConfigError naming the option."""
+    """Parse a non-negative duration such as "15ms", "2.5s" or "10m" into seconds. `positive` also rejects 0."""
     value = read_duration(option, text)
-    if value > _LONGEST_S:
+    if value > _MAX_DURATION_S:
         raise ConfigError(f"{option} {text!r} is longer than 30 years")
     if value < 0:
         raise ConfigError(f"{option} {text!r} is below 0")
@@ -60,20 +62,20 @@ def parse_seconds(option: str, text: str, *, positive: bool = False) -> float:
     return value
 
 
-def parse_int(option: str, text: str, least: int = 0, most: int = _LARGEST, *, in_bytes: bool = False) -> int:
-    """A whole number, also as 1e6 or 124M; in bytes also as 20GB. Raises ConfigError naming the option."""
+def parse_int(option: str, text: str, minimum: int = 0, maximum: int = _MAX_INT, *, in_bytes: bool = False) -> int:
+    """Parse an integer in [minimum, maximum], such as "1e6" or "124M". `in_bytes` also accepts sizes such as "20GB"."""
     value = read_size(option, text) if in_bytes else read_count(option, text)
     if value != value.to_integral_value():
-        raise ConfigError(f"{option} {text!r} is not a whole number")
-    if value < least:
-        raise ConfigError(f"{option} {text!r} is below {least}")
-    if value > most:
-        raise ConfigError(f"{option} {text!r} is above {most}")
+        raise ConfigError(f"{option} {text!r} is not an integer")
+    if value < minimum:
+        raise ConfigError(f"{option} {text!r} is below {minimum}")
+    if value > maximum:
+        raise ConfigError(f"{option} {text!r} is above {maximum}")
     return int(value)
 
 
 def parse_float(option: str, text: str) -> float:
-    """A finite number. Raises ConfigError naming the option."""
+    """Parse a finite number."""
     try:
         value = float(text)
     except ValueError:
@@ -84,7 +86,7 @@ def parse_float(option: str, text: str) -> float:
 
 
 def parse_positive_float(option: str, text: str) -> float:
-    """A finite number above 0. Raises ConfigError naming the option."""
+    """Parse a finite number greater than 0."""
     value = parse_float(option, text)
     if value <= 0:
         raise ConfigError(f"{option} {text!r} is not above 0")
@@ -92,7 +94,7 @@ def parse_positive_float(option: str, text: str) -> float:
 
 
 def parse_steps_or_auto(option: str, text: str | None) -> int | None:
-    """A number of steps, or None for "auto"."""
+    """Parse a number of steps. Return None for "auto" or a missing value."""
     if text is None or text == "auto":
         return None
     try:
@@ -102,151 +104,152 @@ def parse_steps_or_auto(option: str, text: str | None) -> int | None:
 
 
 def split_per_worker(option: str, text: str, count: int) -> list[str]:
-    """Comma-separated texts: one for all, or one for each of `count` workers. Raises ConfigError for another number."""
-    values = [piece.strip() for piece in text.split(",")]
+    """Split a comma-separated list into one string for each of `count` workers. A single value applies to all."""
+    values = [item.strip() for item in text.split(",")]
     if len(values) not in (1, count):
         raise ConfigError(f"{option} {text!r} has {len(values)} values for {count} workers: give one, or one for each")
     return values if len(values) == count else values * count
 
 
-def parse_per_worker_floats(option: str, text: str, count: int) -> list[float]:
-    """Like `each`, with numbers."""
-    values = [parse_float(option, piece) for piece in text.split(",")]
-    return (
-        values
-        if len(values) == count
-        else [parse_float(option, piece) for piece in split_per_worker(option, text, count)]
-    )
-
-
 def parse_slowdowns(text: str, count: int) -> list[float]:
-    """--slowdown: how many times slower each worker is, at least 1."""
-    values = parse_per_worker_floats("--slowdown", text, count)
+    """Parse `--slowdown` into one factor, at least 1, for each of `count` workers."""
+    values = [parse_float("--slowdown", item) for item in split_per_worker("--slowdown", text, count)]
     if min(values) < 1:
         raise ConfigError(f"--slowdown {text!r} is below 1: a machine can only be made slower")
     return values
 
 
 def reject_empty(option: str, text: str | None) -> str | None:
-    """An option's text, or None if it was not given. Raises ConfigError if it is empty."""
+    """Return `text` unchanged, or raise ConfigError if it is blank. None means that the option was not given."""
     if text is not None and not text.strip():
-        raise ConfigError(f"{option} is empty: give a value or leave it out")
+        raise ConfigError(f"{option} is empty: give a value or omit the option")
     return text
 
 
-# --- options from dataclasses -------------------------------------------------------------------------------
+# --- Options generated from dataclasses ---
 
 
-def add_fields(group: Group, kind: type, *names: str, exclude: Collection[str] = ()) -> None:
-    """Declare a dataclass's options, or only those in `names`. Options without a help text are hidden."""
-    for name, field, about in iter_options(kind):
+def to_flag(name: str) -> str:
+    """Return the command-line spelling of an option name: "max_steps" becomes "--max-steps"."""
+    return f"--{name.replace('_', '-')}"
+
+
+def add_fields(group: Group, cls: type, *names: str, exclude: Collection[str] = ()) -> None:
+    """Declare the options of dataclass `cls`, or only those in `names`. Options without a help text are hidden."""
+    for name, field, spec in iter_options(cls):
         if name in exclude or (names and name not in names):
             continue
-        flag, text, types = f"--{name.replace('_', '-')}", about.help or argparse.SUPPRESS, _types(kind)[field.name]
+        types = _field_types(cls)[field.name]
+        kwargs: dict[str, Any]
         if types == (bool,):
-            group.add_argument(flag, action="store_true", help=text)
-            continue
-        if types == (bool, str):  # a flag that may have a value
-            group.add_argument(flag, nargs="?", const=True, default=False, metavar=about.metavar, help=text)
-            continue
-        default = "auto" if about.allows_auto and str not in types else _shown(field.name, field.default)
-        shown = None if default is None else Default(default)
-        if types == (Path,):
-            group.add_argument(flag, metavar=about.metavar, default=shown, help=text, type=Path)
+            kwargs = {"action": "store_true"}
+        elif types == (bool, str):  # A flag with an optional value.
+            kwargs = {"nargs": "?", "const": True, "default": False, "metavar": spec.metavar}
         else:
-            group.add_argument(flag, metavar=about.metavar, default=shown, help=text)
+            default = "auto" if spec.allows_auto and str not in types else _format_default(field.name, field.default)
+            kwargs = {"default": None if default is None else Default(default), "metavar": spec.metavar}
+            if types == (Path,):
+                kwargs["type"] = Path
+        group.add_argument(to_flag(name), help=spec.help or argparse.SUPPRESS, **kwargs)
 
 
-def read_fields(kind: type, args: Namespace, *names: str) -> dict[str, Any]:
-    """The values of a dataclass's options, or only of those in `names`, by field.
+def read_fields(cls: type, args: Namespace, *names: str) -> dict[str, Any]:
+    """Parse the options of dataclass `cls`, or only those in `names`, into keyword arguments for its constructor.
 
     Raises:
-        ConfigError: a value cannot be read, or is outside its option's bounds.
+        ConfigError: If a value is malformed or outside the option's bounds.
     """
     values = {}
-    for name, field, about in iter_options(kind):
+    for name, field, spec in iter_options(cls):
         if names and name not in names:
             continue
-        text, values[field.name] = getattr(args, name, None), field.default
-        if text is not None:
-            types = _types(kind)[field.name]
-            values[field.name] = _value(f"--{name.replace('_', '-')}", field.name, about, types, text)
+        text = getattr(args, name, None)
+        if text is None:
+            values[field.name] = field.default
+        else:
+            values[field.name] = _parse_field(to_flag(name), field.name, spec, _field_types(cls)[field.name], text)
     return values
 
 
-def _value(flag: str, field: str, about: Option, types: tuple[Any, ...], text: Any) -> Any:
-    if not isinstance(text, str):  # a path or a flag
+def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], text: Any) -> Any:
+    """Parse the value of one option according to its field's types, unit suffix (`_s`, `_bytes`) and bounds."""
+    if not isinstance(text, str):  # argparse has already converted paths and flags.
         return text
-    text = str(text)  # drops the subclass `Default`, which some libraries do not accept as a string
-    if about.allows_auto and text == "auto":
+    text = str(text)  # Some libraries reject subclasses of str, such as `Default`.
+    if spec.allows_auto and text == "auto":
         return text if str in types else None
-    if about.allows_auto and int in types:
+    if spec.allows_auto and int in types:
         return parse_steps_or_auto(flag, text)
-    if about.parse is not None:
+    if spec.parse is not None:
         try:
-            return about.parse(text)
+            return spec.parse(text)
         except ConfigError as error:
             raise ConfigError(f"{flag}: {error}") from None
     if types == (int,):
-        least, most = int(about.minimum or 0), _LARGEST if about.maximum is None else int(about.maximum)
-        return parse_int(flag, text, least, most, in_bytes=field.endswith("_bytes"))
+        maximum = _MAX_INT if spec.maximum is None else int(spec.maximum)
+        return parse_int(flag, text, int(spec.minimum or 0), maximum, in_bytes=field.endswith("_bytes"))
     if types == (float,):
         if field.endswith("_s"):
-            return parse_seconds(flag, text, positive=about.exclusive_minimum == 0)
+            return parse_seconds(flag, text, positive=spec.exclusive_minimum == 0)
         value = parse_float(flag, text)
-        if about.minimum is not None and value < about.minimum:
-            raise ConfigError(f"{flag} {text!r} is below {about.minimum:g}")
-        if not about.allows(value):
-            raise ConfigError(f"{flag} {text} is outside {about.bounds}")
+        if spec.minimum is not None and value < spec.minimum:
+            raise ConfigError(f"{flag} {text!r} is below {spec.minimum:g}")
+        if not spec.allows(value):
+            raise ConfigError(f"{flag} {text} is outside {spec.bounds}")
         return value
     return reject_empty(flag, text) if types[-1] is str else parse_enum(types[0], flag, text)
 
 
 @cache
-def _types(kind: type) -> dict[str, tuple[Any, ...]]:
-    """The types of a dataclass's fields, without None."""
-    hints = typing.get_type_hints(kind)
+def _field_types(cls: type) -> dict[str, tuple[Any, ...]]:
+    """Map each field of dataclass `cls` to the members of its type union, excluding None."""
+    hints = typing.get_type_hints(cls)
     return {name: tuple(t for t in typing.get_args(h) or (h,) if t is not type(None)) for name, h in hints.items()}
 
 
-def _shown(field: str, value: Any) -> str | None:
-    """A default value as text."""
+def _format_default(field: str, value: Any) -> str | None:
+    """Format a field's default value in the syntax that the command line accepts."""
     if value is None:
         return None
     if isinstance(value, Enum):
         return str(value.value)
     if field.endswith("_s"):
         return write_duration(value)
-    return write_count(value) if isinstance(value, int) else f"{value:g}" if isinstance(value, float) else str(value)
+    if isinstance(value, int):
+        return write_count(value)
+    return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def explicit_options(kind: type, args: Namespace) -> dict[str, Any]:
-    """The texts of a dataclass's options that the user has given; a method may change the defaults of the others."""
-    found = {name: getattr(args, name, None) for name, _, _ in iter_options(kind)}
-    return {name: text for name, text in found.items() if text is not None and not isinstance(text, Default)}
+def explicit_options(cls: type, args: Namespace) -> dict[str, Any]:
+    """Return the unparsed values of the options of dataclass `cls` that the user gave explicitly, by option name."""
+    values = {name: getattr(args, name, None) for name, _, _ in iter_options(cls)}
+    return {name: text for name, text in values.items() if text is not None and not isinstance(text, Default)}
 
 
 def to_settings(config: Any) -> dict[str, Any]:
-    """A dataclass's options for a configuration file, without those that have their default values."""
-    found = {}
+    """Return the non-default options of a dataclass instance as TOML-compatible values, by option name."""
+    settings = {}
     for name, field, _ in iter_options(config):
         value = getattr(config, field.name)
         if value != field.default:
             value = value.value if isinstance(value, Enum) else value
-            found[name] = value if isinstance(value, int | float) else str(value)
-    return found
+            settings[name] = value if isinstance(value, int | float) else str(value)
+    return settings
 
 
 def to_arguments(settings: Mapping[str, Any]) -> list[str]:
-    """Settings as command-line arguments: a list repeats the option, and true makes a flag."""
-    each = (
-        (f"--{k.replace('_', '-')}", one) for k, v in settings.items() for one in (v if isinstance(v, list) else [v])
-    )
-    # Joined by "=", since a value may begin with a dash.
-    return [flag if one is True else f"{flag}={one}" for flag, one in each if one is not False]
+    """Convert settings to command-line arguments. A list repeats the option, True is a flag, and False is omitted."""
+    arguments = []
+    for name, setting in settings.items():
+        for value in setting if isinstance(setting, list) else [setting]:
+            if value is True:
+                arguments.append(to_flag(name))
+            elif value is not False:
+                arguments.append(f"{to_flag(name)}={value}")  # Use "=", because a value may start with a dash.
+    return arguments
 
 
-# --- groups that several commands have ----------------------------------------------------------------------
+# --- Option groups shared by several commands ---
 
 
 TIMEOUT_OPTIONS = ("start_delay", "worker_timeout", "round_timeout", "recovery_timeout")
@@ -254,28 +257,28 @@ TASK_OPTIONS = ("task", "data_dir", "lr", "partition")
 
 
 def expand_config_file(arguments: Sequence[str]) -> list[str]:
-    """Insert the options of `--config FILE` into a command line, before the others.
+    """Replace `--config FILE` by the file's options, placed first so that the command line overrides them.
 
     Raises:
-        ConfigError: the file cannot be read.
+        ConfigError: If the file cannot be read or is not valid TOML.
     """
     finder = ArgumentParser(add_help=False, allow_abbrev=False)
     finder.add_argument("--config", type=Path)
-    found, rest = finder.parse_known_args(arguments)
-    if found.config is None or not rest:
+    parsed, rest = finder.parse_known_args(arguments)
+    if parsed.config is None or not rest:
         return list(arguments)
     try:
-        settings = tomllib.loads(found.config.read_text(encoding="utf-8"))
+        settings = tomllib.loads(parsed.config.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise ConfigError(f"--config {found.config}: {getattr(error, 'strerror', None) or error}") from None
+        raise ConfigError(f"--config {parsed.config}: {getattr(error, 'strerror', None) or error}") from None
     return [rest[0], *to_arguments(settings), *rest[1:]]
 
 
-def add_run_config(parser: ArgumentParser, *without: str) -> None:
-    """The options of the run's configuration."""
+def add_run_config(parser: ArgumentParser, *exclude: str) -> None:
+    """Declare the options of `RunConfig`, except those named in `exclude`."""
     from loscar_core.protocol.config import RunConfig
 
-    add_fields(parser.add_argument_group("the run"), RunConfig, exclude=without)
+    add_fields(parser.add_argument_group("run"), RunConfig, exclude=exclude)
 
 
 def add_timeouts(parser: ArgumentParser) -> None:
@@ -285,45 +288,47 @@ def add_timeouts(parser: ArgumentParser) -> None:
 
 
 def add_task(parser: ArgumentParser, *, per_worker: bool = False) -> None:
-    """The options of the task. `many`: there are several workers, whose batch sizes may differ."""
+    """Declare the options that select the training task. With `per_worker`, `--batch-size` accepts a list."""
     from loscar._runner.config import WorkerOptions
 
-    group = parser.add_argument_group("the task")
+    group = parser.add_argument_group("task")
     add_fields(group, WorkerOptions, *TASK_OPTIONS, *(() if per_worker else ("batch_size",)))
     if per_worker:
-        group.add_argument("--batch-size", metavar="N[,N…]", help="override the task's; one, or one for each worker")
-    group.add_argument("--download", action="store_true", help="fetch missing data first")
+        group.add_argument(
+            "--batch-size", metavar="N[,N…]", help="batch size for all or for each worker (default: task's)"
+        )
+    group.add_argument("--download", action="store_true", help="download the task's data if it is missing")
 
 
 def add_client_security(parser: ArgumentParser) -> None:
-    """The options with which a client authenticates itself."""
+    """Declare the join URL, token and TLS options of a client."""
     group = parser.add_argument_group("security")
-    text = "the server's ticket, or @FILE with it, in place of address, token and certificate (default: LOSCAR_JOIN)"
-    group.add_argument("--join", dest="server", metavar="TICKET", help=text)
+    text = "the server's join URL or @FILE; replaces address, token and certificate (default: LOSCAR_JOIN)"
+    group.add_argument("--join", dest="server", metavar="JOIN_URL", help=text)
     group.add_argument("--token", help="the run's token (default: LOSCAR_TOKEN)")
-    group.add_argument("--token-file", metavar="FILE", type=Path, help="read it from here: arguments can be listed")
-    group.add_argument("--tls-ca", metavar="FILE", type=Path, help="authority of the server's certificate: TLS on")
-    group.add_argument("--tls-cert", metavar="FILE", type=Path, help="own certificate, for mutual TLS")
-    group.add_argument("--tls-key", metavar="FILE", type=Path, help="its key")
-    group.add_argument("--insecure", action="store_true", help="send the token to another machine without TLS")
+    group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
+    group.add_argument("--tls-ca", metavar="FILE", type=Path, help="CA certificate of the server; enables TLS")
+    group.add_argument("--tls-cert", metavar="FILE", type=Path, help="client certificate, for mutual TLS")
+    group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
+    group.add_argument("--insecure", action="store_true", help="allow sending the token to a remote host without TLS")
 
 
 def add_server_security(parser: ArgumentParser) -> None:
-    group = parser.add_argument_group("the server's security")
-    group.add_argument("--token", help="what every call must carry (default: LOSCAR_TOKEN)")
-    group.add_argument("--token-file", metavar="FILE", type=Path, help="read it from here: arguments can be listed")
-    group.add_argument("--tls-cert", metavar="FILE", type=Path, help="the server's certificate: turns TLS on")
-    group.add_argument("--tls-key", metavar="FILE", type=Path, help="its key")
-    group.add_argument("--tls-client-ca", metavar="FILE", type=Path, help="authority of the workers' certificates")
-    group.add_argument("--insecure", action="store_true", help="serve beyond this machine without TLS and token")
-    text = "how others reach this server, for its tickets (default: this machine's outward address)"
+    group = parser.add_argument_group("server security")
+    group.add_argument("--token", help="token that clients must send (default: LOSCAR_TOKEN)")
+    group.add_argument("--token-file", metavar="FILE", type=Path, help="read the token from this file")
+    group.add_argument("--tls-cert", metavar="FILE", type=Path, help="server certificate; enables TLS")
+    group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
+    group.add_argument("--tls-client-ca", metavar="FILE", type=Path, help="CA certificate for mutual TLS")
+    group.add_argument("--insecure", action="store_true", help="accept remote clients without TLS or a token")
+    text = "addresses to put in join URLs (default: this machine's outbound address)"
     group.add_argument("--advertise", metavar="HOST[:PORT][,…]", help=text)
-    text = "the folder for the certificate of its tickets (default: --checkpoint-dir, else ~/.local/state/loscar/PORT)"
+    text = "directory for the self-signed certificate (default: --checkpoint-dir, else ~/.local/state/loscar/PORT)"
     group.add_argument("--credentials-dir", metavar="DIR", type=Path, help=text)
 
 
 def add_server_address(parser: ArgumentParser) -> None:
-    """The addresses of a run's servers."""
+    """Declare `--server` in the syntax that workers accept, including shards and alternative addresses."""
     from loscar._runner.config import WorkerOptions
 
     add_fields(parser, WorkerOptions, "server")
@@ -334,47 +339,44 @@ def add_json(parser: ArgumentParser, text: str = "print the result as JSON") -> 
 
 
 def add_monitoring(parser: ArgumentParser) -> None:
-    """The options for metrics and logs."""
+    """Declare `--metrics` and `--log-format`."""
     group = parser.add_argument_group("monitoring")
-    group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 takes a free one")
-    text = (
-        "text, json lines, or auto: json where standard error is no terminal (default: $LOSCAR_LOG_FORMAT, else auto)"
-    )
+    group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port")
+    text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT, else auto)"
     group.add_argument("--log-format", choices=FORMATS, help=text)
 
 
 def add_dashboard(parser: ArgumentParser) -> None:
-    text = "serve a page that shows the run here; port 0 takes a free one"
+    text = "serve the web dashboard here; port 0 picks a free port"
     parser.add_argument("--dashboard", metavar="HOST:PORT", help=text)
 
 
 def add_machines(parser: ArgumentParser, *, link: bool = True) -> None:
-    """The options of a run's workers: their number, speed and links. `link`: whether to include --link."""
-    group = parser.add_argument_group("the workers")
-    group.add_argument("--workers", metavar="N", default="4", help="how many workers")
+    """Declare the number, speed and devices of emulated workers, and their network links unless `link` is false."""
+    group = parser.add_argument_group("workers")
+    group.add_argument("--workers", metavar="N", default="4", help="number of workers")
     if link:
-        group.add_argument(
-            "--link", metavar="SPEC", default=Default(DEFAULT_LINK), help="each worker's link; ; separates"
-        )
-    group.add_argument("--slowdown", metavar="F[,F…]", help="how many times slower each worker is (default 1,1,1,2)")
-    text = "shortest time of a step; the rest is slept. In a simulation, the virtual time of a step"
+        text = "emulated link for all workers, or one per worker separated by ;"
+        group.add_argument("--link", metavar="SPEC", default=Default(DEFAULT_LINK), help=text)
+    group.add_argument("--slowdown", metavar="F[,F…]", help="slowdown factor of each worker (default: 1,1,1,2)")
+    text = "minimum duration of a step, enforced by sleeping; in a simulation, the simulated duration"
     group.add_argument("--step-time", metavar="TIME", default=Default("10ms"), help=text)
-    text = "each worker's: cpu, cuda, cuda:1 or auto"
+    text = "device for all or for each worker: cpu, cuda, cuda:1 or auto"
     group.add_argument("--device", metavar="NAME[,NAME…]", default=Default("cpu"), help=text)
-    group.add_argument("--target-loss", metavar="L", help="end when the average of the live models has this test loss")
+    group.add_argument("--target-loss", metavar="L", help="stop when the average model reaches this test loss")
 
 
 def add_trackers(parser: ArgumentParser) -> None:
-    """The options for writers of figures."""
+    """Declare `--report-to`, which selects experiment trackers."""
     parser.add_argument(
         "--report-to",
         choices=["tensorboard", "wandb"],
         action="append",
-        help="hand the figures to TensorBoard or Weights & Biases as well; may be given twice",
+        help="also send metrics to TensorBoard or Weights & Biases; may be repeated",
     )
 
 
-# --- conversions --------------------------------------------------------------------------------------------
+# --- Conversion of parsed arguments to configuration objects ---
 
 
 def read_target_loss(args: Namespace) -> float | None:
@@ -382,33 +384,37 @@ def read_target_loss(args: Namespace) -> float | None:
 
 
 def read_run_config(args: Namespace) -> RunConfig:
-    """The run's configuration, adapted to its method. Raises ConfigError for a wrong value."""
+    """Build the run's configuration, applying the defaults and requirements of the selected training method."""
     from loscar_core.methods import apply_method_config
     from loscar_core.protocol.config import RunConfig
     from loscar_proto.system.plugins import load_method
 
     values = read_fields(RunConfig, args)
-    method, shard = load_method(values["method"]), values["shard"]
+    method = load_method(values["method"])
+    shard = values["shard"]
     values |= {"method": method.to_spec(), "seed": shard.derive_seed(values["seed"])}
-    given = {field.name for name, field, _ in iter_options(RunConfig) if name in explicit_options(RunConfig, args)}
+    explicit = explicit_options(RunConfig, args)
+    explicit_fields = {field.name for name, field, _ in iter_options(RunConfig) if name in explicit}
     if values["coordinates"] is not None:
-        given.add("density")
-    # Only shard 0 knows when the run ends, which suffices for methods that need to know it.
-    ending = {"rounds": 1} if shard.index else {}
-    return RunConfig(**{**apply_method_config(method, {**values, **ending}, given), "rounds": values["rounds"]})
+        explicit_fields.add("density")
+    # Only shard 0 knows the run's length. Give the other shards a placeholder, so that they pass the check of methods
+    # that require a length.
+    placeholder = {"rounds": 1} if shard.index else {}
+    adapted = apply_method_config(method, values | placeholder, explicit_fields)
+    return RunConfig(**{**adapted, "rounds": values["rounds"]})
 
 
-def parse_enum(kind: type[E], option: str, text: str) -> E:
-    """The member of an enumeration that an option names. Raises ConfigError, which lists all members."""
+def parse_enum(cls: type[E], option: str, text: str) -> E:
+    """Return the member of enum `cls` whose value is `text`. The error for an unknown value lists the choices."""
     try:
-        return kind(text)
+        return cls(text)
     except ValueError:
-        known = ", ".join(str(member.value) for member in kind)
-        raise ConfigError(f"{option} {text!r} is not one of {known}") from None
+        choices = ", ".join(str(member.value) for member in cls)
+        raise ConfigError(f"{option} {text!r} is not one of {choices}") from None
 
 
 def read_server_limits(args: Namespace) -> ServerLimits:
-    """The server's limits. Raises ConfigError for a wrong value."""
+    """Build the server's limits, including the heartbeat interval and full-sync budget that follow from the options."""
     from loscar_core.server.config import ServerLimits
 
     values = read_fields(ServerLimits, args)
@@ -422,21 +428,25 @@ def read_server_limits(args: Namespace) -> ServerLimits:
 
 
 def read_token(args: Namespace) -> str | None:
-    """The run's token, or None. Raises ConfigError if it is given twice, empty, or cannot be read."""
+    """Return the token from `--token`, `--token-file` or `LOSCAR_TOKEN`, or None if there is none.
+
+    Raises:
+        ConfigError: If both options are given, the file cannot be read, or the token is empty.
+    """
     if args.token is None and args.token_file is None:
         return os.environ.get("LOSCAR_TOKEN") or None
     if args.token is not None and args.token_file is not None:
         raise ConfigError("--token and --token-file: give one of them")
-    given: str = args.token
+    text: str = args.token
     if args.token_file is not None:
         try:
-            given = args.token_file.read_text(encoding="utf-8").strip()
+            text = args.token_file.read_text(encoding="utf-8").strip()
         except (OSError, UnicodeDecodeError) as error:
             reason = getattr(error, "strerror", None) or "not text"
             raise ConfigError(f"--token-file {args.token_file}: {reason}") from None
-    if not given:
-        raise ConfigError("the token is empty: without --token and --token-file there is none")
-    return given
+    if not text:
+        raise ConfigError("the token is empty: omit --token and --token-file to use no token")
+    return text
 
 
 def read_client_security(args: Namespace) -> ClientSecurity:

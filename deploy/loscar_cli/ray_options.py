@@ -1,4 +1,4 @@
-"""The options of `loscar run --ray-address`; reading them does not need Ray."""
+"""Options of `loscar run --ray-address`. Parsing them does not import Ray."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from loscar_core.errors import ConfigError
 from loscar_core.options import option
 
 HEAD_NODE_RESOURCE = "node:__internal_head__"
-"""A resource of which Ray gives the head node one, and other nodes none."""
+"""A Ray resource that only the head node has. Requesting it places an actor on the head node."""
 
 
 @dataclass(frozen=True, slots=True)
 class RayOptions:
-    """Where Ray places a run's processes, and how often it restarts them."""
+    """Resources and restart limits for the actors of a run on a Ray cluster."""
 
-    ray_address: str | None = option(None, "a Ray cluster: auto, HOST:PORT or ray://HOST:PORT", "ADDRESS")
-    worker_resources: str = option("cpus=1", "what each worker takes: cpus=1,gpus=0.5,NAME=1; ; separates", "LIST")
-    server_resources: str = option(
-        f"cpus=0,{HEAD_NODE_RESOURCE}=0.001", "what the server takes; by default the head node", "LIST"
+    ray_address: str | None = option(None, "address of the Ray cluster: auto, HOST:PORT or ray://HOST:PORT", "ADDRESS")
+    worker_resources: str = option(
+        "cpus=1", "cpus=1,gpus=0.5,NAME=1 for all workers, or one list per worker separated by ;", "LIST"
     )
-    working_dir: Path | None = option(None, "a folder with the task's code, for all nodes", "DIR")
-    restarts: int = option(3, "restarts of a lost process by Ray", "N", minimum=0)
-    placement_timeout_s: float = option(60.0, "longest wait for nodes with room", "TIME", exclusive_minimum=0)
+    server_resources: str = option(f"cpus=0,{HEAD_NODE_RESOURCE}=0.001", "Ray resources of the server", "LIST")
+    working_dir: Path | None = option(None, "directory with the task's code, uploaded to all nodes", "DIR")
+    restarts: int = option(3, "maximum number of restarts per actor", "N", minimum=0)
+    placement_timeout_s: float = option(60.0, "maximum wait for free resources", "TIME", exclusive_minimum=0)
 
 
 def read_ray_options(args: Namespace) -> RayOptions | None:
@@ -36,24 +36,24 @@ def read_ray_options(args: Namespace) -> RayOptions | None:
     Also sets the defaults in `args` that differ from those of a run on one machine.
 
     Raises:
-        ConfigError: a wrong value, or an option that does not apply to clusters.
+        ConfigError: If a value is invalid or an option is not supported on a cluster.
     """
-    given = options.explicit_options(RayOptions, args)
-    if not given:
+    explicit = options.explicit_options(RayOptions, args)
+    if not explicit:
         return None
-    if "ray_address" not in given:
+    if "ray_address" not in explicit:
         raise ConfigError(
-            f"--{next(iter(given)).replace('_', '-')} is for runs on a Ray cluster: it needs --ray-address"
+            f"{options.to_flag(next(iter(explicit)))} is for runs on a Ray cluster: it needs --ray-address"
         )
     ray = RayOptions(**options.read_fields(RayOptions, args))
     if ray.working_dir is not None and not ray.working_dir.is_dir():
-        raise ConfigError(f"--working-dir {ray.working_dir} is not a folder")
+        raise ConfigError(f"--working-dir {ray.working_dir} is not a directory")
     if not isinstance(args.link, options.Default) and set(args.link.split(";")) != {"none"}:
-        raise ConfigError("--link: the nodes of a Ray cluster have links of their own, none are emulated between them")
+        raise ConfigError("--link is not supported on a Ray cluster: its nodes use their real network")
     if args.target_loss is not None or args.eval_every != "0":
-        raise ConfigError("--target-loss and --eval-every need the workers' live models on this machine")
+        raise ConfigError("--target-loss and --eval-every need the workers to run on this machine")
     if args.dashboard is not None and not os.environ.get("LOSCAR_TOKEN"):
-        raise ConfigError("--dashboard on a Ray cluster asks for the run's token: choose one in LOSCAR_TOKEN")
+        raise ConfigError("--dashboard on a Ray cluster requires a token: set LOSCAR_TOKEN")
     args.link = "none"
     args.slowdown = args.slowdown or "1"
     if isinstance(args.step_time, options.Default):
@@ -64,8 +64,9 @@ def read_ray_options(args: Namespace) -> RayOptions | None:
 
 
 def worker_resources(ray: RayOptions, workers: str | int) -> list[dict[str, Any]]:
-    """Each worker's resources, as options of a Ray actor. Raises ConfigError if lists and workers differ in number."""
-    count, name = options.parse_int("--workers", str(workers), 1), "--worker-resources"
+    """Parse `--worker-resources` into the Ray actor options of each worker. A single list applies to all workers."""
+    count = options.parse_int("--workers", str(workers), 1)
+    name = "--worker-resources"
     lists = [parse_resources(name, text) for text in ray.worker_resources.split(";")]
     if len(lists) not in (1, count):
         raise ConfigError(f"{name} has {len(lists)} lists for {count} workers: give one, or one for each")
@@ -73,7 +74,7 @@ def worker_resources(ray: RayOptions, workers: str | int) -> list[dict[str, Any]
 
 
 def parse_resources(name: str, text: str) -> dict[str, Any]:
-    """Parse `cpus=1,gpus=0.5,NAME=1` into options of a Ray actor. Raises ConfigError; Ray checks the amounts."""
+    """Parse `cpus=1,gpus=0.5,NAME=1`, the value of option `name`, into Ray actor options. Ray checks the amounts."""
     try:
         pairs = [item.split("=") for item in text.split(",")]
         amounts = {key.strip(): float(amount) for key, amount in pairs}

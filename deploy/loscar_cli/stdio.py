@@ -1,4 +1,4 @@
-"""Standard output and standard error of a process that has more important things to do than to write there."""
+"""Keeps closed pipes, full disks and limited encodings on the standard streams from crashing a run."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ ASCII_FALLBACKS = str.maketrans(
     dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))
     | {"·": "-", "–": "-", "−": "-", "×": "x", "±": "~", "≤": "<=", "≥": ">=", "…": "..."}
 )
-"""What is written where an encoding lacks these characters; one for one where they may be in a table."""
+"""ASCII replacements for characters that an encoding lacks. Those used in tables keep their width."""
 
 
-def _plainly(error: UnicodeError) -> tuple[str, int]:
+def _replace_with_ascii(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeEncodeError)
     text = error.object[error.start : error.end].translate(ASCII_FALLBACKS)
     return text.encode("ascii", "replace").decode("ascii"), error.end
 
 
-codecs.register_error("plainly", _plainly)
+codecs.register_error("ascii_fallback", _replace_with_ascii)
 
 
-class _Leaking(io.FileIO):
-    """Loses what it cannot write."""
+class _BestEffortFile(io.FileIO):
+    """A file that silently discards the data that it cannot write."""
 
     def write(self, data: Any) -> int:
         with contextlib.suppress(OSError):
@@ -35,15 +35,15 @@ class _Leaking(io.FileIO):
 
 
 def best_effort_stream(stream: IO[str]) -> IO[str]:
-    """A stream to the same file, on which writing never fails: what cannot be written is lost.
+    """Return a stream to the same file descriptor that discards output instead of raising an error.
 
-    The reader of a log may end before the process does (a pipe, a terminal), and the disk under it may be full.
+    A run must continue when the reader of its log (a pipe or terminal) exits, or when the log's disk is full.
     """
-    if type(stream) is not io.TextIOWrapper:  # it may be no file
+    if type(stream) is not io.TextIOWrapper:  # A replaced stream may have no file descriptor.
         return stream
     with contextlib.suppress(OSError):
         stream.flush()
-    raw = _Leaking(stream.fileno(), "w", closefd=False)
+    raw = _BestEffortFile(stream.fileno(), "w", closefd=False)
     buffer: Any = raw if stream.write_through else io.BufferedWriter(raw)
     return io.TextIOWrapper(
         buffer,
@@ -55,10 +55,9 @@ def best_effort_stream(stream: IO[str]) -> IO[str]:
 
 
 def prepare_streams() -> None:
-    """Make the standard streams usable, whatever the parent has left of them.
+    """Replace closed standard streams with the null device, and fall back to ASCII for unencodable characters.
 
-    Closed ones are replaced; otherwise the next opened file would get their descriptors, now or once nobody uses such a
-    stream any more. Characters that a terminal's encoding lacks are written with those that it has.
+    If a standard descriptor stayed closed, the next file to be opened would reuse it and receive stray output.
     """
     for name in ("stdin", "stdout", "stderr"):
         if getattr(sys, name) is None:
@@ -66,10 +65,10 @@ def prepare_streams() -> None:
             setattr(sys, name, open(null, "r" if name == "stdin" else "w", closefd=False))  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="plainly")
+            stream.reconfigure(errors="ascii_fallback")
 
 
 def discard_stdout() -> None:
-    """Discard output that cannot be written; Python would try again at exit."""
+    """Redirect standard output to the null device, so that Python's flush at exit does not fail again."""
     with contextlib.suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

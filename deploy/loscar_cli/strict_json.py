@@ -1,4 +1,4 @@
-"""Writes strict JSON: unlike Python's `json`, without NaN and infinities."""
+"""Writes standard-compliant JSON, which has no NaN or infinity (unlike the output of Python's `json`)."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Any
 
 
 def dumps(value: Any, indent: int = 0) -> str:
-    """Like `json.dumps`, but writes null for numbers that are not finite."""
-    import msgspec  # imported late to keep `loscar --help` fast
+    """Serialize `value` to JSON, writing null for non-finite numbers."""
+    import msgspec  # Imported here to keep `loscar --help` fast
 
-    return msgspec.json.format(msgspec.json.encode(value, enc_hook=_plain), indent=indent).decode()
+    return msgspec.json.format(msgspec.json.encode(value, enc_hook=_to_builtin), indent=indent).decode()
 
 
 def print_json(value: Any) -> None:
     print(dumps(value), flush=True)
 
 
-def _plain(value: Any) -> Any:
-    """Convert NumPy's numbers, and subclasses of str such as an option's default."""
+def _to_builtin(value: Any) -> Any:
+    """Convert a NumPy scalar to float, or a subclass of str (such as `options.Default`) to str."""
     return str(value) if isinstance(value, str) else float(value)

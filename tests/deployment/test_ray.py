@@ -54,12 +54,12 @@ def test_each_worker_has_its_resources() -> None:
     [
         (["--restarts", "1"], "it needs --ray-address"),
         (["--ray-address", ""], "--ray-address is empty"),
-        (["--ray-address", "auto", "--link", "wan"], "have links of their own"),
-        (["--ray-address", "auto", "--target-loss", "0.1"], "live models on this machine"),
+        (["--ray-address", "auto", "--link", "wan"], "use their real network"),
+        (["--ray-address", "auto", "--target-loss", "0.1"], "workers to run on this machine"),
         (["--ray-address", "auto", "--dashboard", "127.0.0.1:0"], "LOSCAR_TOKEN"),
         (["--ray-address", "auto", "--worker-resources", "cpus=1;cpus=2"], "2 lists for 4 workers"),
         (["--ray-address", "auto", "--worker-resources", "cpus"], "expected NAME=AMOUNT"),
-        (["--ray-address", "auto", "--working-dir", "/nowhere"], "is not a folder"),
+        (["--ray-address", "auto", "--working-dir", "/nowhere"], "is not a directory"),
     ],
 )
 def test_what_has_no_meaning_there_is_refused(
@@ -231,14 +231,14 @@ class TestOnACluster:
         (code / "tiny_task.py").write_text("raise RuntimeError('not that one')\n", encoding="utf-8")
         for at, flags, status, why in (
             ("nonsense", [], 3, "--ray-address"),
-            ("ray://127.0.0.1:1", [], 4, "--ray-address ray://127.0.0.1:1: nothing answers there: Connection refused"),
+            ("ray://127.0.0.1:1", [], 4, "--ray-address ray://127.0.0.1:1: cannot connect: Connection refused"),
             (cluster.client.removeprefix("ray://"), [], 4, "no Ray cluster"),
-            (cluster.address, ["--worker-resources", "cpus=-1"], 3, "Ray does not take these resources: "),
+            (cluster.address, ["--worker-resources", "cpus=-1"], 3, "Ray rejected the requested resources: "),
             (
                 cluster.address,
                 ["--worker-resources", "cpus=1;huge=2", "--placement-timeout", "5s"],
                 3,
-                "no node had room for w1 within 5 s; in this cluster 127.0.0.1 has cpus=",
+                "no node had free resources for w1 within 5 s; in this cluster 127.0.0.1 has cpus=",
             ),
             (
                 cluster.address,
@@ -268,7 +268,7 @@ class TestOnACluster:
         for process in cluster.actors():
             process.suspend()  # none of them ends in order
         driver.process.signal(signal.SIGINT)
-        driver.process.says("once more to stop at once", PATIENCE_S)
+        driver.process.says("interrupt again to stop immediately", PATIENCE_S)
         driver.process.signal(signal.SIGINT)
         assert driver.ends() == 130, driver.text
         assert not (tmp_path / "out" / "summary.json").exists()
@@ -293,7 +293,7 @@ class TestOnACluster:
         again = wait_until(back, "both are there again", PATIENCE_S)
         driver.goes_on()
         again.kill()
-        driver.process.says(" ended with status 4: Ray has given it up: ", PATIENCE_S)
+        driver.process.says(" exited with status 4: Ray will not restart the actor: ", PATIENCE_S)
         driver.goes_on()
         driver.process.signal(signal.SIGINT)
         assert driver.ends() == 0, driver.text

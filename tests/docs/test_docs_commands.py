@@ -78,7 +78,7 @@ SCENARIOS = {
             "--checkpoint-dir checkpoints --dashboard 0.0.0.0:8080",
             SERVER,
             more="--advertise 127.0.0.1",
-            says="Further tickets",
+            says="To create or revoke join URLs",
             stop=signal.SIGTERM,
         ),
         Step(

@@ -121,7 +121,7 @@ def watching(opened: Opened, run: Watched, size: str = "desktop", **options: Any
     """The page of a run at work, with both workers' reports on it."""
     page = opened(f"{run.url}#token={TOKEN}", size, **options)
     for name in ("w0", "w1"):
-        lane = page.locator(".lane", has=page.get_by_role("heading", name=name, exact=True))
+        lane = page.locator(".timeline", has=page.get_by_role("heading", name=name, exact=True))
         playwright.expect(lane).to_contain_text("computing")
     playwright.expect(page.locator("#loss polyline")).not_to_have_count(0)
     return page
@@ -143,7 +143,7 @@ def test_a_worker_that_is_killed(run: Watched, opened: Opened, seen: Seen) -> No
     assert tile(page, "phase") == "running"
     assert tile(page, "term") == "1"
     victim = run.join("victim")
-    lane = page.locator(".lane", has=page.get_by_role("heading", name="victim", exact=True))
+    lane = page.locator(".timeline", has=page.get_by_role("heading", name="victim", exact=True))
     events = page.locator("#events li")
     playwright.expect(events.filter(has_text="victim joined at slot")).to_have_count(1)
     playwright.expect(lane).to_contain_text("computing")
@@ -170,12 +170,12 @@ def test_a_worker_that_is_killed(run: Watched, opened: Opened, seen: Seen) -> No
 def test_a_server_that_is_gone_is_missed(processes: Processes, opened: Opened) -> None:
     server, url = serve(processes, "--min-workers", "2")
     page = opened(f"{url}#token={TOKEN}")
-    playwright.expect(page.locator("#no-lanes")).to_be_visible()
+    playwright.expect(page.locator("#no-timelines")).to_be_visible()
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
     assert tile(page, "phase") == "waiting"
     server.signal(signal.SIGKILL)
-    playwright.expect(page.locator("#connection")).to_contain_text("No answer from the server. What is shown is of")
-    playwright.expect(page.locator("#announce")).to_contain_text("No answer from the server")
+    playwright.expect(page.locator("#connection")).to_contain_text("No response from the server. Showing data from")
+    playwright.expect(page.locator("#announce")).to_contain_text("No response from the server")
     again = processes.server(*RUN, "--min-workers", "3", "--dashboard", url.split("/")[2])
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
     playwright.expect(page.locator("#run-id")).to_contain_text(again.run_id[:8])
@@ -185,15 +185,15 @@ def test_a_server_that_is_gone_is_missed(processes: Processes, opened: Opened) -
 def test_how_to_take_part_and_then_how_to_take_the_model(processes: Processes, opened: Opened, tmp_path: Path) -> None:
     server, url = serve(processes, "--min-workers", "1", "--duration", "5s")
     page = opened(f"{url}#token={TOKEN}", "phone")
-    reach = page.locator("#reach")
+    reach = page.locator("#connection-help")
     options = f"--server {server.address} --token-file token"
     playwright.expect(reach).to_contain_text(f"Another worker joins with loscar worker {options}")
     processes.loscar(*WORKER, "--server", server.address, cwd=HARNESS)
-    playwright.expect(reach).to_contain_text(f"The run is over. Take its model with loscar fetch {options}")
+    playwright.expect(reach).to_contain_text(f"The run has finished. Download its model with loscar fetch {options}")
     assert float(tile(page, "loss")) > 0
     assert TOKEN not in page.content()
     server.signal(signal.SIGTERM)
-    playwright.expect(page.locator("#connection")).to_contain_text("The run is over, and its server has ended.")
+    playwright.expect(page.locator("#connection")).to_contain_text("The run has finished and its server has stopped.")
 
 
 # --- the token ----------------------------------------------------------------------------------------------
@@ -201,7 +201,7 @@ def test_how_to_take_part_and_then_how_to_take_the_model(processes: Processes, o
 
 def test_the_page_asks_for_the_token(run: Watched, opened: Opened) -> None:
     page = opened(run.url)
-    field_ = page.get_by_label("Ticket or token")
+    field_ = page.get_by_label("Join URL or token")
     playwright.expect(field_).to_be_focused()
     assert page.locator("#page").is_hidden()
     assert run.server.run_id[:8] not in page.content()
@@ -213,7 +213,7 @@ def test_the_page_asks_for_the_token(run: Watched, opened: Opened) -> None:
     page.keyboard.press("Enter")
     playwright.expect(page.locator(SHOWN).first).to_be_visible()
     playwright.expect(page.locator("#run-id")).to_contain_text(run.server.run_id[:8])
-    assert page.locator("#ask").is_hidden()
+    assert page.locator("#login").is_hidden()
     page.reload()
     playwright.expect(page.locator(SHOWN).first).to_be_visible()
     assert page.evaluate("localStorage.length") == 0, "it stays in this tab"
@@ -238,7 +238,7 @@ def test_accessibility_rules(run: Watched, opened: Opened, size: str, scheme: st
 
 def test_the_form_too(run: Watched, opened: Opened) -> None:
     page = opened(run.url)
-    playwright.expect(page.locator("#ask")).to_be_visible()
+    playwright.expect(page.locator("#login")).to_be_visible()
     found = axe.Axe().run(page)
     assert found.violations_count == 0, found.generate_report()
 
@@ -275,10 +275,10 @@ def test_nothing_is_wider_than_the_screen(run: Watched, opened: Opened, size: st
     wide, screen = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
     assert wide <= screen == SIZES[size]["width"]
     assert page.locator("#pause").bounding_box()["height"] >= 44
-    for canvas in page.locator(".lane canvas").all():
+    for canvas in page.locator(".timeline canvas").all():
         assert canvas.bounding_box()["width"] > 200
     drawn = "c => new Set(c.getContext('2d').getImageData(0, 0, c.width, c.height).data).size"
-    assert page.locator(".lane canvas").first.evaluate(drawn) > 5, "something is drawn"
+    assert page.locator(".timeline canvas").first.evaluate(drawn) > 5, "something is drawn"
     if size == "phone":
         cell = page.locator("#links tbody td").first
         label = cell.evaluate("e => getComputedStyle(e, '::before').content")
@@ -316,14 +316,14 @@ def test_the_keyboard_reaches_everything(run: Watched, opened: Opened) -> None:
         reached.append(tuple(here[:2]))
     assert reached[:6] == [
         ("pause", "button"),
-        ("h-lanes", "summary"),
+        ("h-timelines", "summary"),
         ("h-loss", "svg"),
         ("h-traffic", "svg"),
         ("h-links", "div"),
         ("h-links", "summary"),
     ]
     page.locator("#loss > svg").focus()
-    read = page.locator("#loss .read")
+    read = page.locator("#loss .readout")
     assert "arrow keys" in read.inner_text()
     page.keyboard.press("Home")
     first = read.inner_text()

@@ -151,7 +151,7 @@ def test_a_run_waits_for_room_for_its_model(processes: Processes, tmp_path: Path
     model.symlink_to("/dev/full")
     options = ["--task", "tiny_task:Tiny", "--workers", "1", "--link", "none", "--rounds", "5"]
     run = processes.loscar("run", *options, "--output", str(model.parent), cwd=HARNESS)
-    run.says(f"{model} cannot be written: No space left on device; trying again for 10 minutes")
+    run.says(f"{model} cannot be written: No space left on device; retrying for 10 minutes")
     model.unlink()
     assert run.wait() == 0, run.err
     assert load_file(model)

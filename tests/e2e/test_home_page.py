@@ -40,7 +40,7 @@ def test_the_page_leads_to_a_model_that_talks(processes: Processes, tmp_path: Pa
     port = free_address().rpartition(":")[2]
     line = shown[1].replace("50051", f"{port} --advertise 127.0.0.1").replace("--dashboard 0.0.0.0:8080", "")
     server = processes.line(line, cwd=tmp_path)
-    server.says("Further tickets")
+    server.says("To create or revoke join URLs")
     ticket = re.search(r"loscar://\S+", server.out)
     assert ticket is not None
 

@@ -35,7 +35,7 @@ Refused = Callable[..., str]
 OWN_HINTS = {
     RUN_DIR_HINT,
     "give an address of this machine, or 0.0.0.0 for all of them",
-    "choose another folder with --checkpoint-dir",
+    "choose another directory with --checkpoint-dir",
 }
 """Of errors whose next step is not their class's."""
 
@@ -103,8 +103,8 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         ("--sync-interval 0ms", "--sync-interval '0ms' must be above 0"),
         ("--rounds 0", "--rounds '0' is below 1"),
         ("--rounds 1e30", "--rounds '1e30' is above 9223372036854775807"),
-        ("--rounds inf", "--rounds 'inf' is not a whole number"),
-        ("--max-steps 1.5", "--max-steps '1.5' is not a whole number"),
+        ("--rounds inf", "--rounds 'inf' is not an integer"),
+        ("--max-steps 1.5", "--max-steps '1.5' is not an integer"),
         ("--seed -1", "--seed '-1' is below 0"),
     ],
 )
@@ -168,7 +168,7 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--listen 0.0.0.0:0 --token t", "0.0.0.0 can be reached from outside: give --tls-cert and --tls-key"),
         ("--listen 0.0.0.0:0 --checkpoint-dir DIR/file", "DIR/file/tickets.pem: File exists"),
         ("--advertise a:b", "--advertise 'a:b': expected HOST:PORT"),
-        ("--advertise a --token t", "--advertise is for tickets: a server with other security options makes none"),
+        ("--advertise a --token t", "--advertise is for join URLs, which other security options disable"),
         ("--resume", "--resume needs --checkpoint-dir"),
         ("--checkpoint-dir DIR/file", "checkpoints in DIR/file: File exists"),
         ("--checkpoint-dir DIR --checkpoint-every 0s", "--checkpoint-every '0s' must be above 0"),
@@ -177,7 +177,7 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--worker-timeout 0s", "--worker-timeout '0s' must be above 0"),
         ("--divergence-factor 1", "divergence factor 1.0 is outside (1, ∞)"),
         ("--divergence-factor large", "divergence factor must be a number above 1 or 'off', got 'large'"),
-        ("--run-name=", "--run-name is empty: give a value or leave it out"),
+        ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token=é", "the token must be printable ASCII"),
         ("--tls-cert DIR/file", "--tls-cert and --tls-key belong together"),
         ("--tls-cert DIR/file --tls-key DIR/nothing", "--tls-key DIR/nothing: No such file"),
@@ -195,7 +195,7 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
     ("options", "said"),
     [
         ("--server here", "server 'here': expected HOST:PORT"),
-        ("--server=", "--server is empty: give a value or leave it out"),
+        ("--server=", "--server is empty: give a value or omit the option"),
         ("--server 127.0.0.1:1,", "server '': expected HOST:PORT"),
         ("--partition by-size", "partition 'by-size' is not one of iid, by-label, dirichlet:ALPHA"),
         ("--partition dirichlet:-1", "partition 'dirichlet:-1' is not one of iid, by-label, dirichlet:ALPHA"),
@@ -211,8 +211,8 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
         ("--seed 1e30", "--seed '1e30' is above"),
         ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
         ("--connect-timeout soon", "--connect-timeout 'soon' is not a duration"),
-        ("--name=", "--name is empty: give a value or leave it out"),
-        ("--run-name=", "--run-name is empty: give a value or leave it out"),
+        ("--name=", "--name is empty: give a value or omit the option"),
+        ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token=é", "the token must be printable ASCII"),
         ("--result DIR/no/x", "--result DIR/no/x cannot be written: there is no folder DIR/no"),
         ("--rounds-log DIR/no/x", "--rounds-log DIR/no/x cannot be written: there is no folder DIR/no"),
@@ -278,7 +278,9 @@ def test_a_run_folder_that_cannot_be_one(refused: Refused, tmp_path: Path, monke
     assert "x cannot be written: Not a directory" in refused(3, "run", "--json", "--output", tmp_path / "file" / "x")
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "config.toml").touch()
-    assert "run holds a run already: give another folder" in refused(3, "run", "--json", "--output", tmp_path / "run")
+    assert "run already contains a run: choose another directory" in refused(
+        3, "run", "--json", "--output", tmp_path / "run"
+    )
     monkeypatch.chdir(tmp_path)
     first, second = RunDirectory(None), RunDirectory(None)
     assert first.path != second.path
@@ -291,7 +293,7 @@ def test_a_model_that_is_not_there(refused: Refused, tmp_path: Path) -> None:
     nowhere, other = tmp_path / "nowhere", tmp_path / "other"
     other.write_text("no model")
     assert refused(9, "evaluate", "--json", nowhere) == f"there is no model at {nowhere}"
-    assert "is not a run folder: it has no config.toml" in refused(9, "evaluate", "--json", tmp_path)
+    assert "is not a run directory: it has no config.toml" in refused(9, "evaluate", "--json", tmp_path)
     assert "is not a saved model" in refused(3, "evaluate", "--json", other, "--task", "tiny_task:Tiny")
 
 
@@ -303,7 +305,7 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
     assert "--churn-every '0s' must be above 0" in refused(3, "simulate", "--churn", "0.1", "--churn-every", "0s")
     few = ["simulate", "--json", "--task", "tiny_task:Tiny"]
-    assert "churn 2 is outside [0, 1]" in refused(3, *few, "--churn", "2")
+    assert "churn must be in [0, 1], got 2" in refused(3, *few, "--churn", "2")
     assert "300 coordinates a round: the model has only 259" in refused(3, *few, "--coordinates", "300")
 
 

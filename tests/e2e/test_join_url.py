@@ -45,7 +45,7 @@ FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker
 
 def invited(server: Process) -> tuple[str, str]:
     """The command and the call that a server has printed for others, each on a line of its own."""
-    server.says("Further tickets")
+    server.says("To create or revoke join URLs")
     found = re.search(r"^(loscar worker .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
     assert found is not None, server.out
     return found[1], found[2]
@@ -92,7 +92,7 @@ def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_
 
 def test_an_invitation_waits_for_a_server_that_is_just_beginning(processes: Processes, tmp_path: Path) -> None:
     invitation = processes.loscar("invite", str(tmp_path))
-    invitation.says("waiting for a server to begin")
+    invitation.says("waiting for a server to start")
     processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     assert invitation.wait() == 0, invitation.err
     assert "loscar worker --join loscar://127.0.0.1:" in invitation.out
@@ -370,7 +370,7 @@ def test_doctor_says_what_is_wrong_with_a_ticket(
         return next(line for line in text.splitlines() if " server: " in line)
 
     for ticket, said in (
-        (good, f"{server.address} answered in"),
+        (good, f"{server.address} replied in"),
         (good[:-3], "this is not a whole ticket"),
         (anna, "the ticket anna has been withdrawn"),
         (issuer.issue("late", 1), "the ticket late expired on 1970-01-01 00:00 UTC"),

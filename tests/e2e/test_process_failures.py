@@ -133,8 +133,8 @@ def test_a_run_that_cannot_start_ends_with_its_workers_code(processes: Processes
     children = [child for run in runs for child in started(run, 2)]
     assert [run.wait() for run in runs] == [9, 3]
     said = [run.err.splitlines()[-2] for run in runs]
-    assert said[0].startswith(f"loscar: w0 ended with status 9: {tmp_path}/a9a is missing; put it there from ")
-    assert said[1] == "loscar: w0 ended with status 3: 300 coordinates a round: the model has only 259"
+    assert said[0].startswith(f"loscar: w0 exited with status 9: {tmp_path}/a9a is missing; put it there from ")
+    assert said[1] == "loscar: w0 exited with status 3: 300 coordinates a round: the model has only 259"
     for run in runs:
         assert run.out == ""
         assert "Traceback" not in run.err
@@ -147,7 +147,7 @@ def test_the_second_ctrl_c_forces_a_run(processes: Processes, tmp_path: Path) ->
     run.says(" round ")
     children = started(run, 2)
     run.signal(signal.SIGINT)
-    run.says("ending the run after this round; once more to stop at once")
+    run.says("stopping the run after this round; interrupt again to stop immediately")
     run.signal(signal.SIGINT)
     assert run.wait() == 130
     assert run.out == ""
@@ -172,7 +172,7 @@ def test_a_signal_while_the_result_is_evaluated_changes_nothing(processes: Proce
     wait_until(gate.with_suffix(".reached").exists, "the evaluation has begun")
     assert not descendants(run.pid)
     run.signal(signal.SIGTERM)
-    run.says("writing the run folder; once more to stop at once")
+    run.says("writing the run directory; interrupt again to stop immediately")
     gate.with_suffix(".open").touch()
     assert run.wait() == 0
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
@@ -188,7 +188,7 @@ def test_a_run_goes_on_without_a_killed_worker_and_leaves_nobody_when_it_is_kill
     run.says(" round ")
     children = started(run, 4)
     next(c for c in children if "worker" in c.cmdline()).kill()
-    run.says("was ended by signal 9: ")
+    run.says("was killed by signal 9: ")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
     def last() -> dict[str, Any]:

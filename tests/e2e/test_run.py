@@ -163,7 +163,7 @@ def test_the_saved_model_evaluates_the_same(
     assert main(["evaluate", file]) == 3
     assert "--task is needed" in capsys.readouterr().err
     assert main(["evaluate", file, "--task", "tiny_task:Tiny"]) == 3
-    assert "which this task's model has not" in capsys.readouterr().err
+    assert "which this task's model does not have" in capsys.readouterr().err
     (run.folder / "broken").mkdir()
     assert main(["evaluate", str(run.folder / "broken")]) == 9
     (run.folder / "broken" / "config.toml").write_text("task = ")
@@ -185,7 +185,7 @@ def test_statistics_are_averaged(run: Run) -> None:
 
 def test_a_folder_that_holds_a_run_is_left_alone(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--output", str(run.folder)]) == 3
-    assert "holds a run already" in capsys.readouterr().err
+    assert "already contains a run" in capsys.readouterr().err
 
 
 def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_path: Path) -> None:
@@ -210,7 +210,7 @@ def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_p
     assert "s3cret" not in "".join(path.read_text(errors="replace") for path in run.path.rglob("*") if path.is_file())
     again = processes.loscar("server", "--listen", "127.0.0.1:0", "--output", folder)
     assert again.wait() == ConfigError.exit_code
-    assert "holds a run already" in again.err
+    assert "already contains a run" in again.err
 
 
 @pytest.mark.slow
@@ -231,7 +231,7 @@ def test_a_small_terminal_without_unicode_is_enough(tmp_path: Path) -> None:
     with pseudo_terminal.Terminal("run", *flags, columns=80, lines=24, **plain) as terminal:
         terminal.read_until("w1 +active")
         terminal.read_until(r"after 5 \+ 1 final rounds in \S+ s; no worker waited more than")
-        terminal.read_until("the run folder is")
+        terminal.read_until("the run directory is")
         assert terminal.wait() == 0, terminal.text
 
 
@@ -311,12 +311,12 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
         assert "RTT" in terminal.text, "a heading"
         children = descendants(terminal.popen.pid)
         terminal.press_ctrl_c()
-        terminal.read_until("the run folder is ")
+        terminal.read_until("the run directory is ")
         assert terminal.popen.wait(DEADLINE_S) == 0
     finally:
         terminal.close()
-    assert "ending the run after this round; once more to stop at once" in terminal.text
-    assert "consensus test accuracy 0." in terminal.text
+    assert "stopping the run after this round; interrupt again to stop immediately" in terminal.text
+    assert "global model: test accuracy 0." in terminal.text
     assert "Traceback" not in terminal.text
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
     shown = re.findall(r"round\x1b\[0m \x1b\[1m([\d,]+)", terminal.text)[-1]

@@ -151,13 +151,13 @@ def test_a_command_without_training_and_options_that_do_not_go_with_one(processe
     assert "no PyTorch optimizer has taken a step" in idle.err
     wrong = processes.loscar("worker", "--lr", "0.1", "--", "true")
     assert wrong.wait() == ConfigError.exit_code
-    assert "--lr concerns LOSCAR's own tasks" in wrong.err
+    assert "--lr applies only to a task" in wrong.err
     alone = processes.loscar("worker", "--split-data")
     assert alone.wait() == ConfigError.exit_code
-    assert "--split-data concerns a command" in alone.err
+    assert "--split-data applies only to a command" in alone.err
     unused = processes.loscar("worker", "--metrics", "127.0.0.1:0", "--", "true")
     assert unused.wait() == ConfigError.exit_code
-    assert "--metrics concerns LOSCAR's own tasks" in unused.err
+    assert "--metrics applies only to a task" in unused.err
     missing = processes.loscar("worker", "--", "no-such-program")
     assert missing.wait() == ConfigError.exit_code
     assert "no-such-program" in missing.err

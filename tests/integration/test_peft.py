@@ -141,7 +141,7 @@ def test_a_partly_frozen_model_is_fetched_whole(processes: Processes, tmp_path: 
     for name, value in model.state_dict().items():
         assert torch.equal(loaded.state_dict()[name], value), name
     assert "has no config.json" in fetch(processes, server, tmp_path, tmp_path / "no")
-    assert "is the folder of --config-from" in fetch(processes, server, tmp_path / "base", tmp_path / "base")
+    assert "is the --config-from directory" in fetch(processes, server, tmp_path / "base", tmp_path / "base")
     next((tmp_path / "base").glob("model-00001-*")).unlink()
     assert "the run does not train transformer." in fetch(processes, server, tmp_path / "base", tmp_path / "no")
 

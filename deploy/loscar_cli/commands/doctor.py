@@ -1,7 +1,7 @@
-"""`loscar doctor`: looks for common problems.
+"""`loscar doctor`: checks for common setup problems.
 
-A check returns what it found, or raises the error that a command would end with; or `Doubt`, for what works but may not
-be wanted. The exit code is that of the first failed check.
+Each check returns a description of its result, raises `CheckWarning` for a possible problem, or raises the LoscarError
+that a real command would fail with. The exit code is that of the first failed check.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ EXPIRY_WARNING_DAYS = 14
 
 
 class CheckWarning(Exception):
-    """What works, but may not be wanted."""
+    """Raised by a check that passed but found a possible problem, such as a certificate that expires soon."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--server", metavar="HOST:PORT", help="is this server reachable?")
-    parser.add_argument("--listen", metavar="HOST:PORT", help="could a server listen here?")
-    parser.add_argument("--server-cert", metavar="FILE", type=Path, help="look at a server's certificate")
-    parser.add_argument("--server-key", metavar="FILE", type=Path, help="and whether this key belongs to it")
-    parser.add_argument("--task", help="are this task's data there?")
-    parser.add_argument("--data-dir", metavar="DIR", type=Path, help="where they should be")
-    parser.add_argument("--output", metavar="DIR", type=Path, help="can this folder be written?")
+    parser.add_argument("--server", metavar="HOST:PORT", help="check that this server is reachable")
+    parser.add_argument("--listen", metavar="HOST:PORT", help="check that a server can listen on this address")
+    parser.add_argument("--server-cert", metavar="FILE", type=Path, help="check this server certificate")
+    parser.add_argument("--server-key", metavar="FILE", type=Path, help="check that this key matches --server-cert")
+    parser.add_argument("--task", help="check that this task and its data can be loaded")
+    parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory with the task's data")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="check that this directory is writable")
     options.add_json(parser)
     options.add_client_security(parser)
 
@@ -57,8 +57,8 @@ def run(args: Namespace) -> int:
         state, code = "ok", 0
         try:
             text = check()
-        except CheckWarning as doubt:
-            state, text = "warning", str(doubt)
+        except CheckWarning as warning:
+            state, text = "warning", str(warning)
         except LoscarError as error:
             state, text, code = "failed", f"{error}; {error.hint}", error.exit_code
         findings.append({"check": name, "state": state, "text": text, "exit_code": code})
@@ -70,10 +70,10 @@ def run(args: Namespace) -> int:
 
 
 def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
-    """Those that were asked for, in order."""
+    """Yield the name and function of each check that the command line requests."""
     security = options.read_client_security(args)
     if args.server_key is not None and args.server_cert is None:
-        raise ConfigError("--server-key needs --server-cert: the certificate that it should belong to")
+        raise ConfigError("--server-key needs --server-cert, the certificate to check it against")
     yield (
         "loscar",
         lambda: f"{metadata.version('loscar')}, protocol {PROTOCOL_VERSION}, Python {sys.version.split()[0]}",
@@ -87,7 +87,7 @@ def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
     if args.tls_ca is not None:
         yield "authority", lambda: check_certificate(args.tls_ca)
     if args.tls_cert is not None:
-        yield "own certificate", lambda: check_certificate(args.tls_cert, args.tls_key)
+        yield "client certificate", lambda: check_certificate(args.tls_cert, args.tls_key)
     if args.server is not None or os.environ.get("LOSCAR_JOIN"):
         yield "server", lambda: check_server(args.server, security)
     if args.task is not None:
@@ -97,23 +97,23 @@ def select_checks(args: Namespace) -> Iterator[tuple[str, Callable[[], str]]]:
 
 
 def check_packages() -> str:
-    """What loscar itself needs, in the versions that it needs."""
-    found = []
-    for wanted in metadata.requires("loscar") or ():
-        match = re.fullmatch(r"([\w-]+)>=([\d.]+)", wanted)
-        if match is not None:  # and not an extra's, or another system's
-            name, least = match.groups()
+    """Check that the required dependencies are installed in at least their minimum versions, and list them."""
+    installed = []
+    for requirement in metadata.requires("loscar") or ():
+        match = re.fullmatch(r"([\w-]+)>=([\d.]+)", requirement)
+        if match is not None:  # Requirements of extras and other platforms do not match.
+            name, minimum = match.groups()
             try:
                 version = metadata.version(name)
             except metadata.PackageNotFoundError:
                 raise ConfigError(f"{name} is not installed").with_hint("pip install loscar") from None
-            if _numbers(version) < _numbers(least):
-                raise VersionMismatchError(f"{name} {version}: at least {least} is needed")
-            found.append(f"{name} {version}")
-    return ", ".join(found)
+            if _version_tuple(version) < _version_tuple(minimum):
+                raise VersionMismatchError(f"{name} {version}: at least {minimum} is needed")
+            installed.append(f"{name} {version}")
+    return ", ".join(installed)
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _version_tuple(version: str) -> tuple[int, ...]:
     return tuple(int(p) for p in version.split("+")[0].split(".")[:3] if p.isdigit())
 
 
@@ -131,69 +131,69 @@ def check_listen_address(address: str) -> str:
 
 
 def check_certificate(path: Path, key: Path | None = None, ca: Path | None = None) -> str:
-    """Whether it is one, fits its key and its authority, and is valid now."""
+    """Check that the PEM certificate at `path` is valid now, matches `key` and was signed by `ca`, if given."""
     import datetime
 
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-    found = _pem(path, x509.load_pem_x509_certificate, "certificate")
+    cert = _load_pem(path, x509.load_pem_x509_certificate, "certificate")
     if key is not None:
-        private = _pem(key, lambda data: load_pem_private_key(data, None), "key without a password")
-        if private.public_key() != found.public_key():
+        private_key = _load_pem(key, lambda data: load_pem_private_key(data, None), "key without a password")
+        if private_key.public_key() != cert.public_key():
             raise ConfigError(f"{key} does not belong to {path}")
     if ca is not None:
         try:
-            found.verify_directly_issued_by(_pem(ca, x509.load_pem_x509_certificate, "certificate"))
+            cert.verify_directly_issued_by(_load_pem(ca, x509.load_pem_x509_certificate, "certificate"))
         except (ValueError, TypeError, InvalidSignature):
             raise AuthenticationError(f"{path} was not signed by {ca}") from None
     now = datetime.datetime.now(datetime.UTC)
-    left = found.not_valid_after_utc - now
-    if found.not_valid_before_utc > now:
-        since = f"{found.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+    remaining = cert.not_valid_after_utc - now
+    if cert.not_valid_before_utc > now:
+        since = f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
         raise AuthenticationError(f"{path} is valid only from {since}: is the clock right?")
-    if left.total_seconds() <= 0:
-        raise AuthenticationError(f"{path} expired on {found.not_valid_after_utc:%Y-%m-%d}")
-    text = f"{path} is valid for {left.days} days more"
+    if remaining.total_seconds() <= 0:
+        raise AuthenticationError(f"{path} expired on {cert.not_valid_after_utc:%Y-%m-%d}")
+    text = f"{path} is valid for {remaining.days} more days"
     if key is not None and os.name == "posix" and key.stat().st_mode & 0o077:
         raise CheckWarning(f"{text}; {key} can be read by others: chmod 600 {key}")
-    if left.days < EXPIRY_WARNING_DAYS:
+    if remaining.days < EXPIRY_WARNING_DAYS:
         raise CheckWarning(text)
     return text
 
 
-def _pem(path: Path, load: Callable[[bytes], Any], what: str) -> Any:
+def _load_pem(path: Path, load: Callable[[bytes], Any], description: str) -> Any:
     try:
         return load(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None
     except (ValueError, TypeError):
-        raise ConfigError(f"{path} holds no {what}") from None
+        raise ConfigError(f"{path} contains no {description}") from None
 
 
-def check_server(given: str | None, security: ClientSecurity) -> str:
+def check_server(target: str | None, security: ClientSecurity) -> str:
     import asyncio
 
     from loscar_proto.rpc.address import parse_server
     from loscar_proto.rpc.admin_client import Client
 
-    async def ask() -> str:
+    async def query_status() -> str:
         client = Client(address, security)
         try:
             started = time.monotonic()
             reply = await client.status()
-            took_s = time.monotonic() - started
+            elapsed_s = time.monotonic() - started
         finally:
             await client.close()
         if reply.protocol_version != PROTOCOL_VERSION:
-            text = f"{address} speaks protocol {reply.protocol_version}, this is {PROTOCOL_VERSION}"
+            text = f"{address} uses protocol {reply.protocol_version}, but this client uses {PROTOCOL_VERSION}"
             raise VersionMismatchError(text)
         run = f"run {reply.run_name}, {reply.phase}, round {reply.round}, {len(reply.members)} members"
-        return f"{address} answered in {took_s * 1000:.0f} ms: {run}"
+        return f"{address} replied in {elapsed_s * 1000:.0f} ms: {run}"
 
-    address = parse_server(given, "--server")
-    return asyncio.run(ask())
+    address = parse_server(target, "--server")
+    return asyncio.run(query_status())
 
 
 def check_task(name: str, data_dir: Path | None) -> str:
@@ -205,9 +205,9 @@ def check_task(name: str, data_dir: Path | None) -> str:
     return f"{name}: {len(loaded.train)} training samples, {len(loaded.test)} for testing"
 
 
-def check_output_dir(out: Path) -> str:
-    """Whether something can be written there, or where it would be made."""
-    existing = next(path for path in (out, *out.parents) if path.exists())
+def check_output_dir(output: Path) -> str:
+    """Check that `output`, or its nearest existing parent directory, is writable and has enough free space."""
+    existing = next(path for path in (output, *output.parents) if path.exists())
     probe = existing / ".loscar-doctor"
     try:
         free = shutil.disk_usage(existing).free
@@ -217,8 +217,8 @@ def check_output_dir(out: Path) -> str:
             with contextlib.suppress(NotADirectoryError):
                 probe.unlink(missing_ok=True)
     except OSError as error:
-        kind = ResourceError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ConfigError
-        raise kind(f"{existing} cannot be written: {error.strerror}") from None
+        error_type = ResourceError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ConfigError
+        raise error_type(f"{existing} cannot be written: {error.strerror}") from None
     text = f"{existing} can be written, {size(free)} are free"
     if free < MIN_FREE_DISK_BYTES:
         raise CheckWarning(text)

@@ -12,12 +12,12 @@ from loscar_cli.extras import require_package
 
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
-    parser.add_argument("--output", metavar="FILE", type=Path, default=Path("model.safetensors"), help="write it here")
+    parser.add_argument("--output", metavar="FILE", type=Path, default=Path("model.safetensors"), help="output file")
     parser.add_argument(
         "--config-from",
         metavar="DIR|NAME",
-        help="make --output a folder that Hugging Face's from_pretrained loads, with the configuration and tokenizer "
-        "of this one, such as a worker's newest checkpoint, or of this model on the Hub",
+        help="write --output as a directory for Hugging Face's from_pretrained, copying the configuration and "
+        "tokenizer from this directory (such as a worker's latest checkpoint) or Hub model",
     )
     options.add_json(parser)
     options.add_client_security(parser)

@@ -1,4 +1,4 @@
-"""`loscar run`: does a whole run on this machine, or on a Ray cluster."""
+"""`loscar run`: runs a server and its workers on this machine or on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--output", metavar="DIR", type=Path, help="the run folder (default: a new one under runs/)")
-    parser.add_argument("--keep-models", action="store_true", help="keep each worker's own last model as well")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="run directory (default: a new one under runs/)")
+    parser.add_argument("--keep-models", action="store_true", help="also save each worker's final local model")
     options.add_dashboard(parser)
     options.add_trackers(parser)
     options.add_json(parser, "print the summary as JSON, progress on standard error")
@@ -28,12 +28,12 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_task(parser, per_worker=True)
     options.add_run_config(parser, "shard")
     options.add_timeouts(parser)
-    options.add_fields(parser.add_argument_group("on a Ray cluster"), RayOptions)
+    options.add_fields(parser.add_argument_group("Ray cluster"), RayOptions)
 
 
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
-        import uvloop  # noqa: F401 - what runs on it has more to clean up
+        import uvloop  # noqa: F401 - Import it while Ctrl+C can still exit without cleanup.
 
         from loscar_cli.launch.local import execute_run
         from loscar_cli.monitor.trackers import check_trackers
@@ -42,7 +42,7 @@ def run(args: Namespace) -> int:
         on_ray = read_ray_options(args)
         plan = read_run_plan(args)
         check_trackers(args.report_to or ())
-        if on_ray is None:  # there its module may be on the nodes only
+        if on_ray is None:  # With Ray, the task's module may be in --working-dir.
             check_task(plan)
     if on_ray is None:
         if args.download:
@@ -58,12 +58,12 @@ def run(args: Namespace) -> int:
 
 
 def read_run_plan(args: Namespace) -> RunPlan:
-    """A run of real processes, checked as far as that is possible without loading the task.
+    """Validate the options of `loscar run` as far as possible without loading the task, and return the plan.
 
-    Fills in what was left out: 30 s as the end, the slowdowns, evaluations for a target.
+    This also fills in the defaults in `args` that depend on other options (see `read_machines`).
 
     Raises:
-        ConfigError: a wrong value.
+        ConfigError: If a value is invalid.
     """
     from loscar._runner.config import WorkerOptions
     from loscar_cli.launch.local import RunPlan
@@ -72,11 +72,11 @@ def read_run_plan(args: Namespace) -> RunPlan:
 
     machines = read_machines(args)
     config = options.read_run_config(args)
-    own = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
-    own |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1, "drain_timeout_s": 0.0}
+    shared = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
+    shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1, "drain_timeout_s": 0.0}
     workers = tuple(
         WorkerOptions(
-            **own,
+            **shared,
             name=f"w{i}",
             slot=i,
             slowdown=machines.slowdown[i],
@@ -91,12 +91,12 @@ def read_run_plan(args: Namespace) -> RunPlan:
 
 
 def check_task(plan: RunPlan) -> None:
-    """Make the task of a run and drop it again, so that one which cannot be made is refused before anything starts.
+    """Load a custom task once, so that a broken task fails before any process starts.
 
-    Built-in ones are left to the workers: they fail for missing data only, which a worker of another machine may have.
+    Built-in tasks are not loaded here. They can only fail for missing data, which the workers report.
 
     Raises:
-        LoscarError: see `loscar.tasks.load_task`.
+        LoscarError: If `loscar.tasks.load_task` cannot load the task.
     """
     from loscar.tasks import load_task, task_names
 

@@ -6,7 +6,6 @@ import logging
 import signal
 import sys
 from argparse import ArgumentParser, Namespace
-from functools import partial
 from pathlib import Path
 
 from loscar_cli import log_format, options
@@ -21,20 +20,20 @@ from loscar_server.config import ServerOptions, StreamLimits
 
 log = logging.getLogger("loscar")
 
-_PROTECTION = ("checkpoint_dir", "checkpoint_every", "keep_checkpoints", "resume")
+_CHECKPOINT_OPTIONS = ("checkpoint_dir", "checkpoint_every", "keep_checkpoints", "resume")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    options.add_fields(parser, ServerOptions, exclude=_PROTECTION)
+    options.add_fields(parser, ServerOptions, exclude=_CHECKPOINT_OPTIONS)
     options.add_fields(parser, ServerLimits, "init_from_worker", "min_workers")
-    options.add_json(parser, "say where it listens as JSON")
-    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder, for `loscar report`")
+    options.add_json(parser, "print the server's addresses as JSON")
+    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory for `loscar report`")
     options.add_dashboard(parser)
     options.add_monitoring(parser)
     options.add_run_config(parser)
     options.add_timeouts(parser)
     protection = parser.add_argument_group("protection")
-    options.add_fields(protection, ServerOptions, *_PROTECTION)
+    options.add_fields(protection, ServerOptions, *_CHECKPOINT_OPTIONS)
     options.add_fields(protection, ServerLimits, exclude=("min_workers", "init_from_worker", *options.TIMEOUT_OPTIONS))
     options.add_fields(protection, StreamLimits)
     options.add_server_security(parser)
@@ -74,11 +73,11 @@ def run(args: Namespace) -> int:
         stream_limits=StreamLimits(**options.read_fields(StreamLimits, args)),
     )
     if server.resume and server.checkpoint_dir is None:
-        raise ConfigError("--resume needs --checkpoint-dir: the folder to go on from")
+        raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
     if config.shard.count > 1 and (server.run_name is None or server.limits.min_workers is None):
-        raise ConfigError("--shard needs --run-name and --min-workers, the same for all shards: they are one run's")
-    if (wrong := detect_wrong_clock()) is not None:
-        log.warning("%s: until it is right, tickets do not expire, and certificates may be refused", wrong)
+        raise ConfigError("--shard needs --run-name and --min-workers, with the same values on all shards")
+    if (clock_problem := detect_wrong_clock()) is not None:
+        log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)
     server = enable_join_urls(server, args.advertise, args.credentials_dir)
     if server.run_name is not None:
         log_format.set_context(run=server.run_name, run_id=run_id_from_name(server.run_name).hex())
@@ -94,45 +93,50 @@ def run(args: Namespace) -> int:
             metrics = ServerMetrics()
             endpoint.serve(metrics)
 
-        folder = None
+        run_writer = None
         if args.resume and args.output is not None and RunDirectory.is_complete(args.output):
-            log.warning("--output %s holds a whole run already: nothing more is written there", args.output)
+            log.warning("--output %s already contains a finished run; nothing more is written there", args.output)
         elif args.output is not None:
-            folder = ServerRunWriter(args)
+            run_writer = ServerRunWriter(args)
 
-        def ready(process: ServerProcess) -> None:
-            if folder is not None:
-                folder.follow(process.service)
-            told = {"listening": process.address, "run_id": process.run_id.hex()}
+        def on_ready(process: ServerProcess) -> None:
+            if run_writer is not None:
+                run_writer.start(process.service)
+            info = {"listening": process.address, "run_id": process.run_id.hex()}
             if endpoint is not None:
-                told["metrics"] = endpoint.address
+                info["metrics"] = endpoint.address
             if dashboard is not None:
-                # Those of `loscar run` end with the run, and its model is in the run folder.
-                reach = None if args.exit_with_parent else format_connection_help(process.address, server.security)
-                dashboard.watch(process.service, asyncio.get_running_loop(), reach)
-                told["dashboard"] = dashboard.url
-            log_format.set_context(run=process.service.machine.run_name, run_id=told["run_id"])
+                # A server started by `loscar run` exits with the run, so there is nothing to join or fetch.
+                connection_help = (
+                    None if args.exit_with_parent else format_connection_help(process.address, server.security)
+                )
+                dashboard.watch(process.service, asyncio.get_running_loop(), connection_help)
+                info["dashboard"] = dashboard.url
+            log_format.set_context(run=process.service.machine.run_name, run_id=info["run_id"])
             issuer = server.security.token
             if isinstance(issuer, JoinUrlIssuer):
-                told["join"] = issue_server_join_url(issuer, process.address, args.advertise)
+                info["join"] = issue_server_join_url(issuer, process.address, args.advertise)
             if args.json:
-                print_json(told)
+                print_json(info)
                 return
-            also = "" if endpoint is None else f", metrics at http://{endpoint.address}/metrics"
-            also += "" if dashboard is None else f", dashboard at {dashboard.url}"
-            say = partial(print, flush=True) if (seen := not log_format.stdout_is_collected()) else log.info
-            say(f"listening on {process.address}, run {process.service.machine.run_name}{also}")
-            if isinstance(issuer, JoinUrlIssuer):
-                if seen:  # whoever may read a log does not get the ticket with it
-                    say(format_join_help(told["join"]))
-                say(format_invite_help(issuer, first=not seen))
+            suffix = "" if endpoint is None else f", metrics at http://{endpoint.address}/metrics"
+            suffix += "" if dashboard is None else f", dashboard at {dashboard.url}"
+            message = f"listening on {process.address}, run {process.service.machine.run_name}{suffix}"
+            if log_format.stdout_is_collected():
+                log.info(message)
+                if isinstance(issuer, JoinUrlIssuer):  # The join URL contains a secret, so keep it out of the log.
+                    log.info(format_invite_help(issuer, first=True))
+            else:
+                print(message, flush=True)
+                if isinstance(issuer, JoinUrlIssuer):
+                    print(format_join_help(info["join"]), format_invite_help(issuer), sep="\n", flush=True)
 
         async def serve_and_write() -> bool:
-            paused = await serve(server, ready, metrics)
-            if folder is not None:
-                await folder.end(paused=paused)
+            paused = await serve(server, on_ready, metrics)
+            if run_writer is not None:
+                await run_writer.finish(paused=paused)
             return paused
 
         paused = uvloop.run(serve_and_write())
-    # As if by the signal itself: a script, or whoever watches over the process, sees that the run is not over.
+    # Exit as if killed by SIGTERM, so that a script or supervisor can see that the run has not finished.
     return 128 + signal.SIGTERM if paused else 0

@@ -1,4 +1,4 @@
-"""`loscar status`: shows the status of a run, once or until it is over."""
+"""`loscar status`: shows the status of a run, once or until the run finishes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,12 @@ from loscar_core.errors import ConfigError
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--server", metavar="HOST:PORT", help=f"which one (default: LOSCAR_JOIN, else {options.DEFAULT_SERVER})"
+        "--server", metavar="HOST:PORT", help=f"server address (default: LOSCAR_JOIN, else {options.DEFAULT_SERVER})"
     )
-    parser.add_argument("--watch", action="store_true", help="keep showing it")
+    parser.add_argument("--watch", action="store_true", help="update the status until the run finishes")
     options.add_json(parser)
     options.add_trackers(parser)
-    parser.add_argument(
-        "--output", metavar="DIR", type=Path, help="where the writers write (default: runs/ and the run's id)"
-    )
+    parser.add_argument("--output", metavar="DIR", type=Path, help="directory for --report-to (default: runs/RUN_ID)")
     options.add_client_security(parser)
 
 
@@ -31,12 +29,14 @@ def run(args: Namespace) -> int:
     from loscar_cli.monitor.trackers import check_trackers
 
     if not args.watch and (args.report_to or args.output is not None):
-        raise ConfigError("--report-to and --output need --watch: a single look makes no curve")
+        raise ConfigError("--report-to and --output need --watch: they record the status over time")
     if args.output is not None and not args.report_to:
         raise ConfigError("--output is for the files of --report-to: give one")
-    writers = args.report_to or ()
-    check_trackers(writers)
+    trackers = args.report_to or ()
+    check_trackers(trackers)
     security = options.read_client_security(args)
     return uvloop.run(
-        show_status(args.server, security, as_json=args.json, watch=args.watch, writers=writers, out=args.output)
+        show_status(
+            args.server, security, as_json=args.json, watch=args.watch, tracker_names=trackers, output=args.output
+        )
     )

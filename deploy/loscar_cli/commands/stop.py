@@ -1,4 +1,4 @@
-"""`loscar stop`: ends a run for all its workers."""
+"""`loscar stop`: stops a run for all its workers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from loscar_cli.commands import silence_grpc_log
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--server", metavar="HOST:PORT", help="of several shards the first one's")
+    parser.add_argument("--server", metavar="HOST:PORT", help="server address; with shards, that of shard 0")
     options.add_client_security(parser)
 
 
@@ -29,5 +29,5 @@ def run(args: Namespace) -> int:
 
     server = parse_server(args.server, "--server")
     uvloop.run(stop())
-    print("the run ends after its open round")
+    print("the run will stop after the current round")
     return 0

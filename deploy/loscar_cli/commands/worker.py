@@ -1,4 +1,4 @@
-"""`loscar worker`: runs one worker, with a built-in task, your own, or a command that trains."""
+"""`loscar worker`: runs one worker, which trains a task or wraps the user's own training command."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ COMMAND_OPTIONS = (
     *("name", "slot", "local_steps", "sync_interval", "overlap_steps"),
     *("connect_timeout", "server_timeout", "server", "metadata"),
 )
-"""Options that concern a command's worker, too."""
+"""Worker options that also apply to `loscar worker -- COMMAND`."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "what to run instead of a task: whatever its PyTorch optimizer trains joins the run"
-    parser.add_argument("command", nargs="*", default=[], type=_word, metavar="-- COMMAND", help=text)
+    text = "training command to run instead of a task; the model that its PyTorch optimizer trains joins the run"
+    parser.add_argument("command", nargs="*", default=[], type=_reject_join_url, metavar="-- COMMAND", help=text)
     options.add_fields(parser, WorkerOptions, exclude=(*options.TASK_OPTIONS, "batch_size"))
-    parser.add_argument("--run-name", metavar="NAME", help="insist on this run")
-    text = "all machines have the same data, and each trains its share of what COMMAND's DataLoader shuffles"
+    parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
+    text = "split the data of COMMAND's shuffling DataLoader among the workers; all need the same dataset"
     parser.add_argument("--split-data", action="store_true", help=text)
-    text = "end COMMAND when the run is over: for training that reads no DataLoader, and would go on in vain"
+    text = "terminate COMMAND when the run finishes; for training loops that use no DataLoader"
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
-    text = "write --result and --rounds-log into this run folder, for `loscar report`"
+    text = "write --result and --rounds-log into this run directory for `loscar report`"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_monitoring(parser)
     options.add_task(parser)
     options.add_client_security(parser)
 
 
-def _word(text: str) -> str:
+def _reject_join_url(text: str) -> str:
     if text.startswith("loscar://"):
-        raise ArgumentTypeError("a ticket comes after --join")
+        raise ArgumentTypeError("pass a join URL with --join")
     return text
 
 
@@ -58,7 +58,7 @@ def run(args: Namespace) -> int:
         return run_command(args)
     for name in ("split_data", "exit_on_finish"):
         if getattr(args, name):
-            raise ConfigError(f"--{name.replace('_', '-')} concerns a command, not LOSCAR's own tasks")
+            raise ConfigError(f"{options.to_flag(name)} applies only to a command, not to a task")
     log_format.set_context(role="worker")
     sys.stdout = best_effort_stream(sys.stdout)
     with exit_on_interrupt():
@@ -76,14 +76,14 @@ def run(args: Namespace) -> int:
         download_task_data(args)
     values = options.read_fields(WorkerOptions, args)
     values["name"] = values["name"] or default_name()
-    # Started again after the run's end, it has nothing to add to a folder that is complete.
-    ended = values["save_model"] is not None and read_end_marker(values["save_model"])
-    if args.output is not None and not (ended and RunDirectory.is_complete(args.output)):
-        folder = RunDirectory(args.output, resume=True)
-        if not folder.config.exists():  # the server's, on the same machine
-            folder.write_options(args)
-        values["result"] = values["result"] or folder.worker_result(values["name"])
-        values["rounds_log"] = values["rounds_log"] or folder.worker_rounds(values["name"])
+    # A worker that restarts after the run has finished must not write to the completed run directory.
+    run_finished = values["save_model"] is not None and read_end_marker(values["save_model"])
+    if args.output is not None and not (run_finished and RunDirectory.is_complete(args.output)):
+        run_dir = RunDirectory(args.output, resume=True)
+        if not run_dir.config.exists():  # A server on the same machine may have written it.
+            run_dir.write_options(args)
+        values["result"] = values["result"] or run_dir.worker_result(values["name"])
+        values["rounds_log"] = values["rounds_log"] or run_dir.worker_rounds(values["name"])
     security = {name: getattr(args, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
     run_id = run_id_from_name(args.run_name) if options.reject_empty("--run-name", args.run_name) else b""
     worker = WorkerOptions(**values, **security, token=options.read_token(args), run_id=run_id)
@@ -92,7 +92,7 @@ def run(args: Namespace) -> int:
     if run_id:
         log_format.set_context(run=args.run_name, run_id=run_id.hex())
 
-    def joined(session: Session) -> None:
+    def on_join(session: Session) -> None:
         log_format.set_context(worker=session.name, run=session.run_name, run_id=session.run_id)
 
     with open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as endpoint:
@@ -103,14 +103,15 @@ def run(args: Namespace) -> int:
             metrics = WorkerMetrics()
             endpoint.serve(metrics)
             log.info("metrics at http://%s/metrics", endpoint.address)
-        return run_worker(worker, metrics, joined)
+        return run_worker(worker, metrics, on_join)
 
 
 def run_command(args: Namespace) -> int:
-    """Run a command whose training joins; returns its exit status.
+    """Run the user's training command, set up to join the run at its first optimizer step. Return its exit code.
 
     Raises:
-        ConfigError: an option does not go with a command, which cannot be started, or nothing joined.
+        ConfigError: If an option does not apply to commands, the command cannot be started, or it exits successfully
+            without having joined.
     """
     require_torch()
     from loscar._attach import startup
@@ -118,16 +119,16 @@ def run_command(args: Namespace) -> int:
     from loscar._attach.process import ATTACH_ENV_VAR
     from loscar_proto.system.signals import ShutdownSignalHandler
 
-    others = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
-    if only := sorted((options.explicit_options(WorkerOptions, args).keys() | others) - {*COMMAND_OPTIONS}):
-        raise ConfigError(f"--{only[0].replace('_', '-')} concerns LOSCAR's own tasks, not a command")
+    task_only = {name for name in ("output", "metrics", "download") if getattr(args, name) not in (None, False)}
+    if unsupported := (options.explicit_options(WorkerOptions, args).keys() | task_only) - {*COMMAND_OPTIONS}:
+        raise ConfigError(f"{options.to_flag(min(unsupported))} applies only to a task, not to a command")
     join_options: dict[str, Any] = options.read_fields(WorkerOptions, args, *COMMAND_OPTIONS)
     servers = join_options.pop("servers")
     join_options["metadata"] = parse_metadata(join_options["metadata"])
     join_options |= {name: str(path) for name in ("tls_ca", "tls_cert", "tls_key") if (path := getattr(args, name))}
-    with tempfile.TemporaryDirectory(prefix="loscar-") as folder:
-        joined = Path(folder) / "joined"
-        told = {
+    with tempfile.TemporaryDirectory(prefix="loscar-") as temp_dir:
+        joined_marker = Path(temp_dir) / "joined"
+        attach_config = {
             "options": {
                 **join_options,
                 "insecure": args.insecure,
@@ -135,11 +136,15 @@ def run_command(args: Namespace) -> int:
             },
             "split_data": args.split_data,
             "exit_on_finish": args.exit_on_finish,
-            "joined": str(joined),
+            "joined": str(joined_marker),
             "log_level": args.log_level,
         }
-        places = [*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]
-        environment = {**os.environ, ATTACH_ENV_VAR: json.dumps(told), "PYTHONPATH": os.pathsep.join(places)}
+        python_path = [*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]
+        environment = {
+            **os.environ,
+            ATTACH_ENV_VAR: json.dumps(attach_config),
+            "PYTHONPATH": os.pathsep.join(python_path),
+        }
         environment |= {
             "GRPC_ENABLE_FORK_SUPPORT": "0",
             "LOSCAR_JOIN": servers or os.environ.get("LOSCAR_JOIN", options.DEFAULT_SERVER),
@@ -151,12 +156,12 @@ def run_command(args: Namespace) -> int:
         except OSError as error:
             raise ConfigError(f"{args.command[0]}: {error.strerror}") from None
 
-        def pass_on(number: signal.Signals, _: bool) -> None:
-            if number != signal.SIGINT:  # a terminal sends that to both
-                process.send_signal(number)
+        def forward_signal(signum: signal.Signals, _: bool) -> None:
+            if signum != signal.SIGINT:  # The terminal already sends SIGINT to the child.
+                process.send_signal(signum)
 
-        with ShutdownSignalHandler(pass_on):
+        with ShutdownSignalHandler(forward_signal):
             status = process.wait()
-        if status == 0 and not joined.exists():
+        if status == 0 and not joined_marker.exists():
             raise no_optimizer_step_error()
     return 128 - status if status < 0 else status

@@ -19,23 +19,24 @@ from loscar_proto.rpc.auth import ClientSecurity
 
 
 async def fetch(
-    servers: str | None, security: ClientSecurity, out: Path, config_from: str | None = None, *, as_json: bool
+    servers: str | None, security: ClientSecurity, output: Path, config_from: str | None = None, *, as_json: bool
 ) -> int:
-    """Write the consensus of the last committed round to `out`, and print the round.
+    """Download the global model of the last committed round, save it, and print a summary. Return the exit code.
 
     Args:
-        servers: HOST:PORT, or several addresses as a worker takes them: alternatives are tried in turn, and the parts
-            of several shards are put together (each as of its own last round).
-        out: replaced if it exists; written completely or not at all.
-        config_from: write a folder for Hugging Face's `from_pretrained`, with the configuration of this folder or of
-            this model on the Hub.
+        servers: Value of `--server`. Alternative addresses are tried in order. The models of several shards are
+            concatenated, each as of its own last round.
+        security: Token and TLS settings of the client.
+        output: File to replace atomically, or the directory to write with `config_from`.
+        config_from: Directory or Hugging Face Hub model whose configuration is used to export for `from_pretrained`.
+        as_json: If true, print the summary as JSON.
 
     Raises:
-        ConfigError: `out` cannot be written, or there is no such configuration; checked before the model is fetched.
-        ConnectError: no server answers.
-        ModelUnavailableError: the server's run has not begun, or is being recovered.
-        RunMismatchError: the servers are not the shards of one run, in order.
-        ResourceError: the disk is full.
+        ConfigError: If `output` is not writable or `config_from` does not exist. This is checked before the download.
+        ConnectError: If no server replies.
+        ModelUnavailableError: If the run has not started or is being recovered.
+        RunMismatchError: If the servers are not the shards of one run, in order.
+        ResourceError: If writing the model fails.
     """
     shards = parse_servers(servers, "--server")
     save = save_model
@@ -43,57 +44,59 @@ async def fetch(
         from loscar_cli.export.huggingface import find_source, save_pretrained
 
         source = find_source(config_from)
-        if out.exists() and out.samefile(source):
-            raise ConfigError(f"--output {out} is the folder of --config-from, which stays as it is: name another one")
+        if output.exists() and output.samefile(source):
+            raise ConfigError(f"--output {output} is the --config-from directory: choose another one")
         save = partial(save_pretrained, source)
-    _check_writable(out, folder=config_from is not None)
-    parts = [await _part(Shard(i, len(shards)), addresses, security) for i, addresses in enumerate(shards)]
-    status, first = parts[0]
-    for (other, _), addresses in zip(parts, shards, strict=True):
+    _check_writable(output, is_directory=config_from is not None)
+    fetched = [await _fetch_shard(Shard(i, len(shards)), addresses, security) for i, addresses in enumerate(shards)]
+    status, first = fetched[0]
+    for (other, _), addresses in zip(fetched, shards, strict=True):
         if other.run_id != status.run_id:
-            raise RunMismatchError(f"{addresses[0]} holds run {other.run_name}, not {status.run_name}")
+            raise RunMismatchError(f"{addresses[0]} serves run {other.run_name}, not {status.run_name}")
     if config_from is None and status.phase == "finished":
         save = partial(save_model, end_marker=status.end_marker)
-    layout = concat_shard_layouts([part.layout for _, part in parts])
-    vector = first.vector if len(parts) == 1 else np.concatenate([part.vector for _, part in parts])
+    layout = concat_shard_layouts([model.layout for _, model in fetched])
+    vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
     try:
-        save(out, layout, vector, first.statistics)
+        save(output, layout, vector, first.statistics)
     except OSError as error:
-        raise ResourceError(f"--output {out} cannot be written: {error.strerror or error}") from None
+        raise ResourceError(f"--output {output} cannot be written: {error.strerror or error}") from None
     size = model_file_bytes(layout)
     if as_json:
-        found = {"file": str(out), "run_id": status.run_id, "phase": status.phase, "bytes": size}
-        print_json({**found, "term": first.position.term, "round": first.position.round})
+        result = {"file": str(output), "run_id": status.run_id, "phase": status.phase, "bytes": size}
+        print_json({**result, "term": first.position.term, "round": first.position.round})
     else:
-        print(f"{out}: {size:,} bytes of run {status.run_name} at {first.position}, which is {status.phase}")
+        print(f"{output}: {size:,} bytes of run {status.run_name} at {first.position}, which is {status.phase}")
     return 0
 
 
-async def _part(shard: Shard, addresses: tuple[str, ...], security: ClientSecurity) -> tuple[RunStatus, FetchedModel]:
-    """The status of one shard and its part of the model, from the first address that has it."""
-    for last, address in enumerate(addresses, 1 - len(addresses)):
+async def _fetch_shard(
+    shard: Shard, addresses: tuple[str, ...], security: ClientSecurity
+) -> tuple[RunStatus, FetchedModel]:
+    """Return the status and the model of one shard, from the first of its addresses that can provide them."""
+    for attempt, address in enumerate(addresses, start=1):
         client = Client(address, security)
         try:
             status = await client.status()
-            if (found := status.config.get("shard")) != str(shard):
-                raise RunMismatchError(f"{address} is shard {found} of its run, not {shard}")
+            if (actual := status.config.get("shard")) != str(shard):
+                raise RunMismatchError(f"{address} is shard {actual} of its run, not {shard}")
             return status, await client.fetch_model()
         except (ConnectError, ModelUnavailableError):
-            if last == 0:
+            if attempt == len(addresses):
                 raise
         finally:
             await client.close()
     raise AssertionError("no address")
 
 
-def _check_writable(out: Path, *, folder: bool) -> None:
-    """Raises ConfigError if the file or folder cannot be written, before a large model is fetched in vain."""
+def _check_writable(output: Path, *, is_directory: bool) -> None:
+    """Raise ConfigError if `output` cannot be written, so that a large model is not downloaded in vain."""
     reason = None
-    if out.exists() and out.is_dir() != folder:
-        reason = "it is a file" if folder else "it is a folder"
-    elif not out.parent.is_dir():
-        reason = f"there is no folder {out.parent}"
-    elif not os.access(out.parent, os.W_OK):
-        reason = f"no permission to write in {out.parent}"
+    if output.exists() and output.is_dir() != is_directory:
+        reason = "it is a file" if is_directory else "it is a directory"
+    elif not output.parent.is_dir():
+        reason = f"there is no directory {output.parent}"
+    elif not os.access(output.parent, os.W_OK):
+        reason = f"no permission to write in {output.parent}"
     if reason is not None:
-        raise ConfigError(f"--output {out} cannot be written: {reason}")
+        raise ConfigError(f"--output {output} cannot be written: {reason}")

@@ -1,4 +1,4 @@
-"""A run's model as a folder that transformers, PEFT or sentence-transformers loads. Needs `loscar[huggingface]`."""
+"""Exports a global model for Transformers, PEFT or Sentence Transformers. Requires `loscar[huggingface]`."""
 
 from __future__ import annotations
 
@@ -19,160 +19,173 @@ from loscar_proto.formats.model_file import iter_named_tensors
 from loscar_proto.system.atomic_files import write_atomic
 
 CONFIG_PATTERNS = ["*.json", "*.txt", "*.model", "*.jinja"]
-"""Configuration and tokenizer."""
+"""Glob patterns of a model's configuration and tokenizer files."""
 
 NOT_COPIED = {"trainer_state.json", "model.safetensors.index.json"}
 
 MODULES_FILE = "modules.json"
-"""The file in which sentence-transformers names a model's parts, each with a folder."""
+"""The file in which Sentence Transformers lists a model's modules and their directories."""
 
 log = logging.getLogger("loscar")
 
 
 def find_source(name: str) -> Path:
-    """The folder of that name, the newest checkpoint in a trainer's folder, or else the configuration and tokenizer of
-    that model on the Hugging Face Hub.
+    """Resolve `--config-from` to a local directory with the model's configuration and tokenizer.
+
+    `name` is a model directory, a Trainer output directory (whose latest checkpoint is used), or a model on the Hugging
+    Face Hub (which is downloaded).
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: If `name` is none of these.
     """
-    folder = Path(name)
-    if folder.is_dir():
-        saved = [] if any(folder.glob("*.json")) else folder.glob("checkpoint-[0-9]*")
-        return max(saved, key=lambda path: int(path.name.partition("-")[2]), default=folder)
-    logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs every request
+    directory = Path(name)
+    if directory.is_dir():
+        checkpoints = [] if any(directory.glob("*.json")) else directory.glob("checkpoint-[0-9]*")
+        return max(checkpoints, key=lambda path: int(path.name.partition("-")[2]), default=directory)
+    logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request.
     try:
-        found = Path(snapshot_download(name, allow_patterns=CONFIG_PATTERNS))
-        if (found / MODULES_FILE).is_file():  # the weights' names are in their files only
-            found = Path(snapshot_download(name, allow_patterns=[*CONFIG_PATTERNS, "*.safetensors"]))
-        return found
+        snapshot = Path(snapshot_download(name, allow_patterns=CONFIG_PATTERNS))
+        if (snapshot / MODULES_FILE).is_file():  # Only the weight files list each module's tensor names.
+            snapshot = Path(snapshot_download(name, allow_patterns=[*CONFIG_PATTERNS, "*.safetensors"]))
+        return snapshot
     except (OSError, ValueError) as error:
         reason = str(error).partition("\n")[0]
-        raise ConfigError(
-            f"--config-from {name} is neither a folder nor a model that the Hub gives: {reason}"
-        ) from None
+        raise ConfigError(f"--config-from {name} is neither a directory nor a model on the Hub: {reason}") from None
 
 
-def save_pretrained(source: Path, out: Path, layout: Layout, vector: Floats, statistics: Floats) -> None:
-    """Write the run's weights, and all others and the texts of the source.
+def save_pretrained(source: Path, output: Path, layout: Layout, vector: Floats, buffers: Floats) -> None:
+    """Write a directory for `from_pretrained` with the run's weights, taking all other data from `source`.
 
     Args:
-        out: a folder; made if it does not exist.
+        source: Directory with the configuration, the tokenizer and any weights that the run does not train.
+        output: Directory to write. It is created if necessary.
+        layout: Names and shapes of the run's tensors.
+        vector: Flat float32 array of the trained parameters.
+        buffers: Flat float32 array of the synchronized buffers.
 
     Raises:
-        ConfigError: the source has no configuration for this model, or not the weights that the run does not train.
-        OSError: a file cannot be written.
+        ConfigError: If `source` lacks the configuration or a weight that the run does not train.
+        OSError: If a file cannot be written.
     """
     if (source / MODULES_FILE).is_file():
-        _save_parts(source, out, layout, vector, statistics)
+        _save_sentence_transformer(source, output, layout, vector, buffers)
         return
-    adapters = layout.parameters[0].name.startswith(("base_model.", "prompt_encoder."))  # in PEFT's wrapper
-    prefix = "adapter_" if adapters else ""
+    is_peft = layout.parameters[0].name.startswith(("base_model.", "prompt_encoder."))  # PEFT's name prefixes.
+    prefix = "adapter_" if is_peft else ""
     config, weights = f"{prefix}config.json", f"{prefix}model.safetensors"
     if not (source / config).is_file():
         raise ConfigError(f"--config-from {source} has no {config}").with_hint("a worker's checkpoint has it")
-    if adapters:
+    if is_peft:
         layout = replace(
             layout,
             parameters=tuple(map(_without_adapter, layout.parameters)),
             buffers=tuple(map(_without_adapter, layout.buffers)),
         )
-    tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, statistics)}
-    known: dict[str, torch.Tensor] = {}
-    for file in sorted(source.glob(f"{prefix}model*.safetensors")):  # a large model has several
-        known |= load_file(file)
+    tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, buffers)}
+    source_tensors: dict[str, torch.Tensor] = {}
+    for file in sorted(source.glob(f"{prefix}model*.safetensors")):  # A large model has several files.
+        source_tensors |= load_file(file)
     index = source / f"{weights}.index.json"
-    listed = known.keys() | (json.loads(index.read_text())["weight_map"].keys() if index.is_file() else set())
-    if adapters:
-        left_out = {segment.name for segment in layout.buffers} - known.keys() if known else ()
-        tensors = _with_prompt(source, {name: value for name, value in tensors.items() if name not in left_out})
+    listed = source_tensors.keys() | (json.loads(index.read_text())["weight_map"].keys() if index.is_file() else set())
+    if is_peft:
+        omitted = {spec.name for spec in layout.buffers} - source_tensors.keys() if source_tensors else ()
+        tensors = _with_prompt(source, {name: value for name, value in tensors.items() if name not in omitted})
     names = tensors.keys()
     matrices = {name for name in names if not name.endswith(".bias")}
-    missing = {name.replace("lora_B", "lora_A") for name in matrices} - names - known.keys()
-    whole = names | listed <= known.keys()
-    if not whole:  # Another model's, such as one without the run's last layer: the run has to have all the rest.
-        # A body's file leaves out the first part of the names. Old files have masks as well, which are no weights.
-        trained = {name.split(".", parts)[-1] for name in names for parts in range(name.count(".") + 1)}
+    missing = {name.replace("lora_B", "lora_A") for name in matrices} - names - source_tensors.keys()
+    source_is_complete = names | listed <= source_tensors.keys()
+    if not source_is_complete:
+        # The source is a different model, for example one without the run's head, so the run must supply every weight.
+        # A backbone's file omits the prefix of the names, and old files also contain masks, which are not weights.
+        trained = {name.split(".", depth)[-1] for name in names for depth in range(name.count(".") + 1)}
         missing |= {name for name in listed - trained if name.endswith("weight")}
     if missing:
         raise ConfigError(f"the run does not train {min(missing)}").with_hint(
-            f"--config-from a checkpoint of one of its workers, which has it in {weights}; or a folder without "
-            "weights, if the run's model has no such weight"
+            f"pass --config-from a worker's checkpoint that has it in {weights}, or a directory without "
+            "weights if the run's model has no such weight"
         )
-    if whole:
-        tensors = known | {name: value.to(known[name].dtype) for name, value in tensors.items()}
-    _write(source, out, {source}, {source / weights: tensors})
+    if source_is_complete:
+        tensors = source_tensors | {name: value.to(source_tensors[name].dtype) for name, value in tensors.items()}
+    _write(source, output, {source}, {source / weights: tensors})
 
 
-def _without_adapter(segment: TensorSpec) -> TensorSpec:
-    """Named as in PEFT's files, which leave out the adapter's name."""
-    name = segment.name.replace(".modules_to_save.default", "").replace(".default", "")
-    return replace(segment, name=name.replace("lora_magnitude_vector.weight", "lora_magnitude_vector"))
+def _without_adapter(spec: TensorSpec) -> TensorSpec:
+    """Return `spec` with its name as in PEFT's files, which omit the adapter's name."""
+    name = spec.name.replace(".modules_to_save.default", "").replace(".default", "")
+    return replace(spec, name=name.replace("lora_magnitude_vector.weight", "lora_magnitude_vector"))
 
 
 def _with_prompt(source: Path, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """As PEFT writes them: the prompt in place of what computes it."""
-    place = "prompt_encoder."
-    encoder = {name.removeprefix(place): value for name, value in tensors.items() if name.startswith(place)}
+    """Replace the prompt encoder's weights by the prompt embeddings that they compute, as PEFT does when saving."""
+    prefix = "prompt_encoder."
+    encoder = {name.removeprefix(prefix): value for name, value in tensors.items() if name.startswith(prefix)}
     if not encoder:
         return tensors
     import peft
 
     config = peft.PeftConfig.from_pretrained(source)
-    config.inference_mode = False  # or it has no layers
+    config.inference_mode = False  # In inference mode, the encoder has no layers.
     prompt = encoder["embedding.weight"]
     if len(encoder) > 1:
-        kinds = {peft.PeftType.P_TUNING: peft.PromptEncoder, peft.PeftType.PREFIX_TUNING: peft.PrefixEncoder}
-        if config.peft_type not in kinds:
+        encoder_types = {peft.PeftType.P_TUNING: peft.PromptEncoder, peft.PeftType.PREFIX_TUNING: peft.PrefixEncoder}
+        if config.peft_type not in encoder_types:
             raise ConfigError(f"only a worker can compute the prompt of {config.peft_type.value}").with_hint(
                 "save it from a worker's model, by save_pretrained"
             )
-        made = kinds[config.peft_type](config).eval()
-        made.load_state_dict(encoder)
+        module = encoder_types[config.peft_type](config).eval()
+        module.load_state_dict(encoder)
         with torch.no_grad():
-            prompt = made(torch.arange(len(prompt))[None])[0]
-    others = {name: value for name, value in tensors.items() if not name.startswith(place)}
+            prompt = module(torch.arange(len(prompt))[None])[0]
+    others = {name: value for name, value in tensors.items() if not name.startswith(prefix)}
     return others | {"prompt_embeddings": prompt}
 
 
-def _save_parts(source: Path, out: Path, layout: Layout, vector: Floats, statistics: Floats) -> None:
-    """As `save_pretrained`, for sentence-transformers. Its files leave out the place of each part in the model."""
+def _save_sentence_transformer(source: Path, output: Path, layout: Layout, vector: Floats, buffers: Floats) -> None:
+    """Implement `save_pretrained` for Sentence Transformers, whose files name tensors relative to their module."""
     layout = replace(layout, parameters=tuple(map(_without_adapter, layout.parameters)))
-    tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, statistics)}
+    tensors = {name: torch.tensor(value) for name, value in iter_named_tensors(layout, vector, buffers)}
     files: dict[Path, dict[str, torch.Tensor]] = {}
-    left, missing = set(tensors), []
-    kept = [segment.name for segment in (*layout.frozen, *layout.buffers)]  # as the source has them
-    parts = json.loads((source / MODULES_FILE).read_text(encoding="utf-8"))
-    for part in parts:
-        for file in (source / part["path"]).glob("*.safetensors"):
+    unused = set(tensors)
+    missing = []
+    untrained = [spec.name for spec in (*layout.frozen, *layout.buffers)]  # These keep the source's values.
+    modules = json.loads((source / MODULES_FILE).read_text(encoding="utf-8"))
+    for module in modules:
+        for file in (source / module["path"]).glob("*.safetensors"):
             files[file] = load_file(file)
             for name, old in files[file].items():
-                end = name.removeprefix("base_model.model.")  # of adapters
-                places = (
-                    n for n in tensors if n.endswith(f".{end}") and part["name"] in n.removesuffix(end).split(".")
+                suffix = name.removeprefix("base_model.model.")  # PEFT's prefix.
+                candidates = (
+                    n
+                    for n in tensors
+                    if n.endswith(f".{suffix}") and module["name"] in n.removesuffix(suffix).split(".")
                 )
-                if (place := next(places, None)) is not None:
-                    files[file][name] = tensors[place].to(old.dtype)
-                    left.discard(place)
-                elif not any(n.endswith(f".{end}") for n in kept):
-                    missing.append(f"{part['name']}.{name}")
-    if len(left) == len(tensors):
+                if (run_name := next(candidates, None)) is not None:
+                    files[file][name] = tensors[run_name].to(old.dtype)
+                    unused.discard(run_name)
+                elif not any(n.endswith(f".{suffix}") for n in untrained):
+                    missing.append(f"{module['name']}.{name}")
+    if len(unused) == len(tensors):
         raise ConfigError(f"--config-from {source} has none of the run's weights").with_hint(
-            "give a worker's checkpoint, or the model from which the workers began"
+            "pass a worker's checkpoint, or the model that the workers started from"
         )
-    if missing and not any(file.name.startswith("adapter_") for file in files):  # those leave the rest alone
+    # An adapter's files need not cover the whole base model.
+    if missing and not any(file.name.startswith("adapter_") for file in files):
         raise ConfigError(f"the run's model has no {min(missing)}").with_hint(
-            "--config-from a checkpoint of one of its workers, or the model from which they began"
+            "pass --config-from a worker's checkpoint, or the model that the workers started from"
         )
-    if left:  # a loss's own, mostly
-        log.warning("%s and %d others of the run are no part of this model", min(left), len(left) - 1)
-    _write(source, out, {source, *(source / part["path"] for part in parts)}, files)
+    if unused:  # Usually the parameters of a loss module.
+        log.warning("%s and %d other tensors of the run are not in this model", min(unused), len(unused) - 1)
+    _write(source, output, {source, *(source / module["path"] for module in modules)}, files)
 
 
-def _write(source: Path, out: Path, folders: Iterable[Path], weights: Mapping[Path, dict[str, torch.Tensor]]) -> None:
-    """Write these files, and copy the texts of these folders, to the same places below another folder."""
-    texts = {file for folder in folders for pattern in CONFIG_PATTERNS for file in folder.glob(pattern)}
-    for file in (*weights, *(text for text in texts if text.name not in NOT_COPIED)):
-        place = out / file.relative_to(source)
-        place.parent.mkdir(exist_ok=True)
-        write_atomic(place, save(weights[file], {"format": "pt"}) if file in weights else file.read_bytes())
+def _write(
+    source: Path, output: Path, directories: Iterable[Path], weights: Mapping[Path, dict[str, torch.Tensor]]
+) -> None:
+    """Write `weights` and the configuration files in `directories` to `output`, at their paths relative to `source`."""
+    config_files = {
+        file for directory in directories for pattern in CONFIG_PATTERNS for file in directory.glob(pattern)
+    }
+    for file in (*weights, *(text for text in config_files if text.name not in NOT_COPIED)):
+        target = output / file.relative_to(source)
+        target.parent.mkdir(exist_ok=True)
+        write_atomic(target, save(weights[file], {"format": "pt"}) if file in weights else file.read_bytes())

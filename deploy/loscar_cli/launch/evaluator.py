@@ -1,7 +1,7 @@
-"""The evaluator process of a run on one machine: tests the exact average of the live models.
+"""The evaluator process of a local run: tests the exact average of the workers' local models during training.
 
-`loscar run` starts it as `python -m loscar_cli.launch.evaluator`, with a low priority, so that the workers keep the
-cores. If it cannot keep up, it skips to the newest complete evaluation round.
+`loscar run` starts it as `python -m loscar_cli.launch.evaluator`. It runs at low priority, so that it does not slow
+down the workers. If it falls behind, it skips to the latest complete evaluation round.
 """
 
 from __future__ import annotations
@@ -31,7 +31,13 @@ SNAPSHOT_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class AverageModel:
-    """The mean of the live models after one round."""
+    """The mean of the workers' local models after one round.
+
+    Attributes:
+        elapsed_s: Run time at which the last worker took its snapshot.
+        steps: Optimizer steps of each worker that is included in the mean.
+        values: Flat float32 array of the parameters, followed by the buffers.
+    """
 
     round: int
     elapsed_s: float
@@ -39,58 +45,63 @@ class AverageModel:
     values: Floats
 
 
-def average_snapshots(vectors: list[EvalSnapshot]) -> AverageModel:
-    """Average the vectors, in float64, and return float32. The time is that of the last worker."""
-    total = np.zeros(vectors[0].values.size, np.float64)
-    for v in vectors:
-        total += v.values
-    mean = (total / len(vectors)).astype(np.float32)
-    return AverageModel(vectors[0].round, max(v.elapsed_s for v in vectors), tuple(v.steps for v in vectors), mean)
+def average_snapshots(snapshots: list[EvalSnapshot]) -> AverageModel:
+    """Average the workers' snapshots of one round, accumulating in float64."""
+    total = np.zeros(snapshots[0].values.size, np.float64)
+    for snapshot in snapshots:
+        total += snapshot.values
+    mean = (total / len(snapshots)).astype(np.float32)
+    return AverageModel(
+        snapshots[0].round,
+        max(snapshot.elapsed_s for snapshot in snapshots),
+        tuple(snapshot.steps for snapshot in snapshots),
+        mean,
+    )
 
 
 class LiveEvaluator:
-    """Finds complete evaluation rounds and tests their average.
+    """Polls the workers' evaluation snapshots and tests their average.
 
     Args:
-        paths: each worker's file of live vectors.
-        task: supplies the model and the test data.
+        paths: Snapshot file of each worker.
+        task: Task that provides the model and the test data.
     """
 
     def __init__(self, paths: list[Path], task: Task) -> None:
         self._paths = paths
         self._task = task
         self._model = task.make_model(0)
-        self._view = FlatModel(self._model)
-        self._done = 0
-        self._writing = len(paths)
-        self._seen_at: dict[int, float] = {}
+        self._flat_model = FlatModel(self._model)
+        self._last_round = 0
+        self._num_writers = len(paths)
+        self._first_seen_s: dict[int, float] = {}
 
     def next(self) -> AverageModel | None:
-        """The average of the newest round that all workers have written, unless it was returned before.
+        """Return the average of the latest round that all workers have written, or None if there is no new such round.
 
-        Dead workers do not write, nor those aside. So half of the workers are enough once `PATIENCE_S` have passed, and
-        from then on as many as wrote the last round.
+        Dead workers and stragglers write no snapshots. After `SNAPSHOT_TIMEOUT_S`, half of the workers are therefore
+        enough, and later rounds wait only for as many workers as the last returned round had.
         """
-        rounds = Counter(r for p in self._paths for r in read_rounds(p) if r > self._done)
+        rounds = Counter(r for p in self._paths for r in read_rounds(p) if r > self._last_round)
         now = time.monotonic()
-        self._seen_at = {r: self._seen_at.get(r, now) for r in rounds}
+        self._first_seen_s = {r: self._first_seen_s.get(r, now) for r in rounds}
         for round_ in sorted(rounds, reverse=True):
-            patient = now - self._seen_at[round_] < SNAPSHOT_TIMEOUT_S
-            needed = self._writing if patient else (len(self._paths) + 1) // 2
+            within_timeout = now - self._first_seen_s[round_] < SNAPSHOT_TIMEOUT_S
+            needed = self._num_writers if within_timeout else (len(self._paths) + 1) // 2
             if rounds[round_] < needed:
                 continue
-            vectors = [read_round(p, round_) for p in self._paths]
-            whole = [v for v in vectors if v is not None]
-            if len(whole) >= needed:
-                self._done, self._writing = round_, len(whole)
-                return average_snapshots(whole)
+            snapshots = [read_round(p, round_) for p in self._paths]
+            valid = [snapshot for snapshot in snapshots if snapshot is not None]
+            if len(valid) >= needed:
+                self._last_round, self._num_writers = round_, len(valid)
+                return average_snapshots(valid)
         return None
 
     def evaluate(self, average: AverageModel) -> dict[str, float | list[int] | None]:
-        """Loss and accuracy of an average on the test data, as a line for evaluations.jsonl."""
-        dimension = self._view.layout.num_parameters
-        self._view.load_parameters(average.values[:dimension])
-        self._view.load_buffers(average.values[dimension:])
+        """Test the average model and return a record for evaluations.jsonl."""
+        num_parameters = self._flat_model.layout.num_parameters
+        self._flat_model.load_parameters(average.values[:num_parameters])
+        self._flat_model.load_buffers(average.values[num_parameters:])
         result = self._task.evaluate(self._model)
         return {
             "round": average.round,
@@ -116,14 +127,14 @@ def main() -> int:
     except LoscarError as error:
         print(f"loscar: {error}", file=sys.stderr)
         return error.exit_code
-    expendable = BestEffortWrites(settings["out"])
+    best_effort = BestEffortWrites(settings["out"])
     while True:
         average = evaluator.next()
         if average is None:
             time.sleep(POLL_S)
             continue
         line = json.dumps(evaluator.evaluate(average)) + "\n"
-        with expendable:
+        with best_effort:
             append_to_series(Path(settings["out"]), line, "elapsed_s")
 
 

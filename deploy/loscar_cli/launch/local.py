@@ -1,4 +1,4 @@
-"""`loscar run`: a whole run on this machine, with one process and one emulated link for each worker."""
+"""Runs a server and its workers as local child processes, optionally connected by emulated network links."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import time
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 from loscar._runner.config import WorkerOptions
@@ -54,15 +53,15 @@ EXIT_TIMEOUT_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class RunPlan:
-    """A run on this machine, after its options were checked.
+    """The validated options of `loscar run`.
 
     Attributes:
-        args: the command line.
-        config: the run's configuration.
-        server: the contents of the server's configuration file.
-        workers: each worker's options, without the server's address and the files.
-        links: each worker's link; None without emulation.
-        target_loss: test loss of the live models' average that ends the run, or None.
+        args: Parsed command line.
+        config: Configuration of the run.
+        server: Contents of the server's configuration file.
+        workers: Options of each worker, without the server's address and output paths.
+        links: Emulated link of each worker, or None to connect the workers directly.
+        target_loss: Test loss of the average model at which the run stops, or None.
     """
 
     args: Namespace
@@ -78,206 +77,255 @@ class RunPlan:
         return [f"w{i}" for i in range(len(self.workers))]
 
 
-class LocalRun:
-    """Starts, watches and ends the processes of one run."""
+class ShutdownRequest:
+    """Tracks the user's termination signals: the first requests a graceful stop, and a repeated one forces it.
+
+    Args:
+        on_first: Called for the first signal.
+        on_forced: Called when the stop is forced.
+
+    Attributes:
+        requested: Whether any signal has arrived.
+        forced: Set when the stop is forced.
+        loop: Event loop on which to call the callbacks while child processes exist, otherwise None.
+    """
+
+    def __init__(self, on_first: Callable[[], None], on_forced: Callable[[], None]) -> None:
+        self._on_first = on_first
+        self._on_forced = on_forced
+        self.requested = False
+        self.forced = asyncio.Event()
+        self.loop: asyncio.AbstractEventLoop | None = None
+
+    def on_signal(self, _: signal.Signals, repeated: bool) -> None:
+        """Handle a signal from `ShutdownSignalHandler`. Without child processes, a repeated signal exits at once."""
+        if self.loop is not None:
+            self.loop.call_soon_threadsafe(self._apply, repeated)
+        elif repeated:
+            os._exit(InterruptedRunError.exit_code)  # An exception could be swallowed by a running import.
+        else:
+            self._apply(repeated)
+
+    def raise_if_forced(self) -> None:
+        if self.forced.is_set():
+            raise InterruptedRunError("forced to stop before the run directory was complete")
+
+    def _apply(self, repeated: bool) -> None:
+        is_first = not self.requested
+        self.requested = True
+        if repeated:
+            self.forced.set()
+            self._on_forced()
+        elif is_first:
+            self._on_first()
+
+
+class RunRecorder:
+    """Records a run's statuses in metrics.jsonl, and forwards statuses and evaluations to experiment trackers.
+
+    Attributes:
+        seconds_to_target: Run time of the first evaluation that reached `target_loss`, or None.
+    """
 
     def __init__(
-        self, plan: RunPlan, folder: RunDirectory, progress: ProgressDisplay, writers: Trackers | None = None
+        self, run_dir: RunDirectory, progress: ProgressDisplay, trackers: Trackers, target_loss: float | None
+    ) -> None:
+        self._run_dir = run_dir
+        self._progress = progress
+        self._trackers = trackers
+        self._target_loss = target_loss
+        self._best_effort = BestEffortWrites(str(run_dir.metrics))
+        self._evaluated_round = -1
+        self.seconds_to_target: float | None = None
+
+    def record_status(self, status: RunStatus) -> None:
+        with self._best_effort:
+            self._run_dir.append_metrics(status)
+        self._trackers.record(status)
+
+    def poll_evaluations(self) -> None:
+        """Forward new lines of evaluations.jsonl to the trackers, and check whether the target loss is reached."""
+        for evaluation in self._run_dir.read_evaluations():
+            if evaluation["round"] <= self._evaluated_round:
+                continue
+            self._evaluated_round = evaluation["round"]
+            self._trackers.evaluation(evaluation)
+            reached = self._target_loss is not None and evaluation["loss"] <= self._target_loss
+            if reached and self.seconds_to_target is None:
+                self.seconds_to_target = seconds = evaluation["elapsed_s"]
+                self._progress.print(f"target reached at {seconds:.2f} s: test loss {evaluation['loss']:.4f}")
+
+
+class LocalRun:
+    """Starts, monitors and stops the server, worker and evaluator processes of one run."""
+
+    def __init__(
+        self, plan: RunPlan, run_dir: RunDirectory, progress: ProgressDisplay, trackers: Trackers | None = None
     ) -> None:
         self._plan = plan
-        self._folder = folder
+        self._run_dir = run_dir
         self._progress = progress
-        self._writers = writers or Trackers({})
-        self._evaluated_round = -1
-        self._expendable = BestEffortWrites(str(folder.metrics))
+        self.recorder = RunRecorder(run_dir, progress, trackers or Trackers({}), plan.target_loss)
+        self.shutdown = ShutdownRequest(self._announce_shutdown, self._kill_children)
         self._children = ChildProcesses()
         self._server: ChildProcess | None = None
         self._workers: list[ChildProcess] = []
-        self._farm: LinkFarm | None = None
-        self._last: RunStatus | None = None
-        self._reported: set[str] = set()
         self._evaluator: ChildProcess | None = None
-        self._seconds_to_target: float | None = None
-        self.signals = 0
-        self._loop: asyncio.AbstractEventLoop | None = None  # while there are processes
-        self._asked_to_stop = False
-        self._forced = asyncio.Event()
+        self._reported_exits: set[str] = set()
+        self._link_farm: LinkFarm | None = None
+        self._last_status: RunStatus | None = None
 
     async def run(self) -> dict[str, Any]:
-        """Do the whole run; returns the summary without the model's loss and accuracy.
+        """Run training to the end and return the summary, without the final model's loss and accuracy.
 
         Raises:
-            WorkerFailedError: a worker could not start, or none is left.
-            InterruptedRunError: the user forced the end.
+            WorkerFailedError: If the server exits, a worker cannot start, or no worker is left. If a failed child's
+                exit code belongs to a more specific LoscarError, that error is raised instead.
+            InterruptedRunError: If the user forces a stop, or interrupts the run before it has started.
         """
-        self._loop = asyncio.get_running_loop()
+        self.shutdown.loop = asyncio.get_running_loop()
         try:
             address = await self._start_server()
             targets = await self._start_links(address)
-            client = self._client(address)
+            client = self._make_client(address)
             try:
                 await self._start_workers(targets)
                 await self._start_evaluator()
                 await self._watch(client)
-                await self._save(await client.fetch_model())
-                await self._await_workers()
+                await self._save_model(await client.fetch_model())
+                await self._wait_for_workers()
             finally:
                 await client.close()
-            if self._forced.is_set():
-                raise _forced()
-            assert self._last is not None
+            self.shutdown.raise_if_forced()
+            assert self._last_status is not None
             plan = self._plan
             return build_summary(
                 plan.config,
                 plan.names,
-                self._last,
-                self._folder,
+                self._last_status,
+                self._run_dir,
                 task=plan.workers[0].task,
-                farm=self._farm,
+                farm=self._link_farm,
                 target_loss=plan.target_loss,
-                seconds_to_target=self._seconds_to_target,
+                seconds_to_target=self.recorder.seconds_to_target,
             )
         except ConnectError as error:
-            raise await self._why_unreachable(error) from None
+            raise await self._diagnose_connect_error(error) from None
         finally:
             await self._children.stop_all()
-            if self._farm is not None:
-                await self._farm.close()
+            if self._link_farm is not None:
+                await self._link_farm.close()
             for name in self._plan.names:
-                self._folder.worker_slots(name).unlink(missing_ok=True)
-            self._loop = None
+                self._run_dir.worker_slots(name).unlink(missing_ok=True)
+            self.shutdown.loop = None
 
-    def on_signal(self, _: signal.Signals, again: bool) -> None:
-        """See `ShutdownSignalHandler`: the first one lets the command finish in order, a repeated one does not."""
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._asked_to_end, again)
-        elif again:
-            os._exit(InterruptedRunError.exit_code)  # not an exception, which could interrupt an import
-        else:
-            self._asked_to_end(again)
+    def _announce_shutdown(self) -> None:
+        finished = self._last_status is not None and self._last_status.phase == "finished"
+        action = "writing the run directory" if finished else "stopping the run after this round"
+        self._progress.print(f"{action}; interrupt again to stop immediately")
 
-    def _asked_to_end(self, again: bool) -> None:
-        self.signals += 1
-        if again:
-            self._forced.set()
-            self._children.kill_all()
-        elif self.signals == 1:
-            over = self._last is not None and self._last.phase == "finished"
-            what = "writing the run folder" if over else "ending the run after this round"
-            self._progress.say(f"{what}; once more to stop at once")
+    def _kill_children(self) -> None:
+        self._children.kill_all()
 
-    def final_rounds(self, summary: dict[str, Any]) -> int:
-        """How many rounds the end took, which a summary does not count, but the table does."""
-        return 0 if self._last is None else max(0, self._last.round - int(summary["rounds"]))
+    def num_final_rounds(self, summary: dict[str, Any]) -> int:
+        """Return the number of final rounds, which the progress table counts but `summary["rounds"]` does not."""
+        return 0 if self._last_status is None else max(0, self._last_status.round - int(summary["rounds"]))
 
-    def _client(self, address: str) -> Client:
+    def _make_client(self, address: str) -> Client:
         return Client(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
 
-    # --- starting -------------------------------------------------------------------------------------------
+    # --- Startup ---
 
     async def _start_server(self) -> str:
         settings = {**self._plan.server, "listen": "127.0.0.1:0", "linger": "10m", "json": True}
         if self._plan.args.dashboard is not None:
             settings["dashboard"] = self._plan.args.dashboard
-        log = self._folder.log("server")
+        log = self._run_dir.log("server")
         self._server = server = await self._children.start("loscar_cli server", settings, log, read_stdout=True)
         assert server.process.stdout is not None
         with contextlib.suppress(TimeoutError):
             line = await asyncio.wait_for(server.process.stdout.readline(), START_TIMEOUT_S)
             if line:
-                told: dict[str, str] = json.loads(line)
-                if "dashboard" in told:
-                    self._progress.say(f"dashboard at {told['dashboard']}")
-                return told["listening"]
-        if self._forced.is_set():
-            raise _forced()
+                info: dict[str, str] = json.loads(line)
+                if "dashboard" in info:
+                    self._progress.print(f"dashboard at {info['dashboard']}")
+                return info["listening"]
+        self.shutdown.raise_if_forced()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(server.process.wait(), EXIT_TIMEOUT_S)
-        raise _failure(f"the server did not start: {server.last_error()}", server.returncode)
+        raise _child_error(f"the server did not start: {server.last_error()}", server.returncode)
 
     async def _start_links(self, address: str) -> list[str]:
+        """Start the link emulator if the plan has links, and return the address that each worker connects to."""
         if self._plan.links is None:
             return [address] * len(self._plan.workers)
         host, port = parse_address(address, "server")
-        self._farm = LinkFarm(host, port, self._plan.links, seed=self._plan.config.seed)
-        return [f"127.0.0.1:{p}" for p in await self._farm.start()]
+        self._link_farm = LinkFarm(host, port, self._plan.links, seed=self._plan.config.seed)
+        return [f"127.0.0.1:{p}" for p in await self._link_farm.start()]
 
     async def _start_workers(self, targets: list[str]) -> None:
-        folder = self._folder
+        run_dir = self._run_dir
         for name, options, target in zip(self._plan.names, self._plan.workers, targets, strict=True):
-            own = replace(
+            worker_options = replace(
                 options,
                 servers=target,
-                result=folder.worker_result(name),
-                rounds_log=folder.worker_rounds(name),
-                save_local_model=folder.worker_model(name) if self._plan.args.keep_models else None,
-                evaluation=folder.worker_slots(name) if self._plan.config.eval_every else None,
+                result=run_dir.worker_result(name),
+                rounds_log=run_dir.worker_rounds(name),
+                save_local_model=run_dir.worker_model(name) if self._plan.args.keep_models else None,
+                evaluation=run_dir.worker_slots(name) if self._plan.config.eval_every else None,
             )
-            self._workers.append(await self._children.start("loscar_cli worker", to_settings(own), folder.log(name)))
+            self._workers.append(
+                await self._children.start("loscar_cli worker", to_settings(worker_options), run_dir.log(name))
+            )
 
     async def _start_evaluator(self) -> None:
         if self._plan.config.eval_every:
             worker = self._plan.workers[0]
             settings = {
-                "slots": [str(self._folder.worker_slots(name)) for name in self._plan.names],
-                "out": str(self._folder.evaluations),
+                "slots": [str(self._run_dir.worker_slots(name)) for name in self._plan.names],
+                "out": str(self._run_dir.evaluations),
                 "task": worker.task,
                 **({} if worker.data_dir is None else {"data_dir": str(worker.data_dir)}),
             }
-            log = self._folder.log("evaluator")
+            log = self._run_dir.log("evaluator")
             self._evaluator = await self._children.start("loscar_cli.launch.evaluator", settings, log)
 
-    # --- watching -------------------------------------------------------------------------------------------
+    # --- Monitoring ---
 
     async def _watch(self, client: Client) -> None:
-        """Follow the run until it is over on the server."""
-        noted_s = -METRICS_EVERY_S
+        """Poll the server and the child processes until the run has finished, and request a stop when one is due."""
+        recorded_s = -METRICS_EVERY_S
+        stop_sent = False
         while True:
             self._check_server()
-            # Looked up before the status, which then shows whether their end has ended the run.
-            gone = [child for child in self._workers if child.returncode is not None]
-            reply = await client.status()
-            over = reply.phase == "finished"
-            if over and self._last is not None:
-                # The workers have left by now: show the members of the status before.
-                reply = replace(reply, members=self._last.members)
-            self._last = reply
-            self._progress.show(reply, last=over)
-            if over or reply.elapsed_s - noted_s >= METRICS_EVERY_S:
-                noted_s = reply.elapsed_s
-                with self._expendable:
-                    self._folder.append_metrics(reply)
-                self._writers.record(reply)
+            # Check the processes before the status. If workers exited because the run finished, the status shows it.
+            exited = [child for child in self._workers if child.returncode is not None]
+            status = await client.status()
+            finished = status.phase == "finished"
+            if finished and self._last_status is not None:
+                # The workers have already left, so show the members of the previous status.
+                status = replace(status, members=self._last_status.members)
+            self._last_status = status
+            self._progress.show(status, last=finished)
+            if finished or status.elapsed_s - recorded_s >= METRICS_EVERY_S:
+                recorded_s = status.elapsed_s
+                self.recorder.record_status(status)
                 self._children.rotate_logs()
-            if over:
+            if finished:
                 return
-            self._check_workers(gone, started=reply.elapsed_s >= 0)
-            self.follow_evaluations()
-            why = "" if self._seconds_to_target is None else "the target loss is reached"
-            why = "interrupted" if self.signals else why
-            if why and not self._asked_to_stop:
-                self._asked_to_stop = True
-                if reply.elapsed_s < 0:
+            self._check_workers(exited, started=status.elapsed_s >= 0)
+            self.recorder.poll_evaluations()
+            target_reached = self.recorder.seconds_to_target is not None
+            if (self.shutdown.requested or target_reached) and not stop_sent:
+                stop_sent = True
+                if status.elapsed_s < 0:
                     raise InterruptedRunError("interrupted before the run started")
-                await client.stop(why)
+                await client.stop("interrupted" if self.shutdown.requested else "the target loss is reached")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._forced.wait(), POLL_S)
+                await asyncio.wait_for(self.shutdown.forced.wait(), POLL_S)
 
-    def follow_evaluations(self) -> None:
-        """Hand new evaluations to the writers; the first one at or below the target loss ends the run."""
-        for line in self._folder.read_evaluations():
-            if line["round"] <= self._evaluated_round:
-                continue
-            self._evaluated_round = line["round"]
-            self._writers.evaluation(line)
-            target, seconds = self._plan.target_loss, line["elapsed_s"]
-            if target is not None and self._seconds_to_target is None and line["loss"] <= target:
-                self._seconds_to_target = seconds
-                self._progress.say(f"target reached at {seconds:.2f} s: test loss {line['loss']:.4f}")
-
-    async def _why_unreachable(self, error: ConnectError) -> LoscarError:
-        """The error to report when a call to the server fails: it may have died, or been killed by the second
-        Ctrl+C."""
+    async def _diagnose_connect_error(self, error: ConnectError) -> LoscarError:
+        """Return the cause of a failed call to the server: a forced stop, the server's exit, or else `error` itself."""
         if self._server is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._server.wait(), EXIT_TIMEOUT_S)
@@ -288,76 +336,72 @@ class LocalRun:
         return error
 
     def _check_server(self) -> None:
-        """Raise an error if the server has ended, or the user has forced the end."""
+        """Raise an error if the server process has exited or the user has forced a stop."""
         assert self._server is not None
-        if self._forced.is_set():
-            raise _forced()
+        self.shutdown.raise_if_forced()
         if self._server.returncode is not None:
-            raise WorkerFailedError(_ended(self._server))
+            raise WorkerFailedError(_describe_exit(self._server))
 
-    def _check_workers(self, gone: list[ChildProcess], *, started: bool) -> None:
-        """Report workers that have died; raise an error if none is left."""
-        for child in gone:
-            if child.name in self._reported:
+    def _check_workers(self, exited: list[ChildProcess], *, started: bool) -> None:
+        """Report each failed child once. Raise an error if a worker exits before training starts, or none is left."""
+        for child in exited:
+            if child.name in self._reported_exits:
                 continue
-            self._reported.add(child.name)
+            self._reported_exits.add(child.name)
             if not started:
-                # The start would wait for this worker forever.
-                raise _failure(_ended(child), child.returncode)
+                # The server would wait forever for this worker to join.
+                raise _child_error(_describe_exit(child), child.returncode)
             if child.returncode:
-                self._progress.say(_ended(child))
-        if self._evaluator is not None and self._evaluator.returncode and "evaluator" not in self._reported:
-            self._reported.add("evaluator")
-            self._progress.say(_ended(self._evaluator))
-        if len(gone) == len(self._workers):
-            how = {child.returncode for child in gone}
-            # If all ended with one exit code, this command does too.
-            raise _failure(f"no worker is left: {_ended(gone[-1])}", how.pop() if len(how) == 1 else None)
+                self._progress.print(_describe_exit(child))
+        if self._evaluator is not None and self._evaluator.returncode and "evaluator" not in self._reported_exits:
+            self._reported_exits.add("evaluator")
+            self._progress.print(_describe_exit(self._evaluator))
+        if len(exited) == len(self._workers):
+            exit_codes = {child.returncode for child in exited}
+            # If all workers failed with the same exit code, this command returns that code too.
+            raise _child_error(
+                f"no worker is left: {_describe_exit(exited[-1])}", exit_codes.pop() if len(exit_codes) == 1 else None
+            )
 
-    async def _save(self, model: FetchedModel) -> None:
-        """Write the run's model, which is nowhere else: with a full disk, wait until there is room.
+    async def _save_model(self, model: FetchedModel) -> None:
+        """Save the final model. This is its only copy, so retry for `DISK_SPACE_TIMEOUT_S` if the write fails.
 
         Raises:
-            ResourceError: there is none in time, or the user does not want to wait.
+            ResourceError: If the timeout expires or the user has interrupted the run.
         """
-        path, until = self._folder.model, time.monotonic() + DISK_SPACE_TIMEOUT_S
-        said = False
+        path, deadline = self._run_dir.model, time.monotonic() + DISK_SPACE_TIMEOUT_S
+        warned = False
         while True:
             try:
                 return save_model(path, model.layout, model.vector, model.statistics)
             except OSError as error:
                 reason = f"{path} cannot be written: {error.strerror or error}"
-            if self.signals or time.monotonic() > until:
+            if self.shutdown.requested or time.monotonic() > deadline:
                 raise ResourceError(reason)
-            if not said:
-                said = True
-                self._progress.say(
-                    f"{reason}; trying again for {DISK_SPACE_TIMEOUT_S / 60:g} minutes, Ctrl+C gives the model up"
+            if not warned:
+                warned = True
+                self._progress.print(
+                    f"{reason}; retrying for {DISK_SPACE_TIMEOUT_S / 60:g} minutes; Ctrl+C discards the model"
                 )
             await asyncio.sleep(POLL_S)
 
-    async def _await_workers(self) -> None:
-        """Give the workers time to learn of the end and to write their figures."""
+    async def _wait_for_workers(self) -> None:
+        """Wait up to `END_TIMEOUT_S` for the workers to write their results and exit."""
         waits = [asyncio.create_task(c.wait()) for c in self._workers if c.returncode is None]
         if waits:
             await asyncio.wait(waits, timeout=END_TIMEOUT_S)
 
 
-def _ended(child: ChildProcess) -> str:
+def _describe_exit(child: ChildProcess) -> str:
     status = child.returncode or 0
-    how = f"was ended by signal {-status}" if status < 0 else f"ended with status {status}"
-    return f"{child.name} {how}: {child.last_error()}"
+    outcome = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+    return f"{child.name} {outcome}: {child.last_error()}"
 
 
-def _forced() -> InterruptedRunError:
-    return InterruptedRunError("forced to end before the run folder was complete")
-
-
-def _failure(text: str, status: int | None) -> LoscarError:
-    """The error for a child that has failed; its class follows from the child's exit code, which this command
-    returns."""
-    kinds = {cls.exit_code: cls for cls in reversed(all_errors()) if cls.exit_code != LoscarError.exit_code}
-    return kinds.get(status or 0, WorkerFailedError)(text)
+def _child_error(text: str, status: int | None) -> LoscarError:
+    """Return an error whose exit code is the failed child's `status`, or WorkerFailedError if there is none."""
+    error_types = {cls.exit_code: cls for cls in reversed(all_errors()) if cls.exit_code != LoscarError.exit_code}
+    return error_types.get(status or 0, WorkerFailedError)(text)
 
 
 def execute_run(
@@ -366,56 +410,58 @@ def execute_run(
     quiet: bool = False,
     make_run: Callable[[RunPlan, RunDirectory, ProgressDisplay, Trackers], LocalRun] = LocalRun,
 ) -> dict[str, Any]:
-    """Run, evaluate, write the summary; returns it. Shows the progress unless `quiet`.
+    """Run training, evaluate the final model, write summary.json, and return the summary.
 
     Args:
-        make_run: makes the object that does the run, here or on a cluster.
+        plan: Validated options of the run.
+        quiet: If true, print neither progress nor the result.
+        make_run: Creates the object that manages the processes, locally or on a cluster.
 
     Raises:
-        LoscarError: the run failed; the folder holds the logs.
+        LoscarError: If the run fails. The run directory contains the logs.
     """
     import uvloop
 
     args = plan.args
-    folder = RunDirectory(args.output)
-    folder.write_options(args)
+    run_dir = RunDirectory(args.output)
+    run_dir.write_options(args)
     progress = ProgressDisplay(best_effort_stream(sys.stderr if args.json else sys.stdout), quiet=quiet)
-    writers = open_trackers(args.report_to or (), folder.path, folder.path.resolve().name)
-    writers.settings(folder.options())
-    run = make_run(plan, folder, progress, writers)
+    trackers = open_trackers(args.report_to or (), run_dir.path, run_dir.path.resolve().name)
+    trackers.settings(run_dir.options())
+    run = make_run(plan, run_dir, progress, trackers)
 
-    async def go() -> dict[str, Any]:
+    async def run_with_progress() -> dict[str, Any]:
         with progress:
             return await run.run()
 
     try:
-        with ShutdownSignalHandler(run.on_signal):
-            summary = uvloop.run(go())
-            summary.update(evaluate_model(folder.model, args.task, args.data_dir))
-            with BestEffortWrites(str(folder.summary)):
-                folder.write_summary(summary)
-            run.follow_evaluations()
-            writers.result(summary)
+        with ShutdownSignalHandler(run.shutdown.on_signal):
+            summary = uvloop.run(run_with_progress())
+            summary.update(evaluate_model(run_dir.model, args.task, args.data_dir))
+            with BestEffortWrites(str(run_dir.summary)):
+                run_dir.write_summary(summary)
+            run.recorder.poll_evaluations()
+            trackers.result(summary)
     except LoscarError:
-        progress.say(f"the run folder is {folder.path}")
+        progress.print(f"the run directory is {run_dir.path}")
         raise
     finally:
-        writers.close()
+        trackers.close()
     if not args.json and not quiet:
-        _print_result(plan, folder, summary, run.final_rounds(summary))
+        _print_result(plan, run_dir, summary, run.num_final_rounds(summary))
     return summary
 
 
-def _print_result(plan: RunPlan, folder: RunDirectory, summary: dict[str, Any], finals: int) -> None:
-    say = partial(print, file=best_effort_stream(sys.stdout), flush=True)
-    idle = [f for f in summary["idle_fraction"] if f is not None]
-    say(
-        f"consensus {format_test_result(summary)}\n"
-        f"after {summary['rounds']}{f' + {finals} final' if finals else ''} rounds in {summary['wall_seconds']:.1f} s; "
-        f"no worker waited more than {max(idle, default=0):.1%} of that time"
-    )
-    for name, reason in summary["lost_progress"].items():
-        say(describe_lost_progress(name, reason))
+def _print_result(plan: RunPlan, run_dir: RunDirectory, summary: dict[str, Any], num_final_rounds: int) -> None:
+    max_idle = max((fraction for fraction in summary["idle_fraction"] if fraction is not None), default=0)
+    final_rounds = f" + {num_final_rounds} final" if num_final_rounds else ""
+    lines = [
+        f"global model: {format_test_result(summary)}",
+        f"after {summary['rounds']}{final_rounds} rounds in {summary['wall_seconds']:.1f} s; "
+        f"no worker waited more than {max_idle:.1%} of that time",
+    ]
+    lines += [describe_lost_progress(name, reason) for name, reason in summary["lost_progress"].items()]
     if plan.target_loss is not None and summary["seconds_to_target"] is None:
-        say(f"target loss {plan.target_loss:g} NOT reached")
-    say(f"the run folder is {folder.path}")
+        lines.append(f"target loss {plan.target_loss:g} NOT reached")
+    lines.append(f"the run directory is {run_dir.path}")
+    print("\n".join(lines), file=best_effort_stream(sys.stdout), flush=True)

@@ -1,8 +1,8 @@
-"""Child processes that end with their parent.
+"""Starts child processes that exit when their parent does.
 
-Each child runs in a session of its own, so that Ctrl+C reaches only the parent, which then ends the run in order. Its
-standard input is a pipe that the parent never writes to: when the parent dies, the pipe closes and the child ends
-itself. Its settings are in a configuration file.
+Each child runs in its own POSIX session, so that Ctrl+C reaches only the parent, which then stops the run gracefully.
+A child's standard input is a pipe that the parent never writes to. When the parent dies, the pipe closes and the child
+terminates itself. A child receives its settings in a TOML file.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ class ChildProcess:
         await self.process.wait()
 
     def last_error(self) -> str:
-        """The last error line in the child's log, or else its last line."""
+        """Return the last error message in the child's log, or the log's last line if it has no error message."""
         with contextlib.suppress(OSError):
             lines = [line for line in self.log.read_text(errors="replace").splitlines() if line.strip()]
-            said = [line for line in lines if line.startswith("loscar: ")]
-            if said or lines:
-                return (said or lines)[-1].removeprefix("loscar: ")
+            errors = [line for line in lines if line.startswith("loscar: ")]
+            if errors or lines:
+                return (errors or lines)[-1].removeprefix("loscar: ")
         return "its log is empty"
 
 
 class ChildProcesses:
-    """All children of one run."""
+    """The child processes of one run."""
 
     def __init__(self) -> None:
         self.all: list[ChildProcess] = []
@@ -62,18 +62,19 @@ class ChildProcesses:
     async def start(
         self, program: str, settings: Mapping[str, Any], log: Path, *, read_stdout: bool = False
     ) -> ChildProcess:
-        """Start `python -m PROGRAM --exit-with-parent --config FILE`; the child is named after its log.
+        """Start `python -m PROGRAM --exit-with-parent --config FILE`. The child is named after its log file.
 
         Args:
-            program: such as "loscar_cli server".
-            settings: contents of the configuration file, which is written beside the log.
-            log: gets standard error, and standard output unless it is read.
+            program: Module name and leading arguments, such as "loscar_cli server".
+            settings: Contents of the configuration file, which is written next to the log.
+            log: File that receives the child's output.
+            read_stdout: If true, standard output goes to a pipe instead of the log.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
         config = log.with_suffix(".toml")
         write_atomic(config, tomli_w.dumps(settings))
         environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
-        environment[FORMAT_ENV_VAR] = "text"  # `last_error` reads it
+        environment[FORMAT_ENV_VAR] = "text"  # `last_error` parses the text format.
         with log.open("ab") as file:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", *program.split(), "--exit-with-parent", "--config", str(config)),
@@ -94,14 +95,14 @@ class ChildProcesses:
                 rotate_if_large(child.log)
 
     async def stop_all(self) -> None:
-        """Terminate all running children; kill those that do not end in time."""
-        left = [c for c in self.all if c.returncode is None]
-        for child in left:
+        """Terminate all running children, and kill those that have not exited after `TERMINATE_TIMEOUT_S`."""
+        running = [child for child in self.all if child.returncode is None]
+        for child in running:
             with contextlib.suppress(ProcessLookupError):
                 child.process.terminate()
-        if not left:
+        if not running:
             return
-        waits = {asyncio.create_task(c.process.wait()) for c in left}
+        waits = {asyncio.create_task(child.process.wait()) for child in running}
         _, pending = await asyncio.wait(waits, timeout=TERMINATE_TIMEOUT_S)
         if pending:
             self.kill_all()
@@ -116,20 +117,19 @@ class ChildProcesses:
 
 
 def init_child_process() -> dict[str, Any]:
-    """Called by a child that is not a `loscar` command: returns its settings, and ties it to its parent."""
+    """Make this child process exit with its parent, and return its settings. For children other than `loscar`."""
     exit_with_parent()
     return tomllib.loads(Path(sys.argv[-1]).read_text(encoding="utf-8"))
 
 
 def exit_with_parent() -> None:
-    """Called by a child: end this process when its standard input closes, first by SIGTERM."""
+    """Start a thread that terminates this process when its standard input closes: by SIGTERM, then by SIGKILL."""
 
     def watch() -> None:
         with contextlib.suppress(OSError, ValueError):
             while os.read(0, 4096):
                 pass
         os.kill(os.getpid(), signal.SIGTERM)
-        # for a child that is still ending after that time
         threading.Event().wait(TERMINATE_TIMEOUT_S)
         os.kill(os.getpid(), signal.SIGKILL)
 

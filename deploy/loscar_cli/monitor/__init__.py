@@ -1,1 +1,1 @@
-"""Shows a running run: in the terminal, on a web page, and to Prometheus."""
+"""Displays and exports a run's status: in the terminal, in a web dashboard, and to Prometheus and trackers."""

@@ -1,4 +1,4 @@
-"""Shows a run's progress: a live table on a terminal, plain lines elsewhere."""
+"""Displays a run's progress as a live table on a terminal, or as plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -23,61 +23,62 @@ LINE_EVERY_S = 5.0
 PIPE_WIDTH = 120
 NAME_WIDTH = 20
 FIELD_WIDTH = 26
-"""Of a column of the run's figures: three fit into 80 characters."""
+"""Width in characters of one column of the headline. Three columns fit in an 80-character terminal."""
 
 
 class _Console(Console):
     def on_broken_pipe(self) -> None:
-        raise  # rich would exit the process here, with its own status
+        raise  # By default, rich exits the process with its own exit code.
 
 
 def make_console(stream: IO[str]) -> Console:
-    """A console on a stream. Without a terminal it is as wide as the tables need."""
+    """Create a rich console for `stream`. If it is not a terminal, the console is `PIPE_WIDTH` characters wide."""
     return _Console(file=stream) if stream.isatty() else _Console(file=stream, width=PIPE_WIDTH)
 
 
-def render_headline(run_name: str, shown: dict[str, str], width: int) -> list[Text]:
-    """The run's figures in lines, one below the other in columns, so that they stay where they are."""
+def render_headline(run_name: str, fields: dict[str, str], width: int) -> list[Text]:
+    """Lay out the run's name and labeled `fields` in fixed-width columns, so that they do not move between updates."""
     lines = [Text()]
-    for name, text in {"run": run_name, **shown}.items():
-        figure = Text.assemble((name, "dim"), " ", (text, "bold"))
+    for name, text in {"run": run_name, **fields}.items():
+        entry = Text.assemble((name, "dim"), " ", (text, "bold"))
         lines[-1].pad_right(-len(lines[-1]) % FIELD_WIDTH)
-        if lines[-1] and len(lines[-1]) + len(figure) > width:
+        if lines[-1] and len(lines[-1]) + len(entry) > width:
             lines.append(Text())
-        lines[-1].append(figure).append(" ")
+        lines[-1].append(entry).append(" ")
     for line in lines:
         line.rstrip()
     return lines
 
 
 def render_progress_bar(progress: float | None) -> list[RenderableType]:
-    """How much of the run is over, as a line; nothing when that is not known."""
+    """Return a list with one progress bar for a fraction in [0, 1], or an empty list if the fraction is unknown."""
     return [] if progress is None else [Padding(ProgressBar(total=1.0, completed=progress), 0)]
 
 
 def members_table(rows: Sequence[tuple[str, list[str]]], width: int) -> Table:
-    """One row a member.
+    """Build a table with one row per member.
 
     Args:
-        rows: name and cells, see `words.cells`.
-        width: of the terminal; columns that do not fit are left out.
+        rows: Name of each member and its cells from `format_member_cells`.
+        width: Terminal width in characters. Columns that do not fit are omitted.
     """
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("worker", max_width=NAME_WIDTH, no_wrap=True)
-    room, count = width - max([len("worker"), *(min(NAME_WIDTH, len(name)) for name, _ in rows)]), 0
+    free_width = width - max([len("worker"), *(min(NAME_WIDTH, len(name)) for name, _ in rows)])
+    num_columns = 0
     for i, heading in enumerate(COLUMNS.values()):
-        room -= 2 + max([len(heading), *(len(found[i]) for _, found in rows)])
-        if room < 0:
+        free_width -= 2 + max([len(heading), *(len(row_cells[i]) for _, row_cells in rows)])
+        if free_width < 0:
             break
         table.add_column(heading, justify="left" if heading == "state" else "right", no_wrap=True)
-        count += 1
-    for name, found in rows:
-        table.add_row(Text(name), *map(Text, found[:count]))
+        num_columns += 1
+    for name, row_cells in rows:
+        table.add_row(Text(name), *map(Text, row_cells[:num_columns]))
     return table
 
 
 def status_table(status: RunStatus, width: int) -> RenderableType:
-    """The run's figures, with a table of its members."""
+    """Render a run's status as a headline, a progress bar and a table of members."""
     rows = [(m.name, format_member_cells(m, status.heartbeat_s)) for m in status.members]
     table = [members_table(rows, width)] if rows else []
     return Group(
@@ -88,27 +89,27 @@ def status_table(status: RunStatus, width: int) -> RenderableType:
 
 
 def status_line(status: RunStatus) -> str:
-    """A run's status in one line."""
-    there = status.members
+    """Format a run's status as one line."""
+    members = status.members
     if status.elapsed_s < 0:
-        wanted = "" if status.min_workers is None else f" of {status.min_workers}"
-        return f"{status.phase}: {len(there)}{wanted} workers are there"
+        required = "" if status.min_workers is None else f" of {status.min_workers}"
+        return f"{status.phase}: {len(members)}{required} workers connected"
     loss = mean_loss(status)
-    steps = [m.steps for m in there] or [0]
-    traffic = size(sum(m.bytes_up + m.bytes_down for m in there))
-    left = "" if status.eta_s is None else f"  {status.progress:.0%}, {span(status.eta_s)} left"
+    steps = [m.steps for m in members] or [0]
+    traffic = size(sum(m.bytes_up + m.bytes_down for m in members))
+    eta = "" if status.eta_s is None else f"  {status.progress:.0%}, {span(status.eta_s)} left"
     return (
         f"{status.elapsed_s:6.1f} s  round {status.round}  loss {NO_VALUE if loss is None else f'{loss:.4f}'}  "
-        f"steps {min(steps)}–{max(steps)}  sent {traffic}{left}"
+        f"steps {min(steps)}–{max(steps)}  sent {traffic}{eta}"
     )
 
 
 class ProgressDisplay:
-    """Shows the statuses of a run, one after the other.
+    """Displays the successive statuses of a run. Use it as a context manager.
 
     Args:
-        stream: the output; standard error by default.
-        quiet: show nothing.
+        stream: Output stream. Defaults to standard output.
+        quiet: If true, display nothing.
     """
 
     def __init__(self, stream: IO[str] | None = None, *, quiet: bool = False) -> None:
@@ -125,23 +126,23 @@ class ProgressDisplay:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._display is not None:
             self._display.stop()
 
     def show(self, status: RunStatus, *, last: bool = False) -> None:
-        """Show a new status; as a plain line only every few seconds."""
+        """Update the live table. Without a terminal, print a line every `LINE_EVERY_S` and for the `last` status."""
         if self._display is not None:
             self._display.update(status_table(status, self._console.width))
         elif not self._quiet and (last or time.monotonic() - self._last_line_s >= LINE_EVERY_S):
             line = status_line(status)
             if status.elapsed_s < 0 and line == self._last_line:
-                return  # nothing new
+                return
             self._last_line_s, self._last_line = time.monotonic(), line
-            self.say(line)
+            self.print(line)
 
-    def say(self, text: str) -> None:
+    def print(self, text: str) -> None:
         """Print a line above the table."""
         if not self._quiet:
             self._console.print(text, highlight=False, markup=False, soft_wrap=True)

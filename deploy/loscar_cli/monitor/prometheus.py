@@ -1,6 +1,6 @@
-"""`--metrics`: serves a process's metrics to Prometheus, on threads of prometheus_client.
+"""`--metrics`: serves a process's metrics to Prometheus from the background threads of prometheus_client.
 
-That package belongs to the extra `loscar[metrics]` and is imported here only when the option is given.
+That package comes with the extra `loscar[metrics]` and is imported only if the option is given.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ log = logging.getLogger("loscar")
 
 OPTION = "--metrics"
 IDLE_TIMEOUT_S = 10.0
-"""How long a connection may be silent."""
+"""Time after which an idle connection is closed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsEndpoint:
-    """The metrics of one process at one address."""
+    """A running Prometheus endpoint: its HOST:PORT address and the registry that it serves."""
 
     address: str
     registry: CollectorRegistry
 
     def serve(self, collector: Collector) -> None:
-        """Add a collector's metrics to those of the process."""
+        """Add the metrics of `collector` to the endpoint."""
         self.registry.register(collector)
 
 
 @contextlib.contextmanager
 def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None]:
-    """The endpoint of --metrics, closed on exit; None without the option.
+    """Serve Prometheus metrics during the block and yield the endpoint, or yield None if `listen` is None.
 
     Args:
-        listen: HOST:PORT; port 0 takes a free one.
+        listen: Address as HOST:PORT. Port 0 picks a free port.
 
     Raises:
-        ConfigError: prometheus_client is not installed.
-        PortInUseError: nothing can listen there.
+        ConfigError: If prometheus_client is not installed.
+        PortInUseError: If the address cannot be bound.
     """
     if listen is None:
         yield None
@@ -57,7 +57,7 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
     require_package("prometheus-client", "metrics", OPTION)
     from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
 
-    disable_created_metrics()  # type: ignore[no-untyped-call]  # the metrics' creation times are useless
+    disable_created_metrics()  # type: ignore[no-untyped-call]  # Omit the *_created series.
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     try:
@@ -66,8 +66,8 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
         raise make_listen_error(OPTION, host, port, error) from None
     server: Any = started
     server.RequestHandlerClass.timeout = IDLE_TIMEOUT_S
-    server.handle_error = _note_broken
-    server.set_app(_guarded(server.get_app()))
+    server.handle_error = _log_request_error
+    server.set_app(_catch_collector_errors(server.get_app()))
     try:
         yield MetricsEndpoint(format_address(host, server.server_port), registry)
     finally:
@@ -76,8 +76,8 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
         thread.join()
 
 
-def _guarded(app: WSGIApplication) -> WSGIApplication:
-    """Answers 503 where a collector fails, in place of a traceback for every scrape."""
+def _catch_collector_errors(app: WSGIApplication) -> WSGIApplication:
+    """Wrap a WSGI app so that a failing collector causes a 503 reply and a warning instead of a traceback."""
 
     def guarded(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
@@ -90,5 +90,5 @@ def _guarded(app: WSGIApplication) -> WSGIApplication:
     return guarded
 
 
-def _note_broken(request: object, client_address: object) -> None:
-    log.debug("a request for metrics from %s broke off", client_address, exc_info=True)
+def _log_request_error(request: object, client_address: object) -> None:
+    log.debug("a request for metrics from %s failed", client_address, exc_info=True)

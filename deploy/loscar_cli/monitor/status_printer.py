@@ -32,27 +32,30 @@ async def show_status(
     *,
     as_json: bool,
     watch: bool,
-    writers: Sequence[str] = (),
-    out: Path | None = None,
+    tracker_names: Sequence[str] = (),
+    output: Path | None = None,
 ) -> int:
-    """Print the status; with `watch`, go on until the run is over or Ctrl+C.
+    """Print the server's status and return the exit code.
 
     Args:
-        target: None stands for the default, see `parse_servers`.
-        writers: names of writers that get the figures as well.
-        out: the writers' folder; None stands for runs/ and the run's id.
+        target: Server address or join URL. None selects `LOSCAR_JOIN` or the default address.
+        security: Token and TLS settings of the client.
+        as_json: If true, print each status as one line of JSON.
+        watch: If true, keep updating until the run finishes.
+        tracker_names: Experiment trackers that also receive the statuses while watching.
+        output: Directory for the trackers' files. Defaults to runs/RUN_ID.
     """
     client = Client(parse_server(target, "--server"), security)
     try:
         status = await client.status()
         if watch:
             run = status.run_id[:8]
-            opened = open_trackers(writers, out or RUNS_DIR / run, run)
+            trackers = open_trackers(tracker_names, output or RUNS_DIR / run, run)
             try:
-                opened.settings(status.config)
-                await _watch(client, status, as_json, opened)
+                trackers.settings(status.config)
+                await _watch(client, status, as_json, trackers)
             finally:
-                opened.close()
+                trackers.close()
         elif as_json:
             print(to_json(status), flush=True)
         else:
@@ -64,38 +67,42 @@ async def show_status(
         await client.close()
 
 
-async def _watch(client: Client, status: RunStatus, as_json: bool, writers: Trackers) -> None:
-    with WatchDisplay(quiet=as_json) as shown:
+async def _watch(client: Client, status: RunStatus, as_json: bool, trackers: Trackers) -> None:
+    with WatchDisplay(quiet=as_json) as display:
         while True:
-            over = status.phase == "finished"
+            finished = status.phase == "finished"
             if as_json:
                 print(to_json(status), flush=True)
-            shown.show(status, last=over)
+            display.show(status, last=finished)
             if status.elapsed_s >= 0:
-                writers.record(status)
-            if over:
+                trackers.record(status)
+            if finished:
                 return
             await asyncio.sleep(REFRESH_S)
             try:
                 status = await client.status()
             except ConnectError as error:
-                seen = f"the run was {status.phase} at round {status.round} a moment ago"
-                raise ConnectError(f"the server does not answer any more ({seen}): {error}") from None
+                last_state = f"the run was {status.phase} at round {status.round} a moment ago"
+                raise ConnectError(f"the server stopped responding ({last_state}): {error}") from None
 
 
 def _print_details(console: Console, status: RunStatus) -> None:
+    """Print lost progress, pending all-reduces, departed members and rejected requests."""
     for name, reason in status.lost_progress.items():
         console.print(describe_lost_progress(name, reason), highlight=False, markup=False)
-    for a in status.averages:
-        text = f"all-reduce {a.label}: {a.offered} tensors, waiting for {a.missing} more"
+    for all_reduce in status.averages:
+        text = f"all-reduce {all_reduce.label}: {all_reduce.offered} tensors, waiting for {all_reduce.missing} more"
         console.print(text, highlight=False, markup=False)
-    here = {member.name for member in status.members}
-    for d in {d.name: d for d in status.departures if d.name not in here}.values():  # the last of each one's
-        why = DEPARTURE_REASONS.get(d.reason, d.reason)
-        detail = "" if d.detail in why else f" ({d.detail})"
-        console.print(f"{d.name} left {span(d.ago_s)} ago: {why}{detail}", highlight=False, markup=False)
-    for r in status.rejections:
-        peer = " ".join(filter(None, (r.name, r.address))) or "others"
-        text = f"rejected {peer} {r.count} ×, last {span(r.ago_s)} ago: {r.kind}: {r.detail}"
+    present = {member.name for member in status.members}
+    last_departures = {departure.name: departure for departure in status.departures if departure.name not in present}
+    for departure in last_departures.values():
+        reason = DEPARTURE_REASONS.get(departure.reason, departure.reason)
+        detail = "" if departure.detail in reason else f" ({departure.detail})"
+        text = f"{departure.name} left {span(departure.ago_s)} ago: {reason}{detail}"
+        console.print(text, highlight=False, markup=False)
+    for rejection in status.rejections:
+        peer = " ".join(filter(None, (rejection.name, rejection.address))) or "others"
+        when = f"{rejection.count} ×, last {span(rejection.ago_s)} ago"
+        text = f"rejected {peer} {when}: {rejection.kind}: {rejection.detail}"
         console.print(text, highlight=False, markup=False)
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""The texts with which the page and the terminal show a run's status."""
+"""Formats status fields as text for the web dashboard and the terminal."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ SILENT_HEARTBEATS = 3
 """Number of missing heartbeats after which a member is shown as silent."""
 
 DEPARTURE_REASONS: dict[str, str] = {
-    Reason.FINISHED: "the run is over",
+    Reason.FINISHED: "the run has finished",
     Reason.LEFT: "it left",
-    Reason.SUPERSEDED: "a newer process went on from its saved state",
-    Reason.LEASE_EXPIRED: "no message came for the length of a lease",
+    Reason.SUPERSEDED: "a newer process resumed from its checkpoint",
+    Reason.LEASE_EXPIRED: "it sent no message within the worker timeout",
     Reason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
-    Reason.REJECTED: "it broke a rule",
-    Reason.DIVERGED: "its copy of the state differed from the server's twice in a row",
-    Reason.FAILED: "it reported an error of its own",
+    Reason.REJECTED: "it violated the protocol",
+    Reason.DIVERGED: "its replica differed from the server's twice in a row",
+    Reason.FAILED: "it reported an error",
     Reason.SERVER_STOPPED: "the server is shutting down",
-    Reason.STEPPED_DOWN: "the run goes on elsewhere: this server stepped down",
-    Reason.NO_QUORUM: "most other workers were lost, so it was sent to its other addresses",
+    Reason.STEPPED_DOWN: "the run continues on another server: this server stepped down",
+    Reason.NO_QUORUM: "most other workers were lost, so it was told to try its other server addresses",
 }
-"""Why a member left."""
+"""Explanation of each reason for a member's departure."""
 
 UPLOAD_STATE_LABELS = {
     "none": "not in the open round",
@@ -38,20 +38,20 @@ UPLOAD_STATE_LABELS = {
     "suspended": "suspended: it missed a round",
     "silent": "silent",
 }
-"""How much of a member's contribution the server has; see `upload_state`."""
+"""Display text for each result of `upload_state`."""
 
 
-def _headings(kind: Any) -> dict[str, str]:
-    return {each.name: each.metadata["heading"] for each in fields(kind) if each.metadata.get("heading")}
+def _headings(cls: Any) -> dict[str, str]:
+    return {field.name: field.metadata["heading"] for field in fields(cls) if field.metadata.get("heading")}
 
 
 COLUMNS = _headings(MemberStatus)
-"""The figures of a member that are shown, and their headings."""
-_TILES = _headings(RunStatus)
+"""Maps each displayed field of `MemberStatus` to its column heading."""
+_RUN_HEADINGS = _headings(RunStatus)
 
 
 def format_field(name: str, value: Any) -> str:
-    """A figure as text; its unit follows from its name."""
+    """Format the value of a status field. The unit is inferred from the field's `name`."""
     if value is None or value == "":
         return NO_VALUE
     if name.endswith("_s"):
@@ -67,37 +67,37 @@ def format_field(name: str, value: Any) -> str:
 
 
 def upload_state(member: MemberStatus, heartbeat_s: float) -> str:
-    """How much of a member's contribution the server has, or why there is none: a key of `DOING`."""
+    """Return the state of a member's upload, or the reason that there is none, as a key of `UPLOAD_STATE_LABELS`."""
     if member.last_seen_s > SILENT_HEARTBEATS * heartbeat_s:
         return "silent"
     return member.state if member.state in ("joining", "suspended") else member.upload_state
 
 
 def format_member_cells(member: MemberStatus, heartbeat_s: float) -> list[str]:
-    """A member's figures in the order of `COLUMNS`."""
-    found = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
+    """Format a member's status fields in the order of `COLUMNS`."""
+    values = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
     if upload_state(member, heartbeat_s) == "silent":
-        found["state"] = "silent"
-    return list(found.values())
+        values["state"] = "silent"
+    return list(values.values())
 
 
 def format_run_fields(status: RunStatus) -> dict[str, str]:
-    """The run's figures by their headings. Before and after training, those that say nothing are left out."""
+    """Format the run's status fields, by heading. Unless the run is training, empty and zero fields are omitted."""
     states = Counter(m.state for m in status.members)
     members = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
     if status.elapsed_s < 0 and status.min_workers is not None:
         members += f"; round 1 waits for {status.min_workers}"
     phase = f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase
-    found = {"phase": phase, "members": members, "loss": mean_loss(status)}
-    found |= {name: getattr(status, name) for name in _TILES if name not in found}
+    values = {"phase": phase, "members": members, "loss": mean_loss(status)}
+    values |= {name: getattr(status, name) for name in _RUN_HEADINGS if name not in values}
     return {
-        _TILES.get(name, name): format_field(name, value)
-        for name, value in found.items()
+        _RUN_HEADINGS.get(name, name): format_field(name, value)
+        for name, value in values.items()
         if status.phase == "running" or value not in (None, "", 0, -1)
     }
 
 
 def mean_loss(status: RunStatus) -> float | None:
-    """The mean of the workers' training losses; None before the first."""
+    """Return the mean of the workers' training losses, or None if no worker has reported a loss."""
     losses = [m.loss for m in status.members if m.loss is not None]
     return sum(losses) / len(losses) if losses else None

@@ -1,7 +1,8 @@
-"""`loscar status --watch`: shows the contents of the dashboard's page in a terminal, from the same history."""
+"""`loscar status --watch`: renders the same `History` as the web dashboard, in a terminal."""
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Sequence
@@ -28,14 +29,14 @@ from loscar_core.server.status import RunStatus
 from loscar_core.units import span
 
 TIMELINE_S = 60
-"""Seconds in a lane, one character each."""
+"""Maximum length of a worker's timeline in seconds, at one character per second."""
 MAX_TIMELINES = 12
 MAX_ROWS = 32
 MAX_EVENTS = 6
 TALL_TERMINAL_LINES = 40
-"""Number of lines below which a terminal shows fewer events."""
+"""Terminals with fewer lines than this show half as many events."""
 ACTIVITY_WIDTH = 50
-"""Room for the words beside a worker's lane; the last ones are left out if there is less than they need."""
+"""Characters reserved for the activity text next to a worker's timeline. Trailing items that do not fit are dropped."""
 CURVE_WIDTH = 20
 
 BLOCKS = "▁▂▃▄▅▆▇█"
@@ -44,11 +45,11 @@ LEGEND = "▁…█ computing, · waiting; below: . pending, + sending, # sent, 
 
 
 class WatchDisplay:
-    """Shows the statuses of a run, one after the other.
+    """Displays a run's status with worker timelines and recent events. Use it as a context manager.
 
     Args:
-        stream: the output; gets plain lines if it is not a terminal.
-        quiet: show nothing.
+        stream: Output stream, by default standard output. If it is not a terminal, plain lines are printed.
+        quiet: If true, display nothing.
     """
 
     def __init__(self, stream: IO[str] | None = None, *, quiet: bool = False) -> None:
@@ -65,83 +66,87 @@ class WatchDisplay:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._live is not None:
             self._live.stop()
 
     def show(self, status: RunStatus, *, last: bool = False) -> None:
-        """Show a new status; `last` if no other one follows."""
-        before = self._history.number
+        """Add a status to the history and update the display. Set `last` for the final status."""
+        previous_sample = self._history.number
         now = time.monotonic()
         self._history.add(status, now)
         if self._live is not None:
             width, height = self._console.size
             self._live.update(render_state(self._history.since(0), width, height), refresh=True)
         elif not self._quiet:
-            for event in self._history.since(before)["events"]:
-                self._say(event["text"])
+            for event in self._history.since(previous_sample)["events"]:
+                self._print(event["text"])
             if last or now - self._last_line_s >= LINE_EVERY_S:
                 self._last_line_s = now
-                self._say(status_line(status))
+                self._print(status_line(status))
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self._console.print(text, highlight=False, markup=False, soft_wrap=True)
 
 
 def render_state(state: dict[str, Any], width: int, height: int | None = None) -> RenderableType:
-    """Render the result of `History.plans_since(0)`.
+    """Render a run's complete history for a terminal.
 
     Args:
-        width: of the terminal, in characters.
-        height: of the terminal, in lines, or None for no limit. If there is too little room, workers' lanes are left
-            out first, then older events and the last rows; the run's figures and the latest departures always stay.
+        state: Result of `History.since(0)`.
+        width: Terminal width in characters.
+        height: Terminal height in lines, or None for no limit. A short terminal shows fewer events, timelines and
+            table rows. The headline and the latest events are always shown.
     """
-    figures = dict(state["tiles"])
-    traffic = figures.pop("traffic", None)
-    head, done = render_headline(state["run"]["name"], figures, width), render_progress_bar(state["run"]["done"])
-    foot = [_traffic(traffic, state["traffic"])] if traffic else []
+    fields = dict(state["tiles"])
+    traffic = fields.pop("traffic", None)
+    head = render_headline(state["run"]["name"], fields, width)
+    progress_bar = render_progress_bar(state["run"]["done"])
+    foot = [_render_traffic(traffic, state["traffic"])] if traffic else []
     events = MAX_EVENTS if height is None or height >= TALL_TERMINAL_LINES else MAX_EVENTS // 2
     latest = reversed(state["events"][-events:])
     foot += [Text(f"{span(state['now_s'] - e['at_s'])} ago: {e['text']}") for e in latest]
-    rows, lanes = min(MAX_ROWS, len(state["members"])), MAX_TIMELINES
+    rows = min(MAX_ROWS, len(state["members"]))
+    num_timelines = MAX_TIMELINES
     if height is not None:
-        left = height - 1 - len(done) - sum(-(-len(text.plain) // width) or 1 for text in (*head, *foot))
-        rows = max(0, min(rows, left - 2))
-        lanes = max(0, min(lanes, (left - rows - 3) // 2))
-    parts: list[RenderableType] = [*head, *done, *_lanes(state, width, lanes)]
+        text_lines = sum(math.ceil(len(text.plain) / width) or 1 for text in (*head, *foot))
+        free_lines = height - 1 - len(progress_bar) - text_lines
+        rows = max(0, min(rows, free_lines - 2))
+        num_timelines = max(0, min(num_timelines, (free_lines - rows - 3) // 2))
+    parts: list[RenderableType] = [*head, *progress_bar, *_render_timelines(state, width, num_timelines)]
     if rows:
-        table = members_table([(m["name"], m["cells"]) for m in state["members"][:rows]], width)
-        more = len(state["members"]) - rows + state["hidden"]
-        table.caption = f"{more} more members are not shown one by one" if more else None
+        table = members_table([(member["name"], member["cells"]) for member in state["members"][:rows]], width)
+        num_hidden = len(state["members"]) - rows + state["hidden"]
+        table.caption = f"{num_hidden} more members are not shown" if num_hidden else None
         parts.append(table)
     return Group(*parts, *foot)
 
 
-def _lanes(state: dict[str, Any], width: int, most: int) -> list[RenderableType]:
-    """Two lines per worker: what its training thread did, and what the server has of its contribution."""
-    shown = state["members"][:most]
+def _render_timelines(state: dict[str, Any], width: int, max_timelines: int) -> list[RenderableType]:
+    """Render two lines per worker: the time it spent computing, and the state of its upload as seen by the server."""
+    shown = state["members"][:max_timelines]
     if not shown:
         return []
-    names = min(NAME_WIDTH, max(len(m["name"]) for m in shown))
-    seconds = max(10, min(TIMELINE_S, width - names - ACTIVITY_WIDTH - 2))
+    name_width = min(NAME_WIDTH, max(len(member["name"]) for member in shown))
+    seconds = max(10, min(TIMELINE_S, width - name_width - ACTIVITY_WIDTH - 2))
     table = Table.grid(padding=(0, 1))
-    for least in (names, seconds, 0):
-        table.add_column(min_width=least, no_wrap=True)
-    for m in shown:
-        trace = state["traces"][m["name"]]
+    for min_width in (name_width, seconds, 0):
+        table.add_column(min_width=min_width, no_wrap=True)
+    for member in shown:
+        trace = state["traces"][member["name"]]
         losses = [point[2] for point in trace["losses"]]
-        curve = f"loss {losses[0]:.4g} {_curve(losses)} {losses[-1]:.4g}" if losses else "no loss yet"
-        doing = m["doing"]
-        while len(doing) > width - names - seconds - 2 and " · " in doing:
-            doing = doing.rpartition(" · ")[0]
-        table.add_row(Text(m["name"]), Text(_computing(trace, state["now_s"], seconds)), Text(doing))
-        table.add_row("", Text(_marks(trace, state["now_s"], seconds), style="dim"), Text(curve))
+        curve = f"loss {losses[0]:.4g} {_sparkline(losses)} {losses[-1]:.4g}" if losses else "no loss yet"
+        activity = member["activity"]
+        while len(activity) > width - name_width - seconds - 2 and " · " in activity:
+            activity = activity.rpartition(" · ")[0]
+        table.add_row(Text(member["name"]), Text(_compute_strip(trace, state["now_s"], seconds)), Text(activity))
+        table.add_row("", Text(_upload_strip(trace, state["now_s"], seconds), style="dim"), Text(curve))
     return [table, Text(LEGEND, style="dim")]
 
 
-def _computing(trace: dict[str, Any], now_s: float, seconds: int) -> str:
-    """A character per second: the share of it in which the worker computed, as far as it has reported."""
+def _compute_strip(trace: dict[str, Any], now_s: float, seconds: int) -> str:
+    """Return one block character per second, whose height is the fraction of that second spent computing."""
     cells = [" "] * seconds
     for _, begin, end, waiting, _ in trace["segments"]:
         for i in range(max(0, int(begin - now_s) + seconds), max(0, min(seconds, int(end - now_s) + seconds))):
@@ -149,8 +154,8 @@ def _computing(trace: dict[str, Any], now_s: float, seconds: int) -> str:
     return "".join(cells)
 
 
-def _marks(trace: dict[str, Any], now_s: float, seconds: int) -> str:
-    """A character per second: how much of the contribution to the open round the server had."""
+def _upload_strip(trace: dict[str, Any], now_s: float, seconds: int) -> str:
+    """Return one character from `MARKS` per second, showing the state of the worker's upload to the server."""
     cells = [" "] * seconds
     for _, at, code in trace["marks"]:
         i = seconds - 1 - int(now_s - at)
@@ -159,25 +164,21 @@ def _marks(trace: dict[str, Any], now_s: float, seconds: int) -> str:
     return "".join(cells)
 
 
-def _traffic(rates: str, points: list[list[Any]]) -> Text:
-    """The present rates in and out, each with its curve."""
-    pieces = []
+def _render_traffic(rates: str, points: list[list[Any]]) -> Text:
+    """Render the current inbound and outbound traffic rates, each followed by a sparkline of its history."""
+    entries = []
     for column, rate in enumerate(rates.split(", "), start=2):
-        before = [(b[column] - a[column]) / max(0.1, b[1] - a[1]) for a, b in pairwise(points)]
-        pieces.append(f"{rate} {_curve(before, 0.0)}")
-    return Text("traffic " + ", ".join(pieces))
+        rate_history = [(b[column] - a[column]) / max(0.1, b[1] - a[1]) for a, b in pairwise(points)]
+        entries.append(f"{rate} {_sparkline(rate_history, 0.0)}")
+    return Text("traffic " + ", ".join(entries))
 
 
-def _curve(values: Sequence[float], bottom: float | None = None) -> str:
-    """Draw values as a line of block characters.
-
-    Args:
-        bottom: the value of the lowest block; None stands for the smallest value.
-    """
+def _sparkline(values: Sequence[float], bottom: float | None = None) -> str:
+    """Draw `values` as at most `CURVE_WIDTH` block characters. The lowest block is `bottom`, or else the minimum."""
     count = min(CURVE_WIDTH, len(values))
-    picked = [values[(i + 1) * len(values) // count - 1] for i in range(count)]
-    low = min(picked) if bottom is None else bottom
-    high = max(picked)
+    samples = [values[(i + 1) * len(values) // count - 1] for i in range(count)]
+    low = min(samples) if bottom is None else bottom
+    high = max(samples)
     if high <= low:
         return BLOCKS[0] * count
-    return "".join(BLOCKS[round((v - low) / (high - low) * (len(BLOCKS) - 1))] for v in picked)
+    return "".join(BLOCKS[round((v - low) / (high - low) * (len(BLOCKS) - 1))] for v in samples)

@@ -1,7 +1,7 @@
-"""`--report-to`: sends a run's figures to TensorBoard or Weights & Biases while it goes on.
+"""`--report-to`: sends a run's metrics to the experiment trackers TensorBoard and Weights & Biases.
 
-Both get the same scalars, made from the run's status, with the round as their step. A writer that fails, for example
-because the disk is full, is dropped with a warning, and the run goes on.
+Both receive the same scalars, derived from the run's status, with the round number as the step. A tracker that fails,
+for example because the disk is full, is dropped with a warning and the run continues.
 """
 
 from __future__ import annotations
@@ -21,72 +21,70 @@ from loscar_core.server.status import RunStatus, numeric_fields
 log = logging.getLogger("loscar")
 
 OPTION = "--report-to"
-NAMES = ("tensorboard", "wandb")
-"""The writers. Their packages, and the extras that install these, have the same names."""
-
 MIN_RELATIVE_INTERVAL = 0.001
 """Records are at least this fraction of the run time apart, so that a month gives fewer than 9,000 of them."""
 
 
 class Tracker(Protocol):
-    """A destination of figures."""
+    """Interface of an experiment tracker."""
 
     def settings(self, values: Mapping[str, Any]) -> None:
-        """Write the run's settings; called once, first."""
+        """Record the run's settings. This is called once, before any scalars."""
 
     def scalars(self, values: Mapping[str, float], round_: int) -> None:
-        """Write figures by name, at a round."""
+        """Record named scalars for round `round_`."""
 
     def close(self) -> None:
-        """Write what is buffered; the run is over."""
+        """Flush buffered data and end the run in the tracker."""
 
 
 def check_trackers(names: Sequence[str]) -> None:
-    """Check the names before anything is started. Raises ConfigError for a duplicate, or if a package is missing."""
+    """Raise ConfigError if a tracker is named twice, or its package (which has the same name) is not installed."""
     for name in names:
         if names.count(name) > 1:
             raise ConfigError(f"{OPTION} {name} is given twice")
         require_package(name, name, f"{OPTION} {name}")
 
 
-def open_trackers(names: Sequence[str], folder: Path, run: str) -> Trackers:
-    """Open the writers with these names, which `check` has accepted.
+def open_trackers(names: Sequence[str], directory: Path, run: str) -> Trackers:
+    """Open the named trackers, which `check_trackers` has validated.
 
     Args:
-        folder: for their files; created if it does not exist.
-        run: the run's name in them.
+        names: "tensorboard", "wandb", both or neither.
+        directory: Directory for the trackers' files. It is created if necessary.
+        run: Name of the run in Weights & Biases.
 
     Raises:
-        ConfigError: the folder cannot be written, or Weights & Biases cannot start (without a login, for example).
+        ConfigError: If the directory cannot be written, or Weights & Biases cannot start (without a login, say).
     """
     opened: dict[str, Tracker] = {}
     try:
         for name in names:
-            folder.mkdir(parents=True, exist_ok=True)
-            opened[name] = TensorBoard(folder) if name == "tensorboard" else WeightsAndBiases(folder, run)
+            directory.mkdir(parents=True, exist_ok=True)
+            opened[name] = TensorBoard(directory) if name == "tensorboard" else WeightsAndBiases(directory, run)
     except OSError as error:
-        raise ConfigError(f"{OPTION}: {folder} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"{OPTION}: {directory} cannot be written: {error.strerror or error}") from None
     return Trackers(opened)
 
 
 class Trackers:
-    """Sends a run's status, evaluations and results to several writers.
+    """Sends a run's status, evaluations and result to several trackers, dropping any tracker that raises an error.
 
     Args:
-        writers: by name; may be empty.
+        trackers: Trackers by name. May be empty.
     """
 
-    def __init__(self, writers: Mapping[str, Tracker]) -> None:
-        self._writers = dict(writers)
+    def __init__(self, trackers: Mapping[str, Tracker]) -> None:
+        self._trackers = dict(trackers)
         self._round = 0
         self._recorded_s = 0.0
 
     def settings(self, values: Mapping[str, Any]) -> None:
-        """The run's options."""
-        self._each(lambda writer: writer.settings(values))
+        """Record the run's options."""
+        self._call_all(lambda tracker: tracker.settings(values))
 
     def record(self, status: RunStatus) -> None:
-        """Write the figures of the server's present status."""
+        """Record the numeric fields of `status`, unless the previous record is too recent (`MIN_RELATIVE_INTERVAL`)."""
         self._round = status.round
         is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_RELATIVE_INTERVAL * status.elapsed_s
         if not is_too_soon or status.phase == "finished":
@@ -94,56 +92,53 @@ class Trackers:
             self._write(status_scalars(status), self._round)
 
     def evaluation(self, line: Mapping[str, Any]) -> None:
-        """Write an evaluation: a line of evaluations.jsonl."""
+        """Record the loss and accuracy from one line of evaluations.jsonl."""
         self._write({f"evaluation/{name}": line[name] for name in ("loss", "accuracy")}, line["round"])
 
     def result(self, summary: Mapping[str, Any]) -> None:
-        """Write the saved model's loss and accuracy from the summary."""
+        """Record the final model's loss and accuracy from the run's summary."""
         self._write({f"result/{name}": summary[name] for name in ("loss", "accuracy")}, self._round)
 
     def close(self) -> None:
-        self._each(lambda writer: writer.close())
-        self._writers.clear()
+        self._call_all(lambda tracker: tracker.close())
+        self._trackers.clear()
 
     def __bool__(self) -> bool:
-        return bool(self._writers)
+        return bool(self._trackers)
 
     def _write(self, values: Mapping[str, float | None], round_: int) -> None:
-        known = {name: float(value) for name, value in values.items() if value is not None}
-        self._each(lambda writer: writer.scalars(known, round_))
+        scalars = {name: float(value) for name, value in values.items() if value is not None}
+        self._call_all(lambda tracker: tracker.scalars(scalars, round_))
 
-    def _each(self, tell: Callable[[Tracker], None]) -> None:
-        for name, writer in list(self._writers.items()):
+    def _call_all(self, call: Callable[[Tracker], None]) -> None:
+        for name, tracker in list(self._trackers.items()):
             try:
-                tell(writer)
-            except Exception as error:  # the packages may raise anything
-                del self._writers[name]
-                log.warning("%s %s: %s; the run goes on without it", OPTION, name, _line(error))
+                call(tracker)
+            except Exception as error:  # Third-party trackers may raise any exception.
+                del self._trackers[name]
+                log.warning("%s %s: %s; the run continues without it", OPTION, name, _one_line(error))
 
 
 def status_scalars(status: RunStatus) -> dict[str, float | None]:
-    """All numbers of a status: `run/FIGURE` for the run, and FIGURE/NAME for each worker."""
+    """Return the numeric fields of a status, named `run/FIELD`, `FIELD/WORKER` and `departures/REASON`."""
     workers = status.members
-    found = {f"run/{name}": value for name, value in numeric_fields(status).items()}
+    scalars = {f"run/{name}": value for name, value in numeric_fields(status).items()}
     losses = [w.loss for w in workers if w.loss is not None]
-    found |= {"run/workers": len(workers), "run/loss": sum(losses) / len(losses) if losses else None}
-    found |= {f"{figure}/{w.name}": value for w in workers for figure, value in numeric_fields(w).items()}
-    return found | {f"departures/{reason}": count for reason, count in status.departure_counts.items()}
-
-
-# --- the two ------------------------------------------------------------------------------------------------
+    scalars |= {"run/workers": len(workers), "run/loss": sum(losses) / len(losses) if losses else None}
+    scalars |= {f"{field}/{w.name}": value for w in workers for field, value in numeric_fields(w).items()}
+    return scalars | {f"departures/{reason}": count for reason, count in status.departure_counts.items()}
 
 
 class TensorBoard:
-    """Writes event files to FOLDER/tensorboard, for `tensorboard --logdir FOLDER`."""
+    """Writes event files to DIRECTORY/tensorboard, for `tensorboard --logdir DIRECTORY`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
         self._event, self._summary = Event, Summary
-        self._file = EventFileWriter(str(folder / "tensorboard"))
+        self._file = EventFileWriter(str(directory / "tensorboard"))
 
     def settings(self, values: Mapping[str, Any]) -> None:
         from tensorboard.compat.proto.tensor_pb2 import TensorProto
@@ -173,19 +168,19 @@ class WeightsAndBiases:
     The WANDB_… environment variables configure it; WANDB_MODE=offline keeps the data on this machine.
     """
 
-    def __init__(self, folder: Path, run: str) -> None:
+    def __init__(self, directory: Path, run: str) -> None:
         import wandb
 
         try:
             self._run = wandb.init(
                 project=os.environ.get("WANDB_PROJECT") or "loscar",
                 name=os.environ.get("WANDB_NAME") or run,
-                dir=str(folder),
+                dir=str(directory),
                 # By default it captures the terminal, and sends the command line, which may hold a token.
                 settings=wandb.Settings(console="off", x_disable_meta=True),
             )
         except wandb.Error as error:
-            raise ConfigError(f"{OPTION} wandb cannot begin: {_line(error)}") from None
+            raise ConfigError(f"{OPTION} wandb cannot start: {_one_line(error)}") from None
         self._run.define_metric("round")
         self._run.define_metric("*", step_metric="round")
 
@@ -199,6 +194,6 @@ class WeightsAndBiases:
         self._run.finish()
 
 
-def _line(error: Exception) -> str:
-    """An exception's message in one line."""
+def _one_line(error: Exception) -> str:
+    """Return the exception's message as a single line, or its class name if the message is empty."""
     return re.sub(r"\s+", " ", str(error)).strip() or type(error).__name__

@@ -1,4 +1,4 @@
-"""Reads and tests saved models; `loscar_proto.formats.model_file` writes them."""
+"""Loads and evaluates model files, which `loscar_proto.formats.model_file` writes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 def load_model(path: Path, module: nn.Module) -> None:
-    """Load a saved model into a module.
+    """Load the safetensors file at `path` into `module`.
 
     Raises:
-        DataMissingError: there is no such file.
-        ConfigError: it is not a saved model, or a tensor does not fit the module; names the first one.
+        DataMissingError: If the file does not exist.
+        ConfigError: If the file is malformed, lacks a trainable parameter, or has a tensor that does not fit `module`.
     """
     import torch
 
@@ -32,9 +32,10 @@ def load_model(path: Path, module: nn.Module) -> None:
     state = module.state_dict()
     for name, values in tensors.items():
         if name not in state:
-            raise ConfigError(f"{path} holds {name}, which this task's model has not")
+            raise ConfigError(f"{path} contains {name}, which this task's model does not have")
         if tuple(state[name].shape) != values.shape:
-            raise ConfigError(f"{path} holds {name} as {values.shape}, this task's model as {tuple(state[name].shape)}")
+            expected = tuple(state[name].shape)
+            raise ConfigError(f"{path} has {name} with shape {values.shape}, but this task's model needs {expected}")
     missing = [n for n, p in module.named_parameters() if p.requires_grad and n not in tensors]
     if missing:
         raise ConfigError(f"{path} lacks {missing[0]}, which this task's model trains")
@@ -42,7 +43,7 @@ def load_model(path: Path, module: nn.Module) -> None:
 
 
 def evaluate_model(path: Path, task_spec: str, data_dir: Path | None) -> dict[str, float | None]:
-    """Loss and accuracy of a saved model on its task's test data."""
+    """Return the "loss" and "accuracy" of a saved model on the test data of the task named by `task_spec`."""
     from loscar.tasks import load_task
 
     task = load_task(task_spec, data_dir)

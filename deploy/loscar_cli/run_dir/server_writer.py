@@ -1,4 +1,4 @@
-"""`loscar server --output`: the run folder of a server whose workers may be anywhere."""
+"""`loscar server --output`: writes the run directory of a standalone server."""
 
 from __future__ import annotations
 
@@ -22,63 +22,66 @@ STATUS_INTERVAL_S = 1.0
 
 
 class ServerRunWriter:
-    """Writes the run folder while the server runs.
+    """Writes the run directory while the server runs.
 
     Args:
-        args: the command line. A folder in `--output` whose run is not over is continued.
+        args: Parsed command line. If `--output` contains an unfinished run, its files are continued.
 
     Raises:
-        ConfigError: the run in the folder is over, or the folder cannot be written.
+        ConfigError: If the directory contains a finished run or cannot be written.
     """
 
     def __init__(self, args: Namespace) -> None:
-        self._folder = RunDirectory(args.output, resume=True)
-        self._folder.write_options(args)
-        if self._folder.metrics.exists():  # the last line is cut short if the machine has failed
-            os.truncate(self._folder.metrics, self._folder.metrics.read_bytes().rfind(b"\n") + 1)
-        self._expendable = BestEffortWrites(str(self._folder.metrics))
-        self._following: asyncio.Task[None] | None = None
+        self._run_dir = RunDirectory(args.output, resume=True)
+        self._run_dir.write_options(args)
+        if self._run_dir.metrics.exists():  # A crash may have left an incomplete last line.
+            os.truncate(self._run_dir.metrics, self._run_dir.metrics.read_bytes().rfind(b"\n") + 1)
+        self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
+        self._task: asyncio.Task[None] | None = None
 
-    def follow(self, service: ParameterService) -> None:
-        """Write a status every second, and the model and the summary once the run is over."""
-        self._following = asyncio.get_running_loop().create_task(self._follow(service), name="run folder")
+    def start(self, service: ParameterService) -> None:
+        """Start a task that appends the status every second, and saves the model and summary when the run finishes."""
+        self._task = asyncio.get_running_loop().create_task(self._write_until_finished(service), name="run directory")
 
-    async def end(self, *, paused: bool) -> None:
-        """The server has ended: finish the folder, unless the run is only paused.
+    async def finish(self, *, paused: bool) -> None:
+        """Wait until the directory is complete, or just stop writing if the run is `paused`.
 
         Raises:
-            OSError, ResourceError: the model or the summary cannot be written.
+            OSError, ResourceError: If the model or the summary cannot be written.
         """
-        if self._following is None:
+        if self._task is None:
             return
         if paused:
-            self._following.cancel()
+            self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await self._following
+            await self._task
 
-    async def _follow(self, service: ParameterService) -> None:
+    async def _write_until_finished(self, service: ParameterService) -> None:
         try:
-            found, over = service.current_status(), False
-            while not over:
+            status = service.current_status()
+            finished = False
+            while not finished:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(service.finished.wait(), STATUS_INTERVAL_S)
-                over, before, found = service.finished.is_set(), found, service.current_status()
-                with self._expendable:
-                    await asyncio.to_thread(self._folder.append_metrics, found)
-            # Some workers may have left already, but the summary is about them, too.
-            members = {m.name: m for m in (*before.members, *found.members)}
-            found = replace(found, members=tuple(members.values()))
+                finished = service.finished.is_set()
+                previous, status = status, service.current_status()
+                with self._best_effort:
+                    await asyncio.to_thread(self._run_dir.append_metrics, status)
+            # Include the workers that have left since the previous status.
+            members = {m.name: m for m in (*previous.members, *status.members)}
+            status = replace(status, members=tuple(members.values()))
             state = await service.copy_state()
             if service.step_down_reason is not None or state is None:
                 return
-            self._folder.write_summary(build_summary(state.config, list(members), found, self._folder))
+            self._run_dir.write_summary(build_summary(state.config, list(members), status, self._run_dir))
             if state.config.shard.count == 1:
                 replica = state.replica
                 end_marker = state.config.end_marker(state.run_id).hex()
-                save = (self._folder.model, state.layout, replica.vector, replica.buffers, end_marker)
-                await asyncio.to_thread(save_model, *save)
-        except (OSError, ResourceError) as error:  # now, since the server may linger for long
+                await asyncio.to_thread(
+                    save_model, self._run_dir.model, state.layout, replica.vector, replica.buffers, end_marker
+                )
+        except (OSError, ResourceError) as error:  # Log it now, because the server may linger for a long time.
             log.error("--output: %s", error)
             raise
         else:
-            log.info("the run folder is %s; `loscar report` draws it", self._folder.path)
+            log.info("the run directory is %s; plot it with `loscar report`", self._run_dir.path)

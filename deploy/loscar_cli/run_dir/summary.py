@@ -1,4 +1,4 @@
-"""Makes the summary of a real run from its folder and the server's last status."""
+"""Builds summary.json from a run's directory and the server's last status."""
 
 from __future__ import annotations
 
@@ -24,42 +24,48 @@ if TYPE_CHECKING:
 CONTRIBUTION_COUNTS = ("sent", "included", "deferred", "outstanding")
 
 
-def format_test_result(found: Mapping[str, Any]) -> str:
-    """A test's result in words; `found` has its `loss` and `accuracy`."""
-    loss = f"loss {found['loss']:.4f}"
-    return f"test {loss}" if found["accuracy"] is None else f"test accuracy {found['accuracy']:.4f}, {loss}"
+def format_test_result(result: Mapping[str, Any]) -> str:
+    """Format the "loss" and the optional "accuracy" of a test result for display."""
+    loss = f"loss {result['loss']:.4f}"
+    return f"test {loss}" if result["accuracy"] is None else f"test accuracy {result['accuracy']:.4f}, {loss}"
 
 
 def build_summary(
     config: RunConfig,
     names: Sequence[str],
-    last: RunStatus,
-    folder: RunDirectory,
+    last_status: RunStatus,
+    run_dir: RunDirectory,
     *,
     task: str | None = None,
     farm: LinkFarm | None = None,
     target_loss: float | None = None,
     seconds_to_target: float | None = None,
 ) -> dict[str, Any]:
-    """The contents of summary.json without the model's loss and accuracy; see schemas/summary.schema.json.
+    """Return the contents of summary.json (see schemas/summary.schema.json), with null for loss and accuracy.
 
     Args:
-        names: the workers', by slot.
-        last: the server's status at the run's end.
-        farm: the emulated links, or None.
+        config: Configuration of the run.
+        names: Names of the workers, ordered by slot.
+        last_status: Status of the server at the end of the run.
+        run_dir: Directory with the workers' results and round logs.
+        task: Name of the task, if known.
+        farm: Link emulator that counted the bytes on the wire, if any.
+        target_loss: Test loss at which the run was to stop, if any.
+        seconds_to_target: Run time at which the target loss was reached, if it was.
     """
-    workers = [_figures(folder, name, last) for name in names]
+    workers = [_worker_result(run_dir, name, last_status) for name in names]
+    rounds = 0
+    if last_status.num_parameters:
+        rounds = max(0, last_status.round - num_final_rounds(config, last_status.num_parameters, Sizes()))
     return {
         "task": task,
         **summarize_settings(config, len(workers)),
-        "term": last.term,
-        "first_round": last.first_round,
-        "rounds": max(0, last.round - num_final_rounds(config, last.num_parameters, Sizes()))
-        if last.num_parameters
-        else 0,
+        "term": last_status.term,
+        "first_round": last_status.first_round,
+        "rounds": rounds,
         "final": config.final_round.value,
         "steps": [w["steps"] for w in workers],
-        "wall_seconds": last.elapsed_s,
+        "wall_seconds": last_status.elapsed_s,
         "loss": None,
         "accuracy": None,
         "target_loss": target_loss,
@@ -72,20 +78,20 @@ def build_summary(
         "idle_fraction": [w["idle_fraction"] for w in workers],
         "contributions": {key: sum(w["contributions"][key] for w in workers) for key in CONTRIBUTION_COUNTS},
         "reconnects": sum(w["reconnects"] for w in workers),
-        "stopped": last.stop_reason,
-        "lost_progress": last.lost_progress,
+        "stopped": last_status.stop_reason,
+        "lost_progress": last_status.lost_progress,
         "method_options": method_options(config),
-        **valley_width(read_merge_distances(folder.worker_rounds(name) for name in names)),
+        **valley_width(read_merge_distances(run_dir.worker_rounds(name) for name in names)),
     }
 
 
-def _figures(folder: RunDirectory, name: str, last: RunStatus) -> dict[str, Any]:
-    """A worker's final figures; if it died, those of its last heartbeat."""
-    path = folder.worker_result(name)
-    if path.name == f"{name}.json" and path.exists():  # a name may be any text
-        figures: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        return figures
-    report = next((m for m in last.members if m.name == name), MemberStatus())
+def _worker_result(run_dir: RunDirectory, name: str, last_status: RunStatus) -> dict[str, Any]:
+    """Return the result that a worker wrote, or the values from its last heartbeat if it wrote none."""
+    path = run_dir.worker_result(name)
+    if path.name == f"{name}.json" and path.exists():  # Ignore names that contain a path separator.
+        result: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+        return result
+    report = next((m for m in last_status.members if m.name == name), MemberStatus())
     return {
         "steps": report.steps,
         "bytes_up": report.bytes_up,

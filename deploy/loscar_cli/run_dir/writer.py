@@ -1,4 +1,4 @@
-"""Writes a run folder: config.toml, metrics.jsonl, model.safetensors, summary.json, and the processes' logs."""
+"""Writes a run directory: config.toml, metrics.jsonl, model.safetensors, summary.json and the processes' logs."""
 
 from __future__ import annotations
 
@@ -27,35 +27,27 @@ from loscar_proto.system.log_rotation import append_to_series
 from loscar_proto.system.plugins import load_method
 
 RUNS_DIR = Path("runs")
-UNSAVED_OPTIONS = {
-    "handler",
-    "exit_with_parent",
-    "log_level",
-    "json",
-    "config",
-    "output",
-    "token",
-    "server",
-}  # may be a ticket
+# "token" and "server" (which may be a join URL) contain secrets.
+UNSAVED_OPTIONS = {"handler", "exit_with_parent", "log_level", "json", "config", "output", "token", "server"}
 
 
 class RunDirectory:
-    """One run's folder.
+    """Creates the output directory of one run and defines the paths of its files.
 
     Args:
-        path: the folder; None makes a new one under ./runs, named after the time.
-        resume: allow the folder of a run that is not over.
+        path: Path of the directory. None creates a new one under ./runs, named after the current time.
+        resume: If true, accept a directory that contains an unfinished run.
 
     Raises:
-        ConfigError: the folder holds a run already, or cannot be written.
+        ConfigError: If the directory already contains a run or cannot be written.
     """
 
     def __init__(self, path: Path | None, *, resume: bool = False) -> None:
         try:
-            self.path = path if path is not None else _fresh()
+            self.path = path if path is not None else _create_timestamped_dir()
             self.path.mkdir(parents=True, exist_ok=True)
             if self.summary.exists() or (self.config.exists() and not resume):
-                raise ConfigError(f"--output {self.path} holds a run already: give another folder")
+                raise ConfigError(f"--output {self.path} already contains a run: choose another directory")
             (self.path / "logs").mkdir(exist_ok=True)
             (self.path / "workers").mkdir(exist_ok=True)
         except OSError as error:
@@ -63,7 +55,7 @@ class RunDirectory:
 
     @staticmethod
     def is_complete(path: Path) -> bool:
-        """Whether a folder holds a run that is over."""
+        """Return whether the directory at `path` contains a finished run."""
         return (path / "summary.json").exists()
 
     @property
@@ -102,27 +94,34 @@ class RunDirectory:
         return self.path / "workers" / f"{name}.rounds.jsonl"
 
     def write_options(self, args: Namespace) -> None:
-        """Write the options with their values, so that `--config` can read them again.
+        """Write the parsed command line to config.toml, in a form that `--config` can read.
 
-        Left out are options without a value, since TOML has no null, and defaults that do not apply: those of the run
-        under another method, which has its own, and those of a Ray cluster.
+        Options without a value are omitted, because TOML has no null. So are defaults that do not apply: the run
+        defaults if another method supplies its own, and the Ray defaults in a local run.
         """
-        given = vars(args)
-        kinds = [RunConfig] * (given.get("method", "loscar") != "loscar") + [RayOptions] * (
-            given.get("ray_address") is None
-        )
-        void = {name for kind in kinds for name, _, _ in iter_options(kind) if isinstance(given.get(name), Default)}
-        known = {k: v for k, v in given.items() if v is not None and k not in UNSAVED_OPTIONS | void}
-        texts = {k: str(v) if isinstance(v, Path) else v for k, v in known.items()}
-        with _naming(self.config):
-            write_atomic(self.config, tomli_w.dumps(texts))
+        values = vars(args)
+        unused_classes: list[type] = []
+        if values.get("method", "loscar") != "loscar":
+            unused_classes.append(RunConfig)
+        if values.get("ray_address") is None:
+            unused_classes.append(RayOptions)
+        omitted = set(UNSAVED_OPTIONS)
+        for cls in unused_classes:
+            omitted |= {name for name, _, _ in iter_options(cls) if isinstance(values.get(name), Default)}
+        settings = {
+            name: str(value) if isinstance(value, Path) else value
+            for name, value in values.items()
+            if value is not None and name not in omitted
+        }
+        with _wrap_write_error(self.config):
+            write_atomic(self.config, tomli_w.dumps(settings))
 
     def options(self) -> dict[str, Any]:
-        """The options that `write_options` has written."""
+        """Return the options stored in config.toml."""
         return tomllib.loads(self.config.read_text(encoding="utf-8"))
 
     def read_evaluations(self) -> list[dict[str, Any]]:
-        """The evaluations so far, without a line that is still being written."""
+        """Return the records of evaluations.jsonl, ignoring a last line that is still being written."""
         try:
             lines = self.evaluations.read_text(encoding="utf-8").split("\n")[:-1]
         except FileNotFoundError:
@@ -130,22 +129,22 @@ class RunDirectory:
         return [json.loads(line) for line in lines]
 
     def append_evaluation(self, line: dict[str, Any]) -> None:
-        with _naming(self.evaluations):
+        with _wrap_write_error(self.evaluations):
             append_to_series(self.evaluations, json.dumps(line) + "\n", "elapsed_s")
 
     def write_summary(self, summary: dict[str, Any]) -> None:
-        with _naming(self.summary):
+        with _wrap_write_error(self.summary):
             write_atomic(self.summary, dumps(summary, indent=2) + "\n")
 
-    def append_metrics(self, found: RunStatus) -> None:
-        """Append a status of the server as one line."""
-        with _naming(self.metrics):
-            append_to_series(self.metrics, to_json(found) + "\n", "elapsed_s")
+    def append_metrics(self, status: RunStatus) -> None:
+        """Append the server's status to metrics.jsonl as one line."""
+        with _wrap_write_error(self.metrics):
+            append_to_series(self.metrics, to_json(status) + "\n", "elapsed_s")
 
 
 @contextlib.contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    """Turn an error of a write into a ResourceError that names the file."""
+def _wrap_write_error(path: Path) -> Iterator[None]:
+    """Convert an OSError in the block to a ResourceError that names `path`."""
     try:
         yield
     except OSError as error:
@@ -153,13 +152,13 @@ def _naming(path: Path) -> Iterator[None]:
 
 
 def read_merge_distances(rounds: Iterable[Path]) -> list[tuple[int, float]]:
-    """(round, distance) of all merges in the workers' rounds logs; missing files are skipped."""
+    """Return (round, distance to the average) for each merge in the given round logs that recorded a distance."""
     records = (record for path in rounds for record in read_json_lines(path, {"round"}))
     return [(r["round"], r["distance"]) for r in records if r.get("distance") is not None]
 
 
 def summarize_settings(config: RunConfig, workers: int) -> dict[str, Any]:
-    """A run's settings as in its summary."""
+    """Return the run's main settings in the form used by summary.json."""
     method = load_method(config.method)
     return {
         "method": method.name,
@@ -175,11 +174,13 @@ def summarize_settings(config: RunConfig, workers: int) -> dict[str, Any]:
 
 
 def valley_width(distances: Sequence[tuple[int, float]]) -> dict[str, float]:
-    """The summary's entry for a method that keeps workers apart: the mean distance to the average just after a merge,
-    over all workers and the last fifth of the rounds.
+    """Return the "valley_width" entry of summary.json, for methods that keep the workers apart, such as DPPF.
+
+    The width is a worker's distance to the average just after a merge, averaged over all workers and the last fifth of
+    the rounds.
 
     Args:
-        distances: (round, distance) of all merges that have one; if there are none, the result is empty.
+        distances: (round, distance) of each merge. If it is empty, so is the result.
     """
     last = max((round_ for round_, _ in distances), default=0)
     late = [distance for round_, distance in distances if round_ > 0.8 * last]
@@ -187,15 +188,15 @@ def valley_width(distances: Sequence[tuple[int, float]]) -> dict[str, float]:
 
 
 def method_options(config: RunConfig) -> dict[str, Any]:
-    """The method's options with their values, defaults included."""
+    """Return the options of the run's training method by name, including defaults."""
     return {k: getattr(v, "value", v) for k, v in load_method(config.method).settings().items()}
 
 
-def _fresh() -> Path:
+def _create_timestamped_dir() -> Path:
     stamp = time.strftime("%Y%m%d-%H%M%S")
     for suffix in ("", *(f"-{i}" for i in range(2, 100))):
         path = RUNS_DIR / f"{stamp}{suffix}"
         with contextlib.suppress(FileExistsError):
-            path.mkdir(parents=True)  # atomic: another run may begin in the same second
+            path.mkdir(parents=True)  # Fails if another run started in the same second.
             return path
-    raise ConfigError(f"there are a hundred runs of {stamp} under {RUNS_DIR} already")
+    raise ConfigError(f"{RUNS_DIR} already contains too many runs named {stamp}")

@@ -1,1 +1,1 @@
-"""The server's own certificate and the join URLs that refer to it."""
+"""The server's self-signed certificate and the join URLs that pin it."""

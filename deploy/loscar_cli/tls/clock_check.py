@@ -1,4 +1,4 @@
-"""Notices a clock that cannot be right: a computer without a battery for it starts in 1970."""
+"""Detects an implausible system clock, such as that of a computer without a clock battery, which boots in 1970."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from datetime import UTC, datetime
 from loscar_core.errors import ConfigError
 
 EARLIEST_PLAUSIBLE_TIME = datetime(2026, 1, 1, tzinfo=UTC)
-"""This program is younger."""
+"""A time before this code was written. A correct clock cannot be earlier."""
 
 
 def detect_wrong_clock() -> str | None:
-    """What this machine's clock says if that cannot be, else None."""
+    """Return a description of the problem if the system clock is implausibly early, otherwise None."""
     now = datetime.fromtimestamp(time.time(), UTC)
     return f"this machine's clock says {now:%Y-%m-%d}" if now < EARLIEST_PLAUSIBLE_TIME else None
 
 
-def require_plausible_clock(what: str) -> None:
-    """Raises ConfigError if something would be made with a wrong date."""
-    wrong = detect_wrong_clock()
-    if wrong is not None:
-        raise ConfigError(f"{wrong}: {what} would end before others see it").with_hint("set the clock first")
+def require_plausible_clock(credential: str) -> None:
+    """Raise ConfigError if the clock is implausible, because `credential` would get a wrong expiry date."""
+    problem = detect_wrong_clock()
+    if problem is not None:
+        raise ConfigError(f"{problem}: {credential} would already be expired").with_hint("set the clock first")

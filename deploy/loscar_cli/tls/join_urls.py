@@ -1,4 +1,4 @@
-"""A server's tickets: where it keeps what they need, which addresses they have, and what others are told."""
+"""Sets up a server's join URLs: its certificate directory, its advertised addresses, and instructions for users."""
 
 from __future__ import annotations
 
@@ -15,70 +15,78 @@ from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions
 
-_FAR = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
-"""Addresses for documentation (RFC 5737, RFC 3849): the way to them is the way to any far machine."""
+_REMOTE_ADDRESSES = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
+"""Addresses reserved for documentation (RFC 5737, RFC 3849). The route to them is the default route."""
 
 
-def enable_join_urls(options: ServerOptions, advertised: str | None, kept: Path | None = None) -> ServerOptions:
-    """The options of a server that lets others in by tickets, if others can reach it and nothing else protects it.
+def enable_join_urls(
+    options: ServerOptions, advertised: str | None, credentials_dir: Path | None = None
+) -> ServerOptions:
+    """Return `options` with join URLs and TLS enabled, if the server is remotely reachable and has no other security.
 
     Args:
-        advertised: see `reachable`; tickets are also made for a loopback address that is advertised.
-        kept: the folder of the certificate; None stands for that of the checkpoints, or else `state_folder`.
+        options: Options of the server.
+        advertised: Value of `--advertise`. If given, join URLs are enabled even on a loopback address.
+        credentials_dir: Directory of the certificate. Defaults to the checkpoint directory, else `default_state_dir`.
 
     Raises:
-        ConfigError: the certificate cannot be read or written, or the addresses are malformed.
+        ConfigError: If the certificate cannot be read or written, an address is malformed, or `advertised` or
+            `credentials_dir` is combined with other security options.
     """
     host, port = parse_address(options.listen, "--listen")
     if options.security != ServerSecurity():
-        for option, given in (("--advertise", advertised), ("--credentials-dir", kept)):
-            if given is not None:
-                raise ConfigError(f"{option} is for tickets: a server with other security options makes none")
+        for option, value in (("--advertise", advertised), ("--credentials-dir", credentials_dir)):
+            if value is not None:
+                raise ConfigError(f"{option} is for join URLs, which other security options disable")
         return options
     if advertised is None and is_loopback(host):
         return options
-    advertised_addresses(options.listen, advertised)  # raises before anything is made
-    issuer = open_issuer(kept or options.checkpoint_dir or default_state_dir(port), make=True)
+    advertised_addresses(options.listen, advertised)  # Validate the addresses before creating any files.
+    issuer = open_issuer(credentials_dir or options.checkpoint_dir or default_state_dir(port), make=True)
     return replace(options, security=ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
 
 
 def default_state_dir(port: int) -> Path:
-    """Where a server without checkpoints keeps its certificate."""
+    """Return the directory in which a server without a checkpoint directory keeps its certificate."""
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar" / str(port)
 
 
-def open_issuer(folder: Path, *, make: bool = False) -> JoinUrlIssuer:
-    """The issuer of the tickets of the server whose certificate is in this folder.
+def open_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssuer:
+    """Return the join URL issuer of the server whose certificate is in `directory`.
 
     Args:
-        make: make the certificate if there is none.
+        directory: Directory with the certificate and its key.
+        make: If true, create the certificate if it does not exist.
 
     Raises:
-        ConfigError: there is none, or it cannot be read or written.
+        ConfigError: If the certificate is missing or cannot be read or written.
     """
-    identity = folder / JoinUrlIssuer.IDENTITY_FILE
+    identity = directory / JoinUrlIssuer.IDENTITY_FILE
     try:
         if make and not identity.exists():
             from loscar_cli.tls.certificates import create_identity
 
             create_identity(identity)
-        return JoinUrlIssuer(folder)
+        return JoinUrlIssuer(directory)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "not a server's certificate and key"
-        refused = ConfigError(f"{identity}: {reason}")
-        raise (refused.with_hint("choose another folder with --checkpoint-dir") if make else refused) from None
+        config_error = ConfigError(f"{identity}: {reason}")
+        raise (
+            config_error.with_hint("choose another directory with --checkpoint-dir") if make else config_error
+        ) from None
 
 
 def advertised_addresses(listening: str, advertised: str | None) -> str:
-    """The addresses in a server's tickets, HOST:PORT[,HOST:PORT…].
+    """Return the addresses to put in a server's join URLs, as HOST:PORT[,HOST:PORT…].
 
     Args:
-        listening: where it listens, HOST:PORT.
-        advertised: HOST[:PORT][,…]; None stands for the address of this machine that others see.
+        listening: Address that the server listens on, as HOST:PORT.
+        advertised: Value of `--advertise`, as HOST[:PORT][,…]. None selects the listening address, with a wildcard
+            host replaced by this machine's outbound address.
     """
     host, port = parse_address(listening, "--listen")
     if advertised is None:
-        return format_address(_outward() if host in ("0.0.0.0", "::") else host, port)
+        return format_address(_outbound_address() if host in ("0.0.0.0", "::") else host, port)
     hosts = [text.strip() for text in advertised.split(",")]
     addresses = [text if ":" in text.rpartition("]")[2] else f"{text}:{port}" for text in hosts]
     for address in addresses:
@@ -86,48 +94,54 @@ def advertised_addresses(listening: str, advertised: str | None) -> str:
     return ",".join(addresses)
 
 
-def _outward() -> str:
-    for family, far in _FAR:
-        # Connecting a datagram socket sends nothing: it only finds the way.
+def _outbound_address() -> str:
+    for family, remote in _REMOTE_ADDRESSES:
+        # Connecting a UDP socket sends no packet. It only selects the route and the local address.
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((far, 9))
+            probe.connect((remote, 9))
             return str(probe.getsockname()[0])
     return socket.gethostname()
 
 
 def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str | None) -> str:
-    """The ticket of the server that listens here, which `loscar invite` has from now on too."""
+    """Store the server's addresses for later use by `loscar invite`, and return the server's own join URL."""
     host, port = parse_address(listening, "--listen")
-    here = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    issuer.set_addresses(advertised_addresses(listening, advertised), format_address(here, port))
+    local_host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+    issuer.set_addresses(advertised_addresses(listening, advertised), format_address(local_host, port))
     return issuer.issue()
 
 
-def format_join_help(ticket: str) -> str:
-    """What to enter on another machine. Each command is a line of its own, to be copied whole."""
-    command = shlex.join(["loscar", "worker", "--join", ticket])
-    return f'Another machine joins with\n{command}\nand a loop of your own with\nloscar.join("{ticket}", model)'
+def format_join_help(join_url: str) -> str:
+    """Return instructions for joining from another machine, with each command on its own line for easy copying."""
+    command = shlex.join(["loscar", "worker", "--join", join_url])
+    api_call = f'loscar.join("{join_url}", model)'
+    return f"To join from another machine, run\n{command}\nor, in your own training loop, call\n{api_call}"
 
 
 def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:
-    """Where tickets come from: further ones, or the first."""
-    return f"{'The ticket for other machines' if first else 'Further tickets, and their end'}: {_inviting(issuer)}"
+    """Return a line that points to `loscar invite`. Set `first` if no join URL has been printed yet."""
+    purpose = "To get the join URL for other machines" if first else "To create or revoke join URLs"
+    return f"{purpose}: {_invite_command(issuer)}"
 
 
-def _inviting(issuer: JoinUrlIssuer) -> str:
+def _invite_command(issuer: JoinUrlIssuer) -> str:
     return shlex.join(["loscar", "invite", str(issuer.identity_path.parent.resolve())])
 
 
 def format_connection_help(listening: str, security: ServerSecurity) -> tuple[str, str]:
-    """The options with which `loscar worker` and `loscar fetch` find a server, without any secret, and a remark."""
+    """Return the client options needed to reach the server, with placeholders for secrets, and a remark on them."""
     if isinstance(security.token, JoinUrlIssuer):
         return (
-            "--join TICKET",
-            f"The server has printed the ticket. On its machine, {_inviting(security.token)} does so too.",
+            "--join JOIN_URL",
+            f"To print the join URL, run {_invite_command(security.token)} on the server's machine.",
         )
     options = ["--server", advertised_addresses(listening, None)]
-    options += [] if security.certificate is None else ["--tls-ca", "ca.pem"]
-    options += [] if security.client_ca is None else ["--tls-cert", "NAME.pem", "--tls-key", "NAME-key.pem"]
-    options += [] if security.token is None else ["--token-file", "token"]
-    near = is_loopback(parse_address(listening, "--listen")[0])
-    return " ".join(options), "Only the server's own machine reaches this address, or a tunnel to it." if near else ""
+    if security.certificate is not None:
+        options += ["--tls-ca", "ca.pem"]
+    if security.client_ca is not None:
+        options += ["--tls-cert", "NAME.pem", "--tls-key", "NAME-key.pem"]
+    if security.token is not None:
+        options += ["--token-file", "token"]
+    is_local = is_loopback(parse_address(listening, "--listen")[0])
+    remark = "This address is reachable only from the server's machine or through a tunnel." if is_local else ""
+    return " ".join(options), remark

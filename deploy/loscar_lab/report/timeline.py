@@ -17,7 +17,7 @@ Span = tuple[str, float, float, dict[str, Any]]
 def training(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
     """The activities of a worker's training thread: waiting, and computing in between."""
     for number, line in enumerate(rounds):
-        if number == 0 or line["reborn"]:
+        if number == 0 or line["restarted"]:
             known = [line["merged_s"], *(a for a, _ in line["waits"]), line["snapshot_s"] or line["merged_s"]]
             at = 0.0 if line["round"] == 1 else min(known)
         for start, end in sorted(line["waits"]):

@@ -194,7 +194,7 @@ def answered_in_ms(stack: Stack, container: str) -> int:
     """How long the server takes to answer there, with the way."""
     asked = stack.execute(container, "loscar", "doctor", "--server", "server:50051", "--insecure", "--json")
     [answer] = [f["text"] for f in json.loads(asked.stdout) if f["check"] == "server"]
-    took = re.search(r"answered in (\d+) ms", answer)
+    took = re.search(r"replied in (\d+) ms", answer)
     assert took is not None, answer
     return int(took[1])
 

@@ -23,5 +23,5 @@ def test_clock_that_starts_in_1970_is_detected(monkeypatch: pytest.MonkeyPatch) 
     assert detect_wrong_clock() is None
     monkeypatch.setattr("time.time", lambda: 60.0)
     assert detect_wrong_clock() == "this machine's clock says 1970-01-01"
-    with pytest.raises(ConfigError, match="clock says 1970-01-01: the ticket would end before others see it"):
-        require_plausible_clock("the ticket")
+    with pytest.raises(ConfigError, match="clock says 1970-01-01: the join URL would already be expired"):
+        require_plausible_clock("the join URL")

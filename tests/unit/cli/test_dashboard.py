@@ -128,13 +128,15 @@ def test_a_run_with_a_fault_and_the_server_s_end_while_pages_are_open(processes:
     found = wait_until(reported, "both have reported")
     assert found["tiles"]["members"] == "2 active"
     assert {m["name"] for m in found["members"]} == {"w0", "w1"}
-    assert all(m["doing"].startswith("computing ") for m in found["members"])
-    later = wait_until(lambda: s if (s := state_of(url, found["look"]))["look"] > found["look"] else None, "a look")
+    assert all(m["activity"].startswith("computing ") for m in found["members"])
+    later = wait_until(
+        lambda: s if (s := state_of(url, found["sample"]))["sample"] > found["sample"] else None, "a look"
+    )
     for trace in later["traces"].values():
         assert trace["marks"]
-        assert all(point[0] > found["look"] for points in trace.values() if points is not True for point in points)
+        assert all(point[0] > found["sample"] for points in trace.values() if points is not True for point in points)
     workers[1].signal(signal.SIGKILL)
-    gone = wait_until(lambda: s if (s := state_of(url, later["look"]))["events"] else None, "the departure")
+    gone = wait_until(lambda: s if (s := state_of(url, later["sample"]))["events"] else None, "the departure")
     [left] = gone["events"]
     assert (left["kind"], left["name"], left["reason"], left["expected"]) == ("left", "w1", "stream-closed", False)
     address = parse_address(urlsplit(url).netloc, "test")
@@ -167,14 +169,14 @@ def test_the_line_that_lets_others_join(tmp_path: Path) -> None:
     options, remark = format_connection_help(
         "0.0.0.0:1", ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)
     )
-    assert options == "--join TICKET"
-    assert remark.endswith(f"loscar invite {tmp_path} does so too.")
+    assert options == "--join JOIN_URL"
+    assert remark.endswith(f"loscar invite {tmp_path} on the server's machine.")
     assert format_connection_help("10.1.2.3:5", ServerSecurity("s3cret", tmp_path, tmp_path, tmp_path)) == (
         "--server 10.1.2.3:5 --tls-ca ca.pem --tls-cert NAME.pem --tls-key NAME-key.pem --token-file token", ""
     )  # fmt: skip
     options, remark = format_connection_help("127.0.0.1:5", ServerSecurity())
     assert options == "--server 127.0.0.1:5"
-    assert "or a tunnel" in remark
+    assert "through a tunnel" in remark
 
 
 # --- who may see it -----------------------------------------------------------------------------------------
@@ -295,7 +297,7 @@ def test_what_cannot_be_answered_is_503(
         broken.setattr(History, "since", lambda *_: 1 / 0)
         assert get(idle, "/state.json").status == 503
     assert [r.getMessage() for r in caplog.records] == [
-        "the dashboard could not answer: ZeroDivisionError('division by zero')"
+        "the dashboard request failed: ZeroDivisionError('division by zero')"
     ]
     assert get(idle, "/state.json").status == 200
 

@@ -116,7 +116,7 @@ def test_certificates(examine: Examine, pki: Path, tmp_path: Path) -> None:
 
     good = look("good", "--tls-ca", pki / "good" / "ca.pem")
     assert good["state"] == "ok"
-    assert "is valid for 364 days more" in good["text"]
+    assert "is valid for 364 more days" in good["text"]
     assert look("soon")["state"] == "warning"
     for kind, said in (("past", "expired on 2"), ("future", "is valid only from 2")):
         found = look(kind)
@@ -133,14 +133,14 @@ def test_certificates(examine: Examine, pki: Path, tmp_path: Path) -> None:
     assert missing["text"].startswith(f"{pki}/nothing.pem: No such file or directory; ")
     keys = examine("server certificate", "--server-cert", pki / "good" / "server-key.pem")
     assert keys["exit_code"] == 3
-    assert "server-key.pem holds no certificate" in keys["text"]
+    assert "server-key.pem contains no certificate" in keys["text"]
     reverse = ["--server-cert", pki / "good" / "server.pem", "--server-key", pki / "good" / "server.pem"]
-    assert "server.pem holds no key without a password" in examine("server certificate", *reverse)["text"]
+    assert "server.pem contains no key without a password" in examine("server certificate", *reverse)["text"]
 
 
 def test_a_worker_s_own_pair(examine: Examine, pki: Path) -> None:
     own = ["--tls-cert", pki / "good" / "w.pem", "--tls-key", pki / "good" / "w-key.pem"]
-    assert examine("own certificate", *own, "--tls-ca", pki / "good" / "ca.pem")["state"] == "ok"
+    assert examine("client certificate", *own, "--tls-ca", pki / "good" / "ca.pem")["state"] == "ok"
     assert examine("authority", *own, "--tls-ca", pki / "past" / "ca.pem")["exit_code"] == 11
 
 
@@ -185,7 +185,7 @@ def test_a_server_is_reached_or_it_is_said_why_not(
     monkeypatch.setattr(doctor, "PROTOCOL_VERSION", 99)
     other = examine("server", *there, "--token", "right")
     assert other["exit_code"] == 6
-    assert f"speaks protocol {PROTOCOL_VERSION}, this is 99" in other["text"]
+    assert f"uses protocol {PROTOCOL_VERSION}, but this client uses 99" in other["text"]
 
 
 def test_data_and_folders(examine: Examine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

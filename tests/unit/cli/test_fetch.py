@@ -112,8 +112,8 @@ def test_a_server_without_a_model_is_named(processes: Processes, tmp_path: Path)
 @pytest.mark.parametrize(
     ("out", "cause"),
     [
-        pytest.param("none/m.safetensors", "there is no folder", id="no folder"),
-        pytest.param(".", "it is a folder", id="a folder"),
+        pytest.param("none/m.safetensors", "there is no directory", id="no directory"),
+        pytest.param(".", "it is a directory", id="a directory"),
         pytest.param("/proc/m.safetensors", "--output /proc/m.safetensors cannot be written", id="no place for files"),
     ],
 )

@@ -65,7 +65,7 @@ def test_nobody_is_left(tmp_path: Path, codes: list[int], kind: type[LoscarError
 
 
 def test_one_that_cannot_start(tmp_path: Path) -> None:
-    with pytest.raises(DataMissingError, match="w0 ended with status 9: its words"):
+    with pytest.raises(DataMissingError, match="w0 exited with status 9: its words"):
         watch(tmp_path, [WAITING, WAITING], {1: [9, None]})
 
 
@@ -84,12 +84,12 @@ def test_a_server_that_does_not_answer_any_more(tmp_path: Path) -> None:
         server.returncode = -9
 
     run._server, server.wait = server, wait
-    cause = asyncio.run(run._why_unreachable(unreachable))
+    cause = asyncio.run(run._diagnose_connect_error(unreachable))
     assert isinstance(cause, WorkerFailedError)
-    assert str(cause) == "server was ended by signal 9: its words"
+    assert str(cause) == "server was killed by signal 9: its words"
 
     async def live() -> None:
         raise TimeoutError
 
     server.returncode, server.wait = None, live
-    assert asyncio.run(run._why_unreachable(unreachable)) is unreachable
+    assert asyncio.run(run._diagnose_connect_error(unreachable)) is unreachable

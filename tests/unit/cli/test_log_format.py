@@ -73,7 +73,7 @@ def test_a_collected_log_is_json_throughout_and_has_no_ticket(processes: Process
     """As in a container, whose standard output goes there too. The ticket is asked for."""
     flags = ["--listen", "0.0.0.0:0", "--checkpoint-dir", str(tmp_path), "--run-name", "quiet"]
     server = processes.loscar("server", *flags, LOSCAR_LOG_FORMAT="")
-    server.says("The ticket for other machines")
+    server.says("To get the join URL for other machines")
     server.signal(signal.SIGTERM)
     server.wait()
     assert server.out == ""

@@ -53,7 +53,7 @@ CHANGED: dict[type, dict[str, Any]] = {
         "keep_checkpoints": 1,
         "resume": True,
     },
-    StreamLimits: {"joins_per_second": 1, "average_bytes": 1 << 30},
+    StreamLimits: {"joins_per_second": 1, "max_all_reduce_bytes": 1 << 30},
     WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3, "slowdown": 1.5, "lr": 1e-4},
 }
 
@@ -102,19 +102,19 @@ def test_a_file_that_cannot_be_used(tmp_path: Path, capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     "line",
     [
-        "server --join TICKET",
-        "server --join=TICKET",
-        "worker TICKET",
+        "server --join JOIN_URL",
+        "server --join=JOIN_URL",
+        "worker JOIN_URL",
         "worker --tokn SECRET",
-        "worker --log-level TICKET",
-        "--join TICKET worker",
-        "TICKET",
+        "worker --log-level JOIN_URL",
+        "--join JOIN_URL worker",
+        "JOIN_URL",
     ],
 )
 def test_no_error_repeats_a_secret(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     ticket = "loscar://server.example:50051/fingerprint.SECRET"
     with pytest.raises(SystemExit):
-        main(line.replace("TICKET", ticket).split())
+        main(line.replace("JOIN_URL", ticket).split())
     said = capsys.readouterr().err
     assert " error: " in said
     assert "SECRET" not in said

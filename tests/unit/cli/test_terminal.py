@@ -13,7 +13,7 @@ from processes import Processes, status_of, wait_until
 from pseudo_terminal import Terminal
 from rich.console import Console
 
-from loscar_cli import stdio  # noqa: F401  # registers "plainly"
+from loscar_cli import stdio  # noqa: F401  # registers "ascii_fallback"
 from loscar_cli.monitor.dashboard.history import (
     MAX_EVENTS,
     MAX_MEMBERS,
@@ -75,7 +75,7 @@ def test_a_silent_worker_is_said_to_be_silent() -> None:
     kept.add(at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
     found = kept.since(0)
     assert [mark[2] for mark in found["traces"]["w0"]["marks"]] == ["pending", "silent"]
-    assert found["members"][0]["doing"] == "silent for 7 s"
+    assert found["members"][0]["activity"] == "silent for 7 s"
 
 
 def test_every_reason_has_words() -> None:
@@ -135,7 +135,7 @@ def test_the_status_names_each_worker_once_that_is_not_back(capsys: pytest.Captu
     _print_details(Console(width=200), at(1, back, gone=gone))
     assert capsys.readouterr().out.splitlines() == [
         "lost left 20 s ago: the connection broke, or the process died; it may come back",
-        "failed left 5 s ago: it reported an error of its own (no disk)",
+        "failed left 5 s ago: it reported an error (no disk)",
     ]
 
 
@@ -155,7 +155,7 @@ def history() -> History:
 
 
 def test_a_terminal_without_our_characters_shows_the_same(history: History) -> None:
-    plain = drawn(history, 80).encode("ascii", "plainly").decode().partition("\nw0 ")[2]
+    plain = drawn(history, 80).encode("ascii", "ascii_fallback").decode().partition("\nw0 ")[2]
     assert "?" not in plain
     assert max(map(len, plain.splitlines())) <= 80
     assert "1...8 computing, - waiting;" in plain
@@ -231,9 +231,7 @@ def test_a_server_that_goes_is_missed_by_name(processes: Processes) -> None:
     server.popen.kill()
     assert watcher.wait() == 4
     said = watcher.err.strip().splitlines()
-    assert said[0].startswith(
-        "loscar: the server does not answer any more (the run was waiting at round 0 a moment ago): "
-    )
+    assert said[0].startswith("loscar: the server stopped responding (the run was waiting at round 0 a moment ago): ")
     assert len(said) == 2
 
 

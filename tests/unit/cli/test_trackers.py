@@ -115,7 +115,7 @@ def test_both_have_the_figures_of_a_local_run(processes: Processes, tmp_path: Pa
     flags += ["--eval-every", "20", "--output", str(out), *BOTH]
     run = processes.loscar("run", *TINY, *flags, cwd=HARNESS, **OFFLINE)
     assert run.wait(150) == 0, run.err
-    assert "the run goes on without it" not in run.err
+    assert "the run continues without it" not in run.err
     assert json.loads(run.out) == json.loads((out / "summary.json").read_text()), "wandb keeps off standard output"
     written = expected(out)
     assert {"loss/w0", "loss/w1", "evaluation/loss", "result/accuracy"} <= set(written)
@@ -155,7 +155,7 @@ def test_weights_and_biases_without_a_login_is_named_before_the_run(processes: P
     run = processes.loscar("run", *TINY, *flags, cwd=HARNESS, **online)
     assert run.wait() == 3, run.err
     last = run.err.strip().splitlines()[-2]
-    assert last.startswith("loscar: --report-to wandb cannot begin: ")
+    assert last.startswith("loscar: --report-to wandb cannot start: ")
     assert "login" in last
     assert "Traceback" not in run.err
     assert not (tmp_path / "out" / "logs" / "server.log").exists()
@@ -204,7 +204,7 @@ def test_one_that_fails_is_left_out_and_the_others_go_on(caplog: pytest.LogCaptu
         writers.result({"loss": 1.0, "accuracy": 0.5})
         writers.close()
     assert [r.getMessage() for r in caplog.records] == [
-        "--report-to bad: [Errno 28] No space left on device; the run goes on without it"
+        "--report-to bad: [Errno 28] No space left on device; the run continues without it"
     ]
     assert len(bad.told) == 1
     assert good.told[0] == ("scalars", ({"evaluation/accuracy": 0.5}, 3))

@@ -130,7 +130,7 @@ def test_a_run_that_ends_too_soon_is_an_error(processes: Processes) -> None:
     ("flags", "reason"),
     [
         (["--workers", "0"], "--workers"),
-        (["--workers", "8,x"], "--workers 'x' is not a whole number"),
+        (["--workers", "8,x"], "--workers 'x' is not an integer"),
         (["--limit", "0"], "--limit '0' must be above 0"),
         (["--workers", "1,2", "--server", "127.0.0.1:1"], "each number needs a fresh server"),
         (["--workers", "5000"], "--workers '5000' is above 1024"),

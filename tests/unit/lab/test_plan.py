@@ -250,7 +250,7 @@ def test_units_can_be_written_in_several_ways() -> None:
 
 WRONG = [
     (["--params", "0"], "--params '0' is below 1"),
-    (["--params", "big"], "--params 'big' is not a whole number"),
+    (["--params", "big"], "--params 'big' is not an integer"),
     (["--step-time", "0ms"], "--step-time '0ms' must be above 0"),
     (["--step-time", "5w"], "--step-time '5w' is not a duration"),
     (["--link", "5g"], "link: unknown item '5g'"),

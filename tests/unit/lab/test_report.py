@@ -283,19 +283,19 @@ def refused(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[int, st
 
 def test_no_run_folder(runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for path in (tmp_path / "nowhere", tmp_path, runs / "blocking" / "summary.json"):
-        said = f"loscar: {path} is not a run folder: it has no config.toml"
+        said = f"loscar: {path} is not a run directory: it has no config.toml"
         assert refused(capsys, path, "--output", tmp_path / "out") == (9, said)
     assert not (tmp_path / "out").exists()
 
 
 def test_a_folder_of_several_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "runs").mkdir()
-    assert refused(capsys, tmp_path) == (9, f"loscar: {tmp_path} holds several runs")
+    assert refused(capsys, tmp_path) == (9, f"loscar: {tmp_path} contains several runs")
 
 
 def test_the_same_run_twice(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = runs / "blocking"
-    assert refused(capsys, run, run) == (3, "loscar: a run folder is given twice")
+    assert refused(capsys, run, run) == (3, "loscar: a run directory is given twice")
 
 
 def test_an_out_that_cannot_be_written(runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

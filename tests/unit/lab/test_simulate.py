@@ -64,7 +64,7 @@ def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert main(["evaluate", str(out), "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {key: summary[key] for key in ("loss", "accuracy")}
     assert main([*TINY, "--output", str(out)]) == 3
-    assert "holds a run already" in capsys.readouterr().err
+    assert "already contains a run" in capsys.readouterr().err
 
 
 def test_what_is_written_down_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -113,7 +113,7 @@ def test_too_few_values_for_the_workers(command: str, option: str, capsys: pytes
     assert f"loscar: {option} '1,1' has 2 values for 3 workers: give one, or one for each\n" in said
 
 
-@pytest.mark.parametrize(("size", "what"), [("8,x", "'x' is not a whole number"), ("8,0", "'0' is below 1")])
+@pytest.mark.parametrize(("size", "what"), [("8,x", "'x' is not an integer"), ("8,0", "'0' is below 1")])
 def test_wrong_batch_sizes(size: str, what: str, capsys: pytest.CaptureFixture[str]) -> None:
     for command in ("run", "simulate"):
         assert main([command, "--workers", "2", "--batch-size", size]) == 3

@@ -1,7 +1,7 @@
-"""A page that shows a running server to a browser: read-only, self-contained, served by the server's own process.
+"""A read-only web dashboard, served by the parameter server's own process.
 
-app.py        one look a second at the run
-history.py    what was seen, as far back as the page shows it
-http.py       the page over HTTP, and who may see it
-page.html, page.js, page.css    what the browser gets
+- `app`: samples the run's status once per second.
+- `history`: keeps a bounded history of the samples.
+- `http`: serves the page and checks the token.
+- page.html, page.js, page.css: the page, which loads no external resources.
 """

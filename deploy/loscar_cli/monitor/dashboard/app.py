@@ -1,4 +1,4 @@
-"""`--dashboard`: serves a page that shows the run, from a status per second."""
+"""`--dashboard`: samples the server's status once per second and serves it as a web page."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ SAMPLE_INTERVAL_S = 1.0
 
 
 class Dashboard:
-    """The page of one server process.
+    """The web dashboard of one server process. The constructor binds the port, and `watch` starts serving.
 
     Args:
-        listen: HOST:PORT; port 0 takes a free one.
-        security: the server's own: the same token, certificate and rules about public addresses.
+        listen: Address as HOST:PORT. Port 0 picks a free port.
+        security: Security settings of the gRPC server. The dashboard uses the same token and certificate.
 
     Attributes:
-        url: for a browser.
+        url: Address to open in a browser.
 
     Raises:
-        ConfigError: a public address without TLS and token, or unreadable credentials.
-        PortInUseError: nothing can listen there.
+        ConfigError: If a public address lacks TLS or a token, or the TLS files cannot be read.
+        PortInUseError: If the address cannot be bound.
     """
 
     def __init__(self, listen: str, security: ServerSecurity) -> None:
@@ -45,7 +45,7 @@ class Dashboard:
             log.warning("the dashboard on %s is served without %s: anyone who reaches it can read it", host, missing)
         self._token = security.token
         self._local_only = is_loopback(host) and security.token is None
-        self._tls = _tls(security)
+        self._tls = _make_tls_context(security)
         self._serving: asyncio.Task[None] | None = None
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -56,15 +56,19 @@ class Dashboard:
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
     def watch(
-        self, service: ParameterService, loop: asyncio.AbstractEventLoop, reach: tuple[str, str] | None = None
+        self, service: ParameterService, loop: asyncio.AbstractEventLoop, connection_help: tuple[str, str] | None = None
     ) -> None:
-        """Serve the page about this service until its loop ends.
+        """Start a task on `loop` that serves the dashboard until the loop stops.
 
         Args:
-            reach: see `loscar_cli.tls.join_urls.how_to_reach`.
+            service: Service whose status is shown.
+            loop: Event loop that runs `service`.
+            connection_help: Result of `format_connection_help` to show on the page, or None to show nothing.
         """
-        self._serving = loop.create_task(self._serve(service, History(reach=reach)), name="dashboard")
-        self._serving.add_done_callback(_say_why)
+        self._serving = loop.create_task(
+            self._serve(service, History(connection_help=connection_help)), name="dashboard"
+        )
+        self._serving.add_done_callback(_log_failure)
 
     async def _serve(self, service: ParameterService, history: History) -> None:
         from loscar_cli.monitor.dashboard.http import RequestHandlers, serve_app
@@ -75,21 +79,21 @@ class Dashboard:
                 await asyncio.sleep(SAMPLE_INTERVAL_S)
                 try:
                     history.add(service.current_status(), time.monotonic())
-                except Exception as error:  # the run goes on without the page
-                    log.warning("the dashboard could not look at the run: %r", error)
+                except Exception as error:  # A dashboard failure must not stop the run.
+                    log.warning("the dashboard could not read the run's status: %r", error)
 
     def close(self) -> None:
-        """Free the port."""
+        """Close the listening socket."""
         self._socket.close()
 
 
-def _say_why(ended: asyncio.Task[None]) -> None:
-    if not ended.cancelled() and ended.exception() is not None:
-        log.error("the dashboard has ended", exc_info=ended.exception())
+def _log_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and task.exception() is not None:
+        log.error("the dashboard has stopped", exc_info=task.exception())
 
 
-def _tls(security: ServerSecurity) -> ssl.SSLContext | None:
-    """What the gRPC port asks of its clients, for a browser. Raises ConfigError for credentials that cannot be read."""
+def _make_tls_context(security: ServerSecurity) -> ssl.SSLContext | None:
+    """Return a TLS context with the gRPC server's certificate and client CA, or None if the server has no TLS."""
     if security.certificate is None or security.key is None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -98,14 +102,14 @@ def _tls(security: ServerSecurity) -> ssl.SSLContext | None:
         if security.client_ca is not None:
             context.load_verify_locations(cafile=security.client_ca)
             context.verify_mode = ssl.CERT_REQUIRED
-    except OSError as error:  # ssl.SSLError is one
+    except OSError as error:  # Includes ssl.SSLError.
         raise ConfigError(f"{OPTION}: the TLS files cannot be used: {error.strerror or error}") from None
     return context
 
 
 @contextlib.contextmanager
 def open_dashboard(listen: str | None, security: ServerSecurity) -> Iterator[Dashboard | None]:
-    """The page of --dashboard; None without the option. Raises the same errors as `Dashboard`."""
+    """Yield a `Dashboard` bound to `listen` and close it on exit, or yield None if `listen` is None."""
     if listen is None:
         yield None
         return

@@ -2,153 +2,153 @@
 (() => {
   const $ = (id) => document.getElementById(id);
   const SVG = "http://www.w3.org/2000/svg";
-  const MOST_SHOWN = 30;
-  const MOST_EVENTS = 500;
-  const calm = matchMedia("(prefers-reduced-motion: reduce)");
-  const everyMs = () => (calm.matches ? 5000 : 1000);
+  const MAX_EVENTS_SHOWN = 30;
+  const MAX_EVENTS = 500;
+  const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
+  const pollIntervalMs = () => (reducedMotion.matches ? 5000 : 1000);
 
-  // --- what is known ----------------------------------------------------------------------------------------
+  // --- State ---
 
-  const known = { instance: "", look: 0, now: 0, reply: null, traces: new Map(), traffic: [], events: [] };
+  const state = { instance: "", sample: 0, now: 0, reply: null, traces: new Map(), traffic: [], events: [] };
 
-  function forget(instance) {
-    Object.assign(known, { instance, look: 0, reply: null, traces: new Map(), traffic: [], events: [] });
+  function resetState(instance) {
+    Object.assign(state, { instance, sample: 0, reply: null, traces: new Map(), traffic: [], events: [] });
   }
 
-  /** Take a reply in; returns the events that are news, null when the past was read as well. */
-  function learn(reply) {
-    const first = known.look === 0;
-    known.reply = reply;
-    known.look = reply.look;
-    known.now = reply.now_s;
+  /** Merge a server update into the state. Return its events, or null for the first update, which is all history. */
+  function applyUpdate(reply) {
+    const first = state.sample === 0;
+    state.reply = reply;
+    state.sample = reply.sample;
+    state.now = reply.now_s;
     const from = reply.now_s - reply.window_s;
-    for (const name of [...known.traces.keys()]) if (!(name in reply.traces)) known.traces.delete(name);
+    for (const name of [...state.traces.keys()]) if (!(name in reply.traces)) state.traces.delete(name);
     for (const [name, t] of Object.entries(reply.traces)) {
-      const old = known.traces.get(name) || { losses: [], segments: [], marks: [] };
-      known.traces.set(name, {
+      const old = state.traces.get(name) || { losses: [], segments: [], marks: [] };
+      state.traces.set(name, {
         present: t.present,
         losses: old.losses.concat(t.losses),
         segments: old.segments.concat(t.segments).filter((s) => s[2] >= from),
         marks: old.marks.concat(t.marks).filter((m) => m[1] >= from),
       });
     }
-    known.traffic.push(...reply.traffic);
-    known.events = known.events.concat(reply.events).slice(-MOST_EVENTS);
+    state.traffic.push(...reply.traffic);
+    state.events = state.events.concat(reply.events).slice(-MAX_EVENTS);
     return first ? null : reply.events;
   }
 
-  // --- asking -----------------------------------------------------------------------------------------------
+  // --- Polling ---
 
-  let token = tokenOfAddress() || sessionStorage.getItem("loscar-token") || "";
+  let token = takeTokenFromUrl() || sessionStorage.getItem("loscar-token") || "";
   let timer = 0;
   let paused = false;
-  let asking = false;
-  let lastAnswer = 0;
+  let polling = false;
+  let lastReplyMs = 0;
 
-  function tokenOfAddress() {
-    const given = new URLSearchParams(location.hash.slice(1)).get("token");
-    if (given !== null) history.replaceState(null, "", location.pathname);
-    return given;
+  function takeTokenFromUrl() {
+    const urlToken = new URLSearchParams(location.hash.slice(1)).get("token");
+    if (urlToken !== null) history.replaceState(null, "", location.pathname);
+    return urlToken;
   }
 
-  async function ask() {
+  async function poll() {
     clearTimeout(timer);
-    if (asking || paused || document.hidden) return;
-    asking = true;
+    if (polling || paused || document.hidden) return;
+    polling = true;
     try {
-      await askOnce();
+      await pollOnce();
     } finally {
-      asking = false;
+      polling = false;
     }
     clearTimeout(timer);
-    if ($("ask").hidden) timer = setTimeout(ask, everyMs());
+    if ($("login").hidden) timer = setTimeout(poll, pollIntervalMs());
   }
 
-  async function askOnce() {
+  async function pollOnce() {
     const headers = token ? { Authorization: `Bearer ${token}` } : {};
     try {
-      const answer = await fetch(`state.json?since=${known.look}`, { headers, signal: AbortSignal.timeout(10000) });
-      const refusal = answer.status === 401 ? await answer.text() : "";
+      const response = await fetch(`state.json?since=${state.sample}`, { headers, signal: AbortSignal.timeout(10000) });
+      const rejection = response.status === 401 ? await response.text() : "";
       if (paused) return;
-      if (refusal) return wantToken(refusal);
-      if (!answer.ok) throw new Error(`the server answers ${answer.status}`);
-      const reply = await answer.json();
+      if (rejection) return showLogin(rejection);
+      if (!response.ok) throw new Error(`the server returned status ${response.status}`);
+      const reply = await response.json();
       if (paused) return;
-      if (reply.instance !== known.instance && known.look > 0) {
-        forget(reply.instance);
-        return askOnce();
+      if (reply.instance !== state.instance && state.sample > 0) {
+        resetState(reply.instance);
+        return pollOnce();
       }
-      known.instance = reply.instance;
-      lastAnswer = Date.now();
+      state.instance = reply.instance;
+      lastReplyMs = Date.now();
       if (token) sessionStorage.setItem("loscar-token", token);
       if (reply.run) {
-        const news = learn(reply);
+        const newEvents = applyUpdate(reply);
         show();
-        if (news) announce(news);
+        if (newEvents) announce(newEvents);
       }
-      connected(calm.matches ? "live, every 5 s" : "live, every second", false);
+      setConnectionStatus(reducedMotion.matches ? "live, every 5 s" : "live, every second", false);
     } catch (error) {
       if (paused) return;
-      const since = lastAnswer ? ` What is shown is of ${clock(lastAnswer / 1000)}.` : "";
-      if (over()) connected(`The run is over, and its server has ended.${since}`, false);
-      else connected(`No answer from the server.${since} Trying again.`, true);
+      const since = lastReplyMs ? ` Showing data from ${formatClock(lastReplyMs / 1000)}.` : "";
+      if (runFinished()) setConnectionStatus(`The run has finished and its server has stopped.${since}`, false);
+      else setConnectionStatus(`No response from the server.${since} Retrying.`, true);
     }
   }
 
-  function connected(text, bad) {
+  function setConnectionStatus(text, bad) {
     const line = $("connection");
-    if (bad && !line.classList.contains("bad")) say(text);
-    if (!bad && line.classList.contains("bad")) say("The server answers again.");
+    if (bad && !line.classList.contains("bad")) announceText(text);
+    if (!bad && line.classList.contains("bad")) announceText("The server is responding again.");
     line.className = bad ? "bad" : "muted";
-    put(line, text);
+    setText(line, text);
   }
 
-  function wantToken(refusal) {
+  function showLogin(rejection) {
     const wrong = token !== "";
     token = "";
     sessionStorage.removeItem("loscar-token");
     $("page").hidden = $("pause").hidden = true;
-    $("ask").hidden = false;
-    put($("refused"), wrong ? refusal.trim() : "");
-    connected("a token is needed", false);
+    $("login").hidden = false;
+    setText($("login-error"), wrong ? rejection.trim() : "");
+    setConnectionStatus("a token is needed", false);
     $("token").focus();
   }
 
-  $("ask").addEventListener("submit", (event) => {
+  $("login").addEventListener("submit", (event) => {
     event.preventDefault();
-    token = $("token").value.trim().replace(/^loscar:.*\/[^.]*\./, ""); // the end of a ticket is its token
+    token = $("token").value.trim().replace(/^loscar:.*\/[^.]*\./, ""); // A join URL ends with its token.
     $("token").value = "";
-    $("ask").hidden = true;
-    forget("");
-    ask();
+    $("login").hidden = true;
+    resetState("");
+    poll();
   });
   $("pause").addEventListener("click", () => {
     paused = !paused;
     $("pause").setAttribute("aria-pressed", String(paused));
-    put($("pause"), paused ? "Go on" : "Pause updates");
+    setText($("pause"), paused ? "Resume updates" : "Pause updates");
     if (paused) {
       clearTimeout(timer);
-      connected(`paused at ${clock(lastAnswer / 1000)}`, false);
-    } else ask();
+      setConnectionStatus(`paused at ${formatClock(lastReplyMs / 1000)}`, false);
+    } else poll();
   });
-  document.addEventListener("visibilitychange", () => document.hidden || ask());
+  document.addEventListener("visibilitychange", () => document.hidden || poll());
   addEventListener("hashchange", () => {
-    const given = tokenOfAddress();
-    if (given) {
-      token = given;
-      forget("");
-      ask();
+    const urlToken = takeTokenFromUrl();
+    if (urlToken) {
+      token = urlToken;
+      resetState("");
+      poll();
     }
   });
 
-  // --- words ------------------------------------------------------------------------------------------------
+  // --- Formatting ---
 
   const pad = (n) => String(n).padStart(2, "0");
-  const clock = (s) => {
+  const formatClock = (s) => {
     const t = new Date(s * 1000);
     return `${pad(t.getHours())}:${pad(t.getMinutes())}:${pad(t.getSeconds())}`;
   };
-  /** Run time, as 2:05 or 1:02:05. */
+  /** Format a run time in seconds as 2:05 or 1:02:05. */
   const time = (s) => {
     const [h, m] = [Math.floor(Math.round(s) / 3600), Math.floor(Math.round(s) / 60) % 60];
     return `${h ? `${h}:${pad(m)}` : m}:${pad(Math.round(s) % 60)}`;
@@ -156,42 +156,43 @@
   const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
   const byName = (a, b) => a.localeCompare(b, "en", { numeric: true });
 
-  // --- saying things without eyes ---------------------------------------------------------------------------
+  // --- Screen reader announcements ---
 
-  const unsaid = [];
+  const pendingAnnouncements = [];
   let quietUntil = 0;
 
   function announce(events) {
-    unsaid.push(...events.map((e) => e.text));
-    speak();
+    pendingAnnouncements.push(...events.map((e) => e.text));
+    flushAnnouncements();
   }
 
-  function say(text) {
-    unsaid.push(text);
-    speak();
+  function announceText(text) {
+    pendingAnnouncements.push(text);
+    flushAnnouncements();
   }
 
-  /** No more often than every five seconds, and no long lists: a screen reader reads all of it. */
-  function speak() {
-    if (!unsaid.length) return;
+  /** Announce at most three events every five seconds, because a screen reader reads out the entire text. */
+  function flushAnnouncements() {
+    if (!pendingAnnouncements.length) return;
     const wait = quietUntil - Date.now();
     if (wait > 0) {
-      setTimeout(speak, wait + 10);
+      setTimeout(flushAnnouncements, wait + 10);
       return;
     }
     quietUntil = Date.now() + 5000;
-    const found = unsaid.splice(0);
-    const more = found.length > 3 ? `; and ${found.length - 3} more events` : "";
-    $("announce").textContent = found.slice(0, 3).join("; ") + more;
+    const items = pendingAnnouncements.splice(0);
+    const more = items.length > 3 ? `; and ${items.length - 3} more events` : "";
+    $("announce").textContent = items.slice(0, 3).join("; ") + more;
   }
 
-  // --- elements ---------------------------------------------------------------------------------------------
+  // --- DOM helpers ---
 
-  function put(element, text) {
+  function setText(element, text) {
     if (element.textContent !== text) element.textContent = text;
   }
 
-  function make(tag, attributes = {}, ...children) {
+  /** Create an HTML or SVG element. */
+  function el(tag, attributes = {}, ...children) {
     const svg = ["svg", "path", "line", "text", "polyline"].includes(tag);
     const element = svg ? document.createElementNS(SVG, tag) : document.createElement(tag);
     for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
@@ -199,38 +200,38 @@
     return element;
   }
 
-  /** One child of `parent` for each key, in order, made once. */
-  function keyed(parent, keys, build) {
-    const there = parent.keyed || (parent.keyed = new Map());
-    for (const [key, element] of there) {
+  /** Give `parent` one child per key, in order, calling `build` only for new keys. Return a map from key to child. */
+  function syncChildren(parent, keys, build) {
+    const children = parent.childrenByKey || (parent.childrenByKey = new Map());
+    for (const [key, element] of children) {
       if (!keys.includes(key)) {
         element.remove();
-        there.delete(key);
+        children.delete(key);
       }
     }
     keys.forEach((key, i) => {
-      let element = there.get(key);
-      if (!element) there.set(key, (element = build(key)));
+      let element = children.get(key);
+      if (!element) children.set(key, (element = build(key)));
       if (parent.children[i] !== element) parent.insertBefore(element, parent.children[i] || null);
     });
-    return there;
+    return children;
   }
 
-  // --- the parts of the page --------------------------------------------------------------------------------
+  // --- Page sections ---
 
   function show() {
-    $("ask").hidden = true;
+    $("login").hidden = true;
     $("page").hidden = $("pause").hidden = false;
-    const { run } = known.reply;
+    const { run } = state.reply;
     document.title = `${run.phase} · round ${run.round} · LOSCAR`;
-    put($("run-id"), `run ${run.name}`);
-    put($("beat"), known.reply.heartbeat);
-    $("done").hidden = run.done === null;
-    $("done").value = run.done || 0;
-    showHeadline(known.reply.tiles);
-    showReach();
-    for (const part of document.querySelectorAll(".work")) part.hidden = !known.traces.size;
-    showLanes();
+    setText($("run-id"), `run ${run.name}`);
+    setText($("beat"), state.reply.heartbeat);
+    $("progress").hidden = run.done === null;
+    $("progress").value = run.done || 0;
+    showHeadline(state.reply.tiles);
+    showConnectionHelp();
+    for (const part of document.querySelectorAll(".work")) part.hidden = !state.traces.size;
+    showTimelines();
     showLosses();
     showTraffic();
     showLinks();
@@ -238,72 +239,72 @@
   }
 
   function showHeadline(tiles) {
-    const made = keyed($("headline"), Object.keys(tiles), (name) => make("div", {}, make("dt", {}, name), make("dd")));
-    for (const [name, text] of Object.entries(tiles)) put(made.get(name).lastChild, text);
+    const elements = syncChildren($("headline"), Object.keys(tiles), (name) => el("div", {}, el("dt", {}, name), el("dd")));
+    for (const [name, text] of Object.entries(tiles)) setText(elements.get(name).lastChild, text);
   }
 
-  const over = () => known.reply !== null && known.reply.run.phase === "finished";
+  const runFinished = () => state.reply !== null && state.reply.run.phase === "finished";
 
-  /** How others take part, and after the run, how they take its model. */
-  function showReach() {
-    const [what, command, remark] = $("reach").children;
-    const [options, more] = known.reply.reach || ["", ""];
-    $("reach").hidden = !options;
-    put(what, over() ? "The run is over. Take its model with" : "Another worker joins with");
-    put(command, `loscar ${over() ? "fetch" : "worker"} ${options}`);
-    put(remark, more);
+  /** Show the command for joining the run or, once the run has finished, for downloading its model. */
+  function showConnectionHelp() {
+    const [what, command, remark] = $("connection-help").children;
+    const [options, more] = state.reply.connection_help || ["", ""];
+    $("connection-help").hidden = !options;
+    setText(what, runFinished() ? "The run has finished. Download its model with" : "Another worker joins with");
+    setText(command, `loscar ${runFinished() ? "fetch" : "worker"} ${options}`);
+    setText(remark, more);
   }
 
-  const departure = (name) => known.events.findLast((e) => e.kind === "left" && e.name === name);
+  const departure = (name) => state.events.findLast((e) => e.kind === "left" && e.name === name);
 
-  /** The lanes' length in seconds, with the labels below them: short while there is little to show. */
-  function lanesWindow() {
-    const first = Math.min(...[...known.traces.values()].filter((t) => t.marks.length).map((t) => t.marks[0][1]));
-    const seconds = [30, 60].find((s) => known.now - first < s) || known.reply.window_s;
+  /** Update the time axis and return the timelines' length in seconds, which is shorter early in a run. */
+  function timelineWindow() {
+    const first = Math.min(...[...state.traces.values()].filter((t) => t.marks.length).map((t) => t.marks[0][1]));
+    const seconds = [30, 60].find((s) => state.now - first < s) || state.reply.window_s;
     const ago = [3, 2, 1].map((third) => (third * seconds) / 3).map((s) => (s % 60 ? `${s} s` : `${s / 60} min`));
     const labels = [`${ago[0]} ago`, ago[1], ago[2], "now"];
-    keyed($("ago"), labels, (text) => make("span", {}, text));
+    syncChildren($("ago"), labels, (text) => el("span", {}, text));
     return seconds;
   }
 
-  function showLanes() {
-    const from = known.now - lanesWindow();
-    const workers = new Map(known.reply.members.map((w) => [w.name, w]));
-    const gone = [...known.traces].filter(([name, t]) => !workers.has(name) && t.marks.length).map(([name]) => name);
-    const names = [...workers.keys(), ...gone].sort(byName);
-    $("no-lanes").hidden = names.length > 0;
-    const made = keyed($("lanes"), names, (name) =>
-      make("div", { class: "lane" }, make("h3", {}, name), make("p"), make("canvas", { "aria-hidden": "true" })));
+  function showTimelines() {
+    const from = state.now - timelineWindow();
+    const workers = new Map(state.reply.members.map((w) => [w.name, w]));
+    const departed = [...state.traces].filter(([name, t]) => !workers.has(name) && t.marks.length).map(([name]) => name);
+    const names = [...workers.keys(), ...departed].sort(byName);
+    $("no-timelines").hidden = names.length > 0;
+    const elements = syncChildren($("timelines"), names, (name) =>
+      el("div", { class: "timeline" }, el("h3", {}, name), el("p"), el("canvas", { "aria-hidden": "true" })));
     for (const name of names) {
-      const [, text, canvas] = made.get(name).children;
+      const [, text, canvas] = elements.get(name).children;
       const worker = workers.get(name);
-      const trace = known.traces.get(name) || { segments: [], marks: [] };
+      const trace = state.traces.get(name) || { segments: [], marks: [] };
       const left = worker ? null : departure(name);
-      put(text, worker ? worker.doing : left ? `left at ${clock(left.time)}: ${left.reason}` : "left");
+      setText(text, worker ? worker.activity : left ? `left at ${formatClock(left.time)}: ${left.reason}` : "left");
       text.className = left && !left.expected ? "bad" : "";
-      drawLane(canvas, trace, from, left);
+      drawTimeline(canvas, trace, from, left);
     }
   }
 
-  const UPPER = 26;
-  const LOWER = 14;
+  const UPPER_HEIGHT = 26;
+  const LOWER_HEIGHT = 14;
   const GAP = 4;
 
-  function drawLane(canvas, trace, from, left) {
+  function drawTimeline(canvas, trace, from, left) {
     const width = canvas.clientWidth;
-    const height = UPPER + GAP + LOWER;
+    const height = UPPER_HEIGHT + GAP + LOWER_HEIGHT;
     if (!width) return;
     const scale = devicePixelRatio || 1;
     canvas.width = Math.round(width * scale);
     canvas.height = Math.round(height * scale);
     const style = getComputedStyle(document.documentElement);
-    const colour = (name) => style.getPropertyValue(`--${name}`).trim();
+    const color = (name) => style.getPropertyValue(`--${name}`).trim();
     const c = canvas.getContext("2d");
     c.scale(scale, scale);
-    const x = (t) => Math.round((((t - from) / (known.now - from)) * width) * scale) / scale;
-    c.fillStyle = colour("off");
-    c.fillRect(0, 0, width, UPPER);
-    c.fillRect(0, UPPER + GAP, width, LOWER);
+    const x = (t) => Math.round((((t - from) / (state.now - from)) * width) * scale) / scale;
+    c.fillStyle = color("off");
+    c.fillRect(0, 0, width, UPPER_HEIGHT);
+    c.fillRect(0, UPPER_HEIGHT + GAP, width, LOWER_HEIGHT);
     const hatch = (x0, y0, w, h, ink, step, slope) => {
       c.save();
       c.beginPath();
@@ -323,16 +324,16 @@
     for (const [, begin, end, waiting, merged] of trace.segments) {
       const x0 = Math.max(0, x(begin));
       const x1 = x(end);
-      c.fillStyle = colour("compute");
-      c.fillRect(x0, 0, x1 - x0, UPPER);
+      c.fillStyle = color("compute");
+      c.fillRect(x0, 0, x1 - x0, UPPER_HEIGHT);
       if (waiting > 0) {
-        c.fillStyle = colour("card");
-        c.fillRect(x0, 0, x1 - x0, UPPER * waiting);
-        hatch(x0, 0, x1 - x0, UPPER * waiting, colour("wait"), 4, 1);
+        c.fillStyle = color("card");
+        c.fillRect(x0, 0, x1 - x0, UPPER_HEIGHT * waiting);
+        hatch(x0, 0, x1 - x0, UPPER_HEIGHT * waiting, color("wait"), 4, 1);
       }
-      c.fillStyle = colour("merge");
+      c.fillStyle = color("merge");
       const ticks = Math.min(merged, Math.max(1, Math.floor((x1 - x0) / 3)));
-      for (let i = 0; i < ticks; i++) c.fillRect(x0 + ((i + 0.5) / ticks) * (x1 - x0), UPPER - 7, 1, 7);
+      for (let i = 0; i < ticks; i++) c.fillRect(x0 + ((i + 0.5) / ticks) * (x1 - x0), UPPER_HEIGHT - 7, 1, 7);
     }
     const marks = trace.marks;
     for (let i = 0; i < marks.length; i++) {
@@ -340,25 +341,25 @@
       const next = i + 1 < marks.length ? marks[i + 1][1] : at + 1;
       const x0 = Math.max(0, x(at - 1));
       const w = Math.max(1, x(Math.min(next, at + 2) - 1) - x0);
-      const y = UPPER + GAP;
+      const y = UPPER_HEIGHT + GAP;
       if (code === "pending") {
-        c.fillStyle = colour("pending");
-        c.fillRect(x0, y + LOWER / 2 - 2, w, 4);
+        c.fillStyle = color("pending");
+        c.fillRect(x0, y + LOWER_HEIGHT / 2 - 2, w, 4);
       } else if (code === "complete") {
-        c.fillStyle = colour("complete");
-        c.fillRect(x0, y, w, LOWER);
+        c.fillStyle = color("complete");
+        c.fillRect(x0, y, w, LOWER_HEIGHT);
       } else if (code === "arriving") {
-        hatch(x0, y, w, LOWER, colour("arriving"), 3, 0);
+        hatch(x0, y, w, LOWER_HEIGHT, color("arriving"), 3, 0);
       } else if (code === "joining" || code === "suspended") {
-        hatch(x0, y, w, LOWER, colour("inactive"), 6, -1);
+        hatch(x0, y, w, LOWER_HEIGHT, color("inactive"), 6, -1);
       } else if (code === "silent") {
-        c.fillStyle = colour("silent");
-        for (let d = x0; d < x0 + w; d += 4) c.fillRect(d, y + LOWER / 2 - 1, 2, 2);
+        c.fillStyle = color("silent");
+        for (let d = x0; d < x0 + w; d += 4) c.fillRect(d, y + LOWER_HEIGHT / 2 - 1, 2, 2);
       }
     }
     if (left && left.at_s >= from) {
       const at = Math.min(width - 6, Math.max(6, x(left.at_s)));
-      c.strokeStyle = colour(left.expected ? "ink" : "bad");
+      c.strokeStyle = color(left.expected ? "text" : "bad");
       c.lineWidth = 2.5;
       c.beginPath();
       c.moveTo(at - 5, height / 2 - 5);
@@ -369,206 +370,206 @@
     }
   }
 
-  // --- charts -----------------------------------------------------------------------------------------------
+  // --- Charts ---
 
-  /** A circle, a square, a triangle, a diamond, a triangle on its tip and a cross. */
-  const SIGNS = [
+  /** SVG paths of the curve markers: circle, square, triangle, diamond, inverted triangle and cross. */
+  const MARKERS = [
     "M-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0z", "M-3.5-3.5h7v7h-7z", "M0-4.5 4.5 3.5h-9z", "M0-5 5 0 0 5-5 0z",
     "M0 4.5 4.5-3.5h-9z", "M-4-4 4 4M4-4-4 4",
   ];
-  const SIGNS_SHOWN = 5;
+  const MARKERS_PER_CURVE = 5;
 
-  const sign = (number, x, y) =>
-    make("path", { class: `sign c${number % 6}`, d: SIGNS[number % 6], transform: `translate(${x} ${y})` });
+  const marker = (number, x, y) =>
+    el("path", { class: `marker c${number % 6}`, d: MARKERS[number % 6], transform: `translate(${x} ${y})` });
 
   const SECONDS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 43200, 86400];
 
-  /** Round values, about `count` of them, from low to high. */
+  /** Return about `count` round tick values from `low` to `high`. With `seconds`, use round durations. */
   function ticks(low, high, count, seconds) {
     const rough = (high - low) / count || 1;
     const unit = 10 ** Math.floor(Math.log10(rough));
     const usual = [1, 2, 5, 10].map((f) => f * unit).find((s) => s >= rough);
     const step = (seconds && SECONDS.find((s) => s >= rough)) || usual;
-    const found = [];
-    for (let v = Math.ceil(low / step) * step; v <= high + step * 1e-6; v += step) found.push(v);
-    return found;
+    const items = [];
+    for (let v = Math.ceil(low / step) * step; v <= high + step * 1e-6; v += step) items.push(v);
+    return items;
   }
 
-  /** 1, 2 and 5 times powers of ten, or powers of ten alone where there are many. */
+  /** Return ticks for a logarithmic axis: 1, 2 and 5 times each power of ten, or only the powers for a wide range. */
   function logTicks(low, high) {
     const [first, last] = [Math.floor(Math.log10(low)), Math.ceil(Math.log10(high))];
     const factors = last - first > 3 ? [1] : [1, 2, 5];
-    const found = [];
-    for (let e = first; e <= last; e++) for (const f of factors) found.push(f * 10 ** e);
-    return found.filter((v) => v >= low && v <= high);
+    const items = [];
+    for (let e = first; e <= last; e++) for (const f of factors) items.push(f * 10 ** e);
+    return items.filter((v) => v >= low && v <= high);
   }
 
-  /** Curves of [x, y] points with a legend; arrow keys and the pointer read values off. */
-  function chart(holder, label, series, words) {
-    let parts = holder.parts;
-    if (!parts) {
-      parts = holder.parts = {
-        svg: make("svg", { tabindex: "0", role: "img" }), read: make("p", { class: "read muted" }), key: make("ul"), at: null,
+  /** Draw series of [x, y] points with a legend. The pointer and the arrow keys move a cursor that shows values. */
+  function chart(container, label, series, options) {
+    let view = container.view;
+    if (!view) {
+      view = container.view = {
+        svg: el("svg", { tabindex: "0", role: "img" }), read: el("p", { class: "readout muted" }), key: el("ul"), at: null,
       };
-      holder.append(parts.svg, parts.read, parts.key);
+      container.append(view.svg, view.read, view.key);
       const move = (event) => {
-        const box = parts.svg.getBoundingClientRect();
-        parts.at = parts.back ? parts.back(event.clientX - box.left) : null;
-        holder.draw();
+        const box = view.svg.getBoundingClientRect();
+        view.at = view.back ? view.back(event.clientX - box.left) : null;
+        container.draw();
       };
-      parts.svg.addEventListener("pointermove", move);
-      parts.svg.addEventListener("pointerdown", move);
-      for (const away of ["pointerleave", "blur"]) parts.svg.addEventListener(away, () => { parts.at = null; holder.draw(); });
-      parts.svg.addEventListener("keydown", (event) => {
-        const [low, high] = parts.range || [0, 1];
+      view.svg.addEventListener("pointermove", move);
+      view.svg.addEventListener("pointerdown", move);
+      for (const away of ["pointerleave", "blur"]) view.svg.addEventListener(away, () => { view.at = null; container.draw(); });
+      view.svg.addEventListener("keydown", (event) => {
+        const [low, high] = view.range || [0, 1];
         const step = (high - low) / 40;
-        const at = parts.at === null ? high : parts.at;
+        const at = view.at === null ? high : view.at;
         const to = { ArrowLeft: at - step, ArrowRight: at + step, Home: low, End: high }[event.key];
         if (to === undefined) return;
         event.preventDefault();
-        parts.at = Math.min(high, Math.max(low, to));
-        holder.draw();
+        view.at = Math.min(high, Math.max(low, to));
+        container.draw();
       });
     }
-    holder.draw = () => drawChart(parts, label, series, words);
-    holder.draw();
+    container.draw = () => drawChart(view, label, series, options);
+    container.draw();
   }
 
-  function drawChart(parts, label, series, words) {
-    const { svg } = parts;
-    // A colour, a dash and a sign that stay a series' own.
-    parts.numbers = parts.numbers || new Map();
-    for (const s of series) if (!parts.numbers.has(s.name)) parts.numbers.set(s.name, parts.numbers.size);
-    const number = (name) => parts.numbers.get(name);
-    const look = (name) => `curve c${number(name) % 6} d${number(name) % 4}`;
+  function drawChart(view, label, series, options) {
+    const { svg } = view;
+    // Number each series once, so that it keeps its color, dash pattern and marker between updates.
+    view.numbers = view.numbers || new Map();
+    for (const s of series) if (!view.numbers.has(s.name)) view.numbers.set(s.name, view.numbers.size);
+    const number = (name) => view.numbers.get(name);
+    const curveClass = (name) => `curve c${number(name) % 6} d${number(name) % 4}`;
     const width = svg.clientWidth || 300;
     const height = svg.clientHeight || 240;
     const drawn = series.filter((s) => s.points.length);
     svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
     const all = drawn.flatMap((s) => s.points);
     if (!all.length) {
-      const text = "comes with the workers' first reports";
-      svg.replaceChildren(make("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, text));
+      const text = "waiting for the workers' first reports";
+      svg.replaceChildren(el("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, text));
       svg.setAttribute("aria-label", `${label}: nothing yet`);
-      parts.key.replaceChildren();
-      parts.key.keyed = null;
-      parts.back = null;
-      put(parts.read, "");
+      view.key.replaceChildren();
+      view.key.childrenByKey = null;
+      view.back = null;
+      setText(view.read, "");
       return;
     }
     const xs = all.map((p) => p[0]);
     const ys = all.map((p) => p[1]);
-    const least = (values) => values.reduce((a, b) => Math.min(a, b));
-    const most = (values) => values.reduce((a, b) => Math.max(a, b));
-    const [x0, x1] = [least(xs), Math.max(most(xs), least(xs) + 1)];
-    const bottom = words.zero ? 0 : least(ys);
-    const top = Math.max(most(ys), bottom + Math.abs(bottom) * 1e-3 + 1e-9);
-    const room = (top - bottom) * 0.05;
-    const log = words.log && least(ys) > 0 && top > 10 * bottom;
-    const [y0, y1] = log ? [bottom / 1.15, top * 1.15] : [words.zero ? 0 : bottom - room, top + room];
+    const minOf = (values) => values.reduce((a, b) => Math.min(a, b));
+    const maxOf = (values) => values.reduce((a, b) => Math.max(a, b));
+    const [x0, x1] = [minOf(xs), Math.max(maxOf(xs), minOf(xs) + 1)];
+    const bottom = options.zero ? 0 : minOf(ys);
+    const top = Math.max(maxOf(ys), bottom + Math.abs(bottom) * 1e-3 + 1e-9);
+    const margin = (top - bottom) * 0.05;
+    const log = options.log && minOf(ys) > 0 && top > 10 * bottom;
+    const [y0, y1] = log ? [bottom / 1.15, top * 1.15] : [options.zero ? 0 : bottom - margin, top + margin];
     const lines = log ? logTicks(y0, y1) : ticks(y0, y1, 4);
     const texts = lines.map((v) => compact.format(Number(v.toPrecision(6))));
-    const box = { left: 14 + 7 * most(texts.map((t) => t.length)), right: width - 16, top: 10, bottom: height - 24 };
+    const box = { left: 14 + 7 * maxOf(texts.map((t) => t.length)), right: width - 16, top: 10, bottom: height - 24 };
     const x = (v) => box.left + ((v - x0) / (x1 - x0)) * (box.right - box.left);
     const up = (v) => (log ? Math.log(v / y0) / Math.log(y1 / y0) : (v - y0) / (y1 - y0));
     const y = (v) => box.bottom - up(v) * (box.bottom - box.top);
-    parts.range = [x0, x1];
-    parts.back = (px) => Math.min(x1, Math.max(x0, x0 + ((px - box.left) / (box.right - box.left)) * (x1 - x0)));
-    const found = [];
+    view.range = [x0, x1];
+    view.back = (px) => Math.min(x1, Math.max(x0, x0 + ((px - box.left) / (box.right - box.left)) * (x1 - x0)));
+    const items = [];
     lines.forEach((v, i) => {
-      found.push(make("line", { class: "grid", x1: box.left, x2: box.right, y1: y(v), y2: y(v) }));
-      found.push(make("text", { x: box.left - 6, y: y(v) + 4, "text-anchor": "end" }, texts[i]));
+      items.push(el("line", { class: "grid", x1: box.left, x2: box.right, y1: y(v), y2: y(v) }));
+      items.push(el("text", { x: box.left - 6, y: y(v) + 4, "text-anchor": "end" }, texts[i]));
     });
     for (const v of ticks(x0, x1, Math.max(2, Math.floor(width / 110)), true)) {
-      found.push(make("text", { x: x(v), y: height - 6, "text-anchor": "middle" }, time(v)));
+      items.push(el("text", { x: x(v), y: height - 6, "text-anchor": "middle" }, time(v)));
     }
     for (const s of drawn) {
       const line = s.points.map((p) => `${x(p[0]).toFixed(1)},${y(p[1]).toFixed(1)}`).join(" ");
-      found.push(make("polyline", { class: look(s.name), points: line }));
+      items.push(el("polyline", { class: curveClass(s.name), points: line }));
     }
     for (const s of drawn) {
       const last = s.points.length - 1;
-      const every = Math.ceil(s.points.length / SIGNS_SHOWN);
+      const every = Math.ceil(s.points.length / MARKERS_PER_CURVE);
       const shift = Math.floor(((number(s.name) % 6) * every) / 6);
       s.points.forEach((p, i) => {
-        if (i === last || i % every === shift) found.push(sign(number(s.name), x(p[0]), y(p[1])));
+        if (i === last || i % every === shift) items.push(marker(number(s.name), x(p[0]), y(p[1])));
       });
     }
-    if (parts.at !== null) {
-      found.push(make("line", { class: "cursor", x1: x(parts.at), x2: x(parts.at), y1: box.top, y2: box.bottom }));
+    if (view.at !== null) {
+      items.push(el("line", { class: "cursor", x1: x(view.at), x2: x(view.at), y1: box.top, y2: box.bottom }));
     }
-    svg.replaceChildren(...found);
+    svg.replaceChildren(...items);
     const latest = drawn.slice(0, 8).map((s) => `${s.name} ${compact.format(s.points.at(-1)[1])}`).join(", ");
     svg.setAttribute("aria-label", `${label}${log ? ", logarithmic" : ""}. Latest: ${latest}. Arrow keys read earlier values.`);
-    const near = (s) => s.points.reduce((a, b) => (Math.abs(b[0] - parts.at) < Math.abs(a[0] - parts.at) ? b : a));
-    const values = (s) => `${s.name} ${compact.format((parts.at === null ? s.points.at(-1) : near(s))[1])}`;
+    const near = (s) => s.points.reduce((a, b) => (Math.abs(b[0] - view.at) < Math.abs(a[0] - view.at) ? b : a));
+    const values = (s) => `${s.name} ${compact.format((view.at === null ? s.points.at(-1) : near(s))[1])}`;
     const hint = "Point at the chart, or use the arrow keys on it, to read values.";
     const more = drawn.length > 6 ? ", …" : "";
-    put(parts.read, parts.at === null ? hint
-      : `${time(parts.at)}: ${drawn.slice(0, 6).map(values).join(", ")}${more}`);
-    const focused = document.activeElement === svg && parts.at !== null;
-    parts.read.setAttribute("aria-live", focused ? "polite" : "off");
-    const key = keyed(parts.key, drawn.map((s) => s.name), (name) => make("li", {},
-      make("svg", { viewBox: "0 0 36 12", "aria-hidden": "true" },
-        make("line", { class: look(name), x1: 0, x2: 36, y1: 6, y2: 6 }), sign(number(name), 18, 6)), make("span")));
-    for (const s of drawn) put(key.get(s.name).lastChild, `${s.name} ${compact.format(s.points.at(-1)[1])}${s.note || ""}`);
+    setText(view.read, view.at === null ? hint
+      : `${time(view.at)}: ${drawn.slice(0, 6).map(values).join(", ")}${more}`);
+    const focused = document.activeElement === svg && view.at !== null;
+    view.read.setAttribute("aria-live", focused ? "polite" : "off");
+    const key = syncChildren(view.key, drawn.map((s) => s.name), (name) => el("li", {},
+      el("svg", { viewBox: "0 0 36 12", "aria-hidden": "true" },
+        el("line", { class: curveClass(name), x1: 0, x2: 36, y1: 6, y2: 6 }), marker(number(name), 18, 6)), el("span")));
+    for (const s of drawn) setText(key.get(s.name).lastChild, `${s.name} ${compact.format(s.points.at(-1)[1])}${s.note || ""}`);
   }
 
   function showLosses() {
-    const series = [...known.traces]
+    const series = [...state.traces]
       .map(([name, t]) => ({ name, points: t.losses.map((p) => [p[1], p[2]]), note: t.present ? "" : " (left)" }))
       .sort((a, b) => byName(a.name, b.name));
     chart($("loss"), "Training loss by worker over run time", series, { log: true });
   }
 
   function showTraffic() {
-    const rate = (column) => known.traffic.slice(1).map((p, i) => {
-      const before = known.traffic[i];
+    const rate = (column) => state.traffic.slice(1).map((p, i) => {
+      const before = state.traffic[i];
       return [p[1], (p[column] - before[column]) / Math.max(0.1, p[1] - before[1])];
     });
-    chart($("traffic"), "Traffic in bytes a second over run time", [
+    chart($("traffic"), "Traffic in bytes per second over run time", [
       { name: "from workers", points: rate(2) }, { name: "to workers", points: rate(3) },
     ], { zero: true });
   }
 
   function showLinks() {
-    const names = ["worker", ...known.reply.columns];
+    const names = ["worker", ...state.reply.columns];
     const [head, body] = [$("links").tHead.rows[0], $("links").tBodies[0]];
-    keyed(head, names, (name) => make("th", { scope: "col", role: "columnheader" }, name));
-    const { members } = known.reply;
-    const made = keyed(body, members.map((w) => w.name), () =>
-      make("tr", { role: "row" }, make("th", { scope: "row", role: "rowheader" }),
-        ...names.slice(1).map((name) => make("td", { role: "cell", "data-label": name }, make("span")))));
+    syncChildren(head, names, (name) => el("th", { scope: "col", role: "columnheader" }, name));
+    const { members } = state.reply;
+    const elements = syncChildren(body, members.map((w) => w.name), () =>
+      el("tr", { role: "row" }, el("th", { scope: "row", role: "rowheader" }),
+        ...names.slice(1).map((name) => el("td", { role: "cell", "data-label": name }, el("span")))));
     for (const m of members) {
-      const cells = made.get(m.name).children;
-      [m.name, ...m.cells].forEach((text, i) => put(i ? cells[i].firstChild : cells[i], text));
+      const cells = elements.get(m.name).children;
+      [m.name, ...m.cells].forEach((text, i) => setText(i ? cells[i].firstChild : cells[i], text));
     }
     $("links").hidden = !members.length;
     $("no-links").hidden = members.length > 0;
     const more = $("hidden-workers");
-    more.hidden = !known.reply.hidden;
-    put(more, `${known.reply.hidden} more members are not shown one by one.`);
+    more.hidden = !state.reply.hidden;
+    setText(more, `${state.reply.hidden} more members are not shown.`);
   }
 
   function showEvents() {
-    const shown = known.events.slice(-MOST_SHOWN).reverse();
+    const shown = state.events.slice(-MAX_EVENTS_SHOWN).reverse();
     for (const e of shown) e.key = e.key || `${e.time} ${e.text}`;
-    keyed($("events"), shown.map((e) => e.key), (key) => {
-      const e = shown.find((found) => found.key === key);
-      const text = make("span", { class: e.kind === "left" && !e.expected ? "bad" : "" }, e.text,
-        make("span", { class: "muted" }, ` · round ${e.round}`));
-      return make("li", {}, make("time", { datetime: new Date(e.time * 1000).toISOString() }, clock(e.time)), text);
+    syncChildren($("events"), shown.map((e) => e.key), (key) => {
+      const e = shown.find((event) => event.key === key);
+      const text = el("span", { class: e.kind === "left" && !e.expected ? "bad" : "" }, e.text,
+        el("span", { class: "muted" }, ` · round ${e.round}`));
+      return el("li", {}, el("time", { datetime: new Date(e.time * 1000).toISOString() }, formatClock(e.time)), text);
     });
-    const older = known.events.length - shown.length;
+    const older = state.events.length - shown.length;
     $("older").hidden = older <= 0;
-    put($("older"), `${older} older ones are not shown; loscar server --event-log keeps all of them in a file.`);
+    setText($("older"), `${older} older events are not shown; loscar server --event-log keeps all of them in a file.`);
   }
 
-  let sized = 0;
+  let resizeFrame = 0;
   addEventListener("resize", () => {
-    cancelAnimationFrame(sized);
-    sized = requestAnimationFrame(() => known.reply && !$("page").hidden && show());
+    cancelAnimationFrame(resizeFrame);
+    resizeFrame = requestAnimationFrame(() => state.reply && !$("page").hidden && show());
   });
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => known.reply && show());
-  ask();
+  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => state.reply && show());
+  poll();
 })();
