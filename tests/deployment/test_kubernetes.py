@@ -368,7 +368,7 @@ def test_containers_train_answer_their_probes_and_drain(tmp_path: Path, processe
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
     server.says("loscar-worker-0 left: left")
     worker = node.start("Job", "loscar-worker", **changes)
-    worker.says("goes on from")
+    worker.says("resumes from")
     # The server's pod is replaced: the next one goes on, at the same address.
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM, server.err

@@ -94,7 +94,7 @@ def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Clust
     assert cluster.requeued == ["requeue 77_1"]
     assert (cluster.shared / "states" / "worker-1.state").is_file()
     second = cluster.element(1)
-    wait_until(times(second, "goes on from", 1), "it goes on from its state")
+    wait_until(times(second, "resumes from", 1), "it goes on from its state")
 
     # That with the server is pre-empted: every process of it gets SIGTERM. The run goes on where the server comes back.
     was = (cluster.shared / "server").read_text(encoding="utf-8")
@@ -104,7 +104,7 @@ def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Clust
     assert cluster.requeued == ["requeue 77_1"], "Slurm itself puts a pre-empted job back"
     assert not (cluster.shared / "finished").exists()
     first = cluster.element(0)
-    wait_until(times(first, "goes on from", 1), "the other element's worker goes on as well")
+    wait_until(times(first, "resumes from", 1), "the other element's worker goes on as well")
     assert (cluster.shared / "server").read_text(encoding="utf-8") != was
     wait_until(times(second, "joined run", 2), "the worker finds the server at its new address")
     assert "looking again" in second.err
@@ -125,7 +125,7 @@ def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Clust
     # Whoever is started now has nothing to do.
     late = cluster.element(1)
     assert late.wait() == 0
-    assert "is over" in late.err
+    assert "is left unchanged" in late.err
     assert len(cluster.requeued) == 1
 
 
@@ -135,7 +135,7 @@ def test_a_crashed_server_is_started_again_by_its_element(cluster: Cluster) -> N
     wait_until(lambda: list((cluster.shared / "checkpoints").glob("*.safetensors")), "a checkpoint")
     [server] = [child for child in descendants(element.pid) if "server" in child.cmdline()]
     server.kill()
-    wait_until(times(element, "goes on from", 1), "server and worker are back")
+    wait_until(times(element, "resumes from", 1), "server and worker are back")
     assert "resuming run" in cluster.server_log
     # The time limit is near: the server does not end the run either.
     element.signal(signal.SIGUSR1)

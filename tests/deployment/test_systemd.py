@@ -222,7 +222,7 @@ def test_both_commands_train_with_tls_and_a_token_and_sigterm_ends_no_run(tmp_pa
     assert worker.wait() == 0, worker.err
     server.says("w0 left: left")
     again = processes.loscar(*worker.arguments[3:], cwd=HARNESS)
-    again.says("goes on from")
+    again.says("resumes from")
     # `systemctl restart` of the server.
     server.signal(getattr(signal, unit("loscar-server.service")["Service"]["KillSignal"]))
     assert server.wait() in ASKED_FOR, server.err

@@ -98,7 +98,7 @@ def test_a_worker_that_is_pre_empted_goes_on_where_it_was(processes: Processes, 
     done = len(life.steps)
     worker = life.start()
     life.wait_for_steps(done + 40)
-    assert f"w goes on from {life.state} after {done} steps" in worker.err
+    assert f"w resumes from {life.state} after {done} steps" in worker.err
     finish(again, worker)
     steps = life.steps
     assert [s["count"] for s in steps] == list(range(1, len(steps) + 1)), "the optimizer's state"
@@ -196,7 +196,7 @@ def test_a_damaged_or_foreign_state_is_refused_with_a_reason(processes: Processe
         try:
             found = load_worker_checkpoint(path)
         except ConfigError as error:
-            return "is not a worker's state, or damaged: without it, a new worker joins" in str(error)
+            return "is damaged or not a worker's state; remove it to join as a new worker" in str(error)
         assert same(found, whole)
         return False
 

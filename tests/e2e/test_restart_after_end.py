@@ -43,12 +43,12 @@ def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, ke
     first.wait()
     second, again = ours.server(), ours.worker()
     assert again.wait() == 0, again.err
-    assert f"run mine is over: this worker has been there, and {file} stays as it is" in again.err
+    assert f"run mine is over: this worker has been there; {file} is left unchanged" in again.err
     second.signal(signal.SIGKILL)
     second.wait()
     alone = ours.worker("--run-name", "mine")
     assert alone.wait() == 0, "it needs no server for that"
-    assert f"the run of this --run-name is over: this worker has been there, and {file} stays as it is" in alone.err
+    assert f"this run has finished and this worker already has its final model; {file} is left unchanged" in alone.err
     assert file.read_bytes() == content
     if kept == "--save-model":
         assert read_end_marker(file) == first.run_id

@@ -183,7 +183,7 @@ def test_workers_take_the_device_and_come_back_to_it(processes: Processes, tmp_p
     first.signal(signal.SIGTERM)
     assert first.wait() == 0, first.err
     first = start("first")
-    first.says("first goes on from")
+    first.says("first resumes from")
     wait_for_rounds()
     server.end_run()
     assert [first.wait(), second.wait()] == [0, 0], first.err + second.err

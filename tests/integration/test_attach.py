@@ -404,7 +404,7 @@ def unshuffled() -> None:
         (alike, "two optimizers train models that look alike"),
         (homeless, "no module has"),
         (int, "no PyTorch optimizer"),
-        (unshuffled, "no DataLoader shuffles a data set"),
+        (unshuffled, "no DataLoader shuffles a dataset"),
     ],
 )
 def test_what_cannot_be_attached_is_refused(act: object, message: str) -> None:

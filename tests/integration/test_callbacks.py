@@ -578,7 +578,7 @@ def test_huggingface_checkpoints_bring_the_worker_back(
     (tmp_path / "checkpoint-12" / "loscar.pt").unlink()
     with caplog.at_level(logging.WARNING), LoscarCallback(server.address, name="new") as callback:
         trainer(callback, 14).train(resume_from_checkpoint=True)
-    assert "loscar.pt is not there: this worker joins as a new one" in caplog.text
+    assert "loscar.pt does not exist, so this worker joins as a new one" in caplog.text
     assert callback.session is not None
     assert callback.session.steps == 2
 

@@ -142,7 +142,7 @@ def test_a_synchronisation_moves_averages_and_corrects() -> None:
     for _ in range(2):
         optimizer.take_step(loss)
     assert optimizer.param_groups[0]["t"] == 4  # with the move of the synchronisation
-    assert not torch.equal(own["place"], model.weight)
+    assert not torch.equal(own["x_prev"], model.weight)
     half.round = 1
     average = torch.tensor([[2.0, -1.0, 0.5]])
     with torch.no_grad():
@@ -260,4 +260,4 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
     workers[2].signal(signal.SIGKILL)
     assert [worker.wait() for worker in workers[:2]] == [0, 0]
     assert (tmp_path / "0").read_bytes() == (tmp_path / "1").read_bytes()
-    assert "goes on with its own gradient estimate" not in workers[0].err + workers[1].err
+    assert "continues with its local gradient estimate" not in workers[0].err + workers[1].err

@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from loscar.optim.mixvr import AVERAGE_S
+from loscar.optim.mixvr import ALL_REDUCE_TIMEOUT_S
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.server.allreduce import AllReducer
 from loscar_core.server.machine import ServerMachine
@@ -66,7 +66,9 @@ class SimulatedAllReduce:
         if member is None:
             self._finish(worker, None, started_s)
             return
-        chunk = AllReduceChunk(0, label, vector.numel(), "float32", AVERAGE_S, values=vector.numpy().tobytes())
+        chunk = AllReduceChunk(
+            0, label, vector.numel(), "float32", ALL_REDUCE_TIMEOUT_S, values=vector.numpy().tobytes()
+        )
         self._reducer.on_chunk(member, chunk, self._events.now)
         self._waiting.append((worker, member.peer, started_s))
         self.poll()

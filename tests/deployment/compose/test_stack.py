@@ -126,7 +126,7 @@ def test_a_killed_worker_is_started_again_and_goes_on(stack: Stack) -> None:
     restarts = inspect(container)["RestartCount"]
     kill_process(container)
     wait_until(lambda: inspect(container)["RestartCount"] > restarts, "the engine starts it again")
-    wait_until(lambda: "goes on from" in stack.logs(container), "it resumes")
+    wait_until(lambda: "resumes from" in stack.logs(container), "it resumes")
     assert name_of(container) == name
     contributes_again(stack, name)
     status = everybody(stack)
@@ -280,7 +280,7 @@ def test_workers_are_themselves_after_down_and_up(stack: Stack) -> None:
     after = everybody(stack)
     assert {m["name"] for m in after["members"]} == {m["name"] for m in before["members"]}
     assert after["round"] >= before["round"], "the run was begun anew"
-    assert all("goes on from" in stack.logs(stack.container(service)) for service in SERVICES)
+    assert all("resumes from" in stack.logs(stack.container(service)) for service in SERVICES)
 
 
 def test_a_running_server_gives_its_model(stack: Stack) -> None:
@@ -315,4 +315,4 @@ def test_ending_the_run_leaves_the_model_in_the_volume(stack: Stack) -> None:
     # Who starts everything once more finds the run over.
     stack.up()
     assert [stack.ended(container) for container in (server, *workers)] == [0, 0, 0, 0]
-    assert all("is over: this worker has been there" in stack.logs(worker) for worker in workers)
+    assert all("is left unchanged" in stack.logs(worker) for worker in workers)

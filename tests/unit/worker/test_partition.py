@@ -189,7 +189,7 @@ def test_states_of_others_are_refused() -> None:
 
     state = make().state_dict()
     for other in (make(seed=1), make(slot=1), make(incarnation=1), make(n=10)):
-        with pytest.raises(ConfigError, match="is not of"):
+        with pytest.raises(ConfigError, match="does not match"):
             other.load_state_dict(state)
 
 

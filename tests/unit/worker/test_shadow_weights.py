@@ -213,7 +213,7 @@ class FTRL(SGD):
 def test_optimizers_that_lose_averages_are_refused(views: Callable[[nn.Module], FlatModel]) -> None:
     model = model_of()
     views(model)
-    with pytest.raises(ConfigError, match="FTRL computes the weights anew"):
+    with pytest.raises(ConfigError, match="FTRL recomputes the weights"):
         steps(model, FTRL(model.parameters()), 1)
     loss = lambda: torch.zeros((), requires_grad=True)  # noqa: E731
     with pytest.raises(ConfigError, match="LBFGS"):

@@ -172,7 +172,7 @@ def test_the_penalty_is_trained_on_and_not_evaluated(tiny_data: Path) -> None:
 
 @pytest.mark.parametrize("bad", [{"batch_size": 0}, {"lr": 0.0}, {"lr": -1.0}, {"lr": float("nan")}])
 def test_hyper_parameters_out_of_range(bad: dict[str, float]) -> None:
-    with pytest.raises(ConfigError, match="it must be"):
+    with pytest.raises(ConfigError, match="must be"):
         load_task("digits", **bad)  # type: ignore[arg-type]
 
 

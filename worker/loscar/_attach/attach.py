@@ -1,6 +1,7 @@
-"""`loscar.attach`: whatever trains in a block joins a run, also a script or a library whose loop cannot be changed.
+"""Implements `loscar.attach`, which makes a training loop join a run without any change to the loop.
 
-PyTorch tells of each step that an optimizer takes. Before the first one, the model is looked for and joins.
+A global optimizer hook finds the model just before the first optimizer step and joins with it. From then on, each
+optimizer step counts as a local step.
 """
 
 from __future__ import annotations
@@ -33,31 +34,35 @@ from loscar_core.errors import ConfigError, LoscarError
 log = logging.getLogger("loscar.worker")
 
 SPLIT_CHECK_STEP = 100
-"""The step by which a loader must have read assigned samples, if the data is to be split."""
+"""The step at which `split_data` logs a warning if no loader has read assigned samples yet."""
 
-_together: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
-"""Optimizers whose models have joined from this process, each with a mark that those of one session share."""
+_optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
+"""Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
 
 
 def no_optimizer_step_error() -> LoscarError:
-    """The error of a training in which PyTorch has told of no step."""
+    """Return the error for a block or process that ended without any PyTorch optimizer step."""
     return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
         "keras and fastai have optimizers of their own: join in a callback (docs/libraries.md)"
     )
 
 
-class RunFinished(SystemExit):
-    """Leaves the block, or ends the process, when the run is over. Libraries let it through."""
+class RunFinishedExit(SystemExit):
+    """Exits the `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
 
 
 class AttachContext:
-    """The block of `attach`, which describes its arguments.
+    """The context manager that `loscar.attach` returns.
 
     Args:
-        joined: a file to make once there is a session.
+        servers: The server addresses, or None to use the environment variable LOSCAR_JOIN.
+        exit_on_finish: Whether to exit the block at the first step after the run has finished.
+        split_data: Whether shuffled `DataLoader`s read the samples that the server assigns to this worker.
+        options: Further keyword arguments for `loscar.join`.
+        joined_marker: A file to create after joining, which informs the parent process.
 
     Attributes:
-        session: None until an optimizer takes a step.
+        session: The session, or None before the first optimizer step.
     """
 
     def __init__(
@@ -67,134 +72,158 @@ class AttachContext:
         exit_on_finish: bool,
         split_data: bool,
         options: dict[str, Any],
-        joined: Path | None = None,
+        joined_marker: Path | None = None,
     ) -> None:
         self.session: Session | None = None
-        self._servers, self._exit_on_finish, self._options, self._joined = servers, exit_on_finish, options, joined
-        self._counted: Optimizer | None = None
-        self._beside: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # see `_meet`
-        self._strangers: WeakSet[Optimizer] = WeakSet()  # which train what is not averaged
-        self._averaged: set[int] = set()  # the parameters' ids
-        self._data = _TrainingData(self._is_over)
-        self._shared = DataLoaderSplitter(lambda: self.session) if split_data else None
-        self._sharing = ExitStack()
+        self._servers = servers
+        self._exit_on_finish = exit_on_finish
+        self._options = options
+        self._joined_marker = joined_marker
+        self._step_optimizer: Optimizer | None = None  # Its steps count as local steps.
+        self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
+        self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
+        self._synced_ids: set[int] = set()  # Ids of the averaged parameters.
+        self._data = _TrainingDataWatcher(self._should_end_epoch)
+        self._splitter = DataLoaderSplitter(lambda: self.session) if split_data else None
+        self._loader_patch = ExitStack()
 
     @property
     def finished(self) -> bool:
-        """Whether the run is over; the model has its final values then."""
+        """Whether the run has finished. The model then holds the final global model."""
         return self.session is not None and self.session.finished
 
     @property
     def progress(self) -> float | None:
-        """As `Session.progress`, and 0 before there is a session: `loscar.lr_scheduler` takes this object."""
+        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
         return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
         pre_step_hook.add_listener(self._before_step)
-        self._data.watch()
-        if self._shared is not None:
-            self._sharing.enter_context(self._shared.patch_data_loaders())
+        self._data.start()
+        if self._splitter is not None:
+            self._loader_patch.enter_context(self._splitter.patch_data_loaders())
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> bool:
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
         pre_step_hook.remove_listener(self._before_step)
-        self._sharing.close()
-        self._data.leave()
-        over = kind is RunFinished
+        self._loader_patch.close()
+        self._data.close()
+        run_finished = exc_type is RunFinishedExit
         if self.session is not None:
-            self.session.__exit__(*((None, None, None) if over else (kind, error, at)))
+            self.session.__exit__(*((None, None, None) if run_finished else (exc_type, error, traceback)))
         elif error is None:
             raise no_optimizer_step_error()
-        return over
+        return run_finished
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
             self._join(optimizer)
             return
-        if optimizer is not self._counted and optimizer not in self._strangers:
-            self._meet(optimizer, self.session)
-        if optimizer is self._counted:
-            self._data.trained()
-            if self._shared is not None and self.session.steps == SPLIT_CHECK_STEP:
-                self._shared.warn_if_unused()
+        if optimizer is not self._step_optimizer and optimizer not in self._unrelated:
+            self._on_other_optimizer(optimizer, self.session)
+        if optimizer is self._step_optimizer:
+            self._data.on_optimizer_step()
+            if self._splitter is not None and self.session.steps == SPLIT_CHECK_STEP:
+                self._splitter.warn_if_unused()
             if self._exit_on_finish and self.session.finished:
-                raise RunFinished
+                raise RunFinishedExit
 
-    def _is_over(self) -> bool:
-        """Whether no more data are needed. Then what reading these has done to the model is undone: it may be saved
-        now, and running means change without a step."""
+    def _should_end_epoch(self) -> bool:
+        """Return whether the run has finished, and if so restore the final model.
+
+        The library may save the model after the epoch, and forward passes change running statistics even without an
+        optimizer step.
+        """
         if self.session is None or not self.session.finished:
             return False
-        if not isinstance(self.session, MultiRankSession):  # whose processes need not read alike
+        if not isinstance(self.session, MultiRankSession):  # Ranks may call this at different times.
             self.session._put_back(keep_parameters=self.session._keeps_edits)
         return True
 
-    def _meet(self, optimizer: Optimizer, session: Session) -> None:
-        """Another one than that whose steps are counted: its successor, or one for other parts of the model. The latter
-        takes turns with it, until it steps twice in a row."""
-        assert self._counted is not None
-        latest, self._beside[optimizer] = self._beside.get(optimizer), session.steps
-        if latest is None:
-            trained = set(map(id, trainable_parameters(optimizer)))
-            if not trained <= self._averaged:
+    def _on_other_optimizer(self, optimizer: Optimizer, session: Session) -> None:
+        """Handle a step of an optimizer other than the one whose steps are counted.
+
+        An optimizer that shares parameters with the counted optimizer replaces it immediately. Any other optimizer is
+        assumed to alternate with it, as in a GAN, and replaces it only after two steps in a row.
+        """
+        assert self._step_optimizer is not None
+        previous_step = self._last_step_of.get(optimizer)
+        self._last_step_of[optimizer] = session.steps
+        if previous_step is None:
+            trained_ids = set(map(id, trainable_parameters(optimizer)))
+            if not trained_ids <= self._synced_ids:
                 log.warning(
-                    "%s trains parameters that the run does not average: no optimizer had them when the first model "
+                    "%s trains parameters that the run does not average, because no optimizer had them when the model "
                     "joined",
                     type(optimizer).__name__,
                 )
-            if trained.isdisjoint(self._averaged):
-                self._strangers.add(optimizer)
-            if trained.isdisjoint(map(id, trainable_parameters(self._counted))):
+            if trained_ids.isdisjoint(self._synced_ids):
+                self._unrelated.add(optimizer)
+            if trained_ids.isdisjoint(map(id, trainable_parameters(self._step_optimizer))):
                 return
-        elif latest != session.steps:
+        elif previous_step != session.steps:
             return
-        self._beside.pop(optimizer)
-        self._counted = optimizer
+        self._last_step_of.pop(optimizer)
+        self._step_optimizer = optimizer
         session.register_optimizer(optimizer)
 
     def _join(self, optimizer: Optimizer) -> None:
-        gc.collect()  # or models that a script has given up, as after a search for a learning rate, would join too
-        mark, stepped = _together.get(optimizer), has_stepped(optimizer)
-        alive = (each for each in live_instances(Optimizer) if each is not optimizer)
-        # Others may be left of a notebook's cell that was run before.
-        others = [each for each in alive if _together.get(each) is mark and (mark or stepped or not has_stepped(each))]
-        _together.update(dict.fromkeys([optimizer, *others], mark or object()))
-        if any(is_in_open_session(each, optimizer) for each in live_instances(Session)):
-            raise ConfigError("this model has joined a run already, by a call of loscar's").with_hint(
-                "leave one of the two out: start the script without `loscar worker`, or take its own join away"
+        """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
+        gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
+        others = _group_with_live_optimizers(optimizer)
+        if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
+            raise ConfigError("this model has joined a run already through an explicit call").with_hint(
+                "start the script without `loscar worker`, or remove the script's own call to join the run"
             )
-        if self._shared is not None:
-            self._shared.require_shuffled_loader()
+        if self._splitter is not None:
+            self._splitter.require_shuffled_loader()
         # A GAN's critic may be frozen while the generator takes the first step.
-        resting = [
+        frozen = [
             p
-            for each in others
-            if not trainable_parameters(each)
-            for group in each.param_groups
+            for other in others
+            if not trainable_parameters(other)
+            for group in other.param_groups
             for p in group["params"]
         ]
-        for p in resting:
+        for p in frozen:
             p.requires_grad_(True)
         try:
             model = find_model([optimizer, *others])
-            self._averaged = {id(p) for p in model.parameters() if p.requires_grad}
-            self._counted = optimizer
+            self._synced_ids = {id(p) for p in model.parameters() if p.requires_grad}
+            self._step_optimizer = optimizer
             metadata = {**self._script_metadata(), **(self._options.get("metadata") or {})}
             self.session = join(self._servers, model, optimizer=optimizer, **{**self._options, "metadata": metadata})
             self.session.__enter__()
         finally:
-            for p in resting:
+            for p in frozen:
                 p.requires_grad_(False)
         log.info("%s joined run %s with %s", self.session.name, self.session.run_name, type(model).__name__)
-        if self._joined is not None:
-            self._joined.touch()
+        if self._joined_marker is not None:
+            self._joined_marker.touch()
 
     def _script_metadata(self) -> dict[str, Any]:
         """Return the label order of the data set that was read last, and the vocabulary of the script's tokenizer."""
         module = sys.modules.get("transformers.tokenization_utils_base")
         tokenizers = [] if module is None else live_instances(module.PreTrainedTokenizerBase)
         return dataset_metadata(self._data.latest) | tokenizer_metadata(tokenizers)
+
+
+def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Find the other optimizers that belong to the same training as `optimizer`, record the group, and return them."""
+    group = _optimizer_groups.get(optimizer)
+    is_fresh = group is None and not has_stepped(optimizer)
+    others = []
+    for other in live_instances(Optimizer):
+        if other is optimizer or _optimizer_groups.get(other) is not group:
+            continue
+        if is_fresh and has_stepped(other):  # Probably left over from an earlier notebook cell.
+            continue
+        others.append(other)
+    _optimizer_groups.update(dict.fromkeys([optimizer, *others], group or object()))
+    return others
 
 
 def attach(
@@ -204,66 +233,85 @@ def attach(
     split_data: bool = False,
     **options: Any,
 ) -> AttachContext:
-    """Within this block the first model that a PyTorch optimizer trains joins a run, and each step counts.
+    """Return a context manager in which the first model that a PyTorch optimizer trains joins a run.
 
-        with loscar.attach("server:50051"):
-            library.fit(…)
+    Use this for a library whose training loop you cannot change. The model joins just before the first optimizer step,
+    together with the models of all other optimizers that exist by then. Each optimizer step counts as a local step.
 
-    It joins when an optimizer takes its first step, with all models whose optimizers are there by then. Once the run is
-    over, the model has its final values and keeps them, and the training comes to its end soon: its `DataLoader` gives
-    one more batch an epoch. If the training ends first, the end of the block waits for the run's, as that of `join`.
+    After the run has finished, the model keeps the final global values, and training `DataLoader`s yield only one batch
+    per epoch so that the loop ends quickly. If the loop ends first, the block waits for the end of the run on exit, as
+    `with loscar.join(...)` does.
 
     Args:
-        servers: as for `join`; by default the environment's LOSCAR_JOIN.
-        exit_on_finish: leave the block as soon as the run is over, also if the training reads no `DataLoader`.
-            What the library does after its loop is left out then.
-        split_data: all machines have the same data, and each trains its share: what a `DataLoader` with `shuffle=True`
-            reads. See `Session.batch_sampler`.
-        options: further arguments of `join`.
+        servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
+            LOSCAR_JOIN.
+        exit_on_finish: Whether to exit the block as soon as the run has finished, which also works for loops without a
+            `DataLoader`. This skips whatever the library does after its loop, such as saving.
+        split_data: Whether to divide the data among the workers. All workers must have the same dataset. Every
+            `DataLoader` with `shuffle=True` then reads the samples that the server assigns to this worker.
+        **options: Further keyword arguments for `loscar.join`.
+
+    Returns:
+        A context manager with the attributes `session` (None before the first step), `finished` and `progress`. It can
+            be passed to `loscar.lr_scheduler` in place of a session.
 
     Raises:
-        ConfigError: at the end of the block, if no optimizer has taken a step; at the first step, if no module has the
-            parameters that the optimizer trains, or there are no data to share.
-        LoscarError: at any step, as `join` and `Session.step`.
+        ConfigError: At the first step, if no module owns the optimizer's parameters, or if `split_data` finds no
+            shuffled loader. On exit, if no optimizer has taken a step.
+        LoscarError: At any step, for the same reasons as in `loscar.join` and `Session.step`.
+
+    Example:
+        >>> with loscar.attach(address) as run:
+        ...     for inputs, targets in loader:  # Or any library's fit().
+        ...         optimizer.zero_grad()
+        ...         loss_fn(model(inputs), targets).backward()
+        ...         optimizer.step()
+        >>> run.finished
+        True
     """
     return AttachContext(servers, exit_on_finish=exit_on_finish, split_data=split_data, options=options)
 
 
-class _TrainingData:
-    """The data that lead to steps.
+class _TrainingDataWatcher:
+    """Patches `DataLoader` iterators to learn which datasets are used for training, and to cut their epochs short.
 
     Args:
-        over: whether they end after one batch, so that an epoch is short and not empty.
+        should_end_epoch: Returns whether training epochs should end. An epoch still yields one batch, because libraries
+            may fail on an empty epoch.
+
+    Attributes:
+        latest: The dataset that was read most recently, or None.
     """
 
-    def __init__(self, over: Callable[[], bool]) -> None:
-        self._over = over
+    def __init__(self, should_end_epoch: Callable[[], bool]) -> None:
+        self._should_end_epoch = should_end_epoch
         self.latest: Any = None
-        self._known: list[Any] = []
-        self._next = _BaseDataLoaderIter.__next__
+        self._training_datasets: list[Any] = []
+        self._original_next = _BaseDataLoaderIter.__next__
 
-    def watch(self) -> None:
-        def following(batches: _BaseDataLoaderIter) -> Any:
-            data = batches._dataset
-            # A sampler without a length repeats for ever, and its reader does not expect an end.
-            ends = isinstance(data, IterableDataset) or hasattr(batches._index_sampler, "__len__")
-            # Without gradients it is an evaluation.
-            trains = torch.is_grad_enabled() and any(data is known for known in self._known)
-            if ends and trains and batches._num_yielded and self._over():
+    def start(self) -> None:
+        def next_batch(iterator: _BaseDataLoaderIter) -> Any:
+            dataset = iterator._dataset
+            # A sampler without a length repeats forever, and its consumer does not expect an end.
+            is_finite = isinstance(dataset, IterableDataset) or hasattr(iterator._index_sampler, "__len__")
+            # Evaluation runs with gradients disabled.
+            is_training = torch.is_grad_enabled() and any(dataset is known for known in self._training_datasets)
+            may_end = is_finite and is_training and iterator._num_yielded > 0
+            if may_end and self._should_end_epoch():
                 raise StopIteration
-            self.latest = data
-            return self._next(batches)
+            self.latest = dataset
+            return self._original_next(iterator)
 
-        _BaseDataLoaderIter.__next__ = following  # type: ignore[method-assign, assignment]
+        _BaseDataLoaderIter.__next__ = next_batch  # type: ignore[method-assign, assignment]
 
-    def trained(self) -> None:
-        """A step was taken with what was read last."""
-        if self.latest is not None and all(self.latest is not data for data in self._known):
-            self._known.append(self.latest)
+    def on_optimizer_step(self) -> None:
+        """Mark the most recently read dataset as training data."""
+        if self.latest is not None and all(self.latest is not dataset for dataset in self._training_datasets):
+            self._training_datasets.append(self.latest)
 
-    def leave(self) -> None:
-        _BaseDataLoaderIter.__next__ = self._next  # type: ignore[method-assign]
-        self._known.clear()
+    def close(self) -> None:
+        _BaseDataLoaderIter.__next__ = self._original_next  # type: ignore[method-assign]
+        self._training_datasets.clear()
         self.latest = None
 
 

@@ -1,4 +1,4 @@
-"""Tells an exit handler whether the process is ending with a failure, which Python has no interface for."""
+"""Lets an exit handler find out whether the process is exiting with a failure, for which Python has no API."""
 
 from __future__ import annotations
 

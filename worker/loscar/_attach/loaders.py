@@ -28,7 +28,7 @@ log = logging.getLogger("loscar.worker")
 
 @dataclass(slots=True)
 class _Assignment:
-    """A data set at the server, which one loader reads at a time.
+    """A dataset that is registered with the server, and that one loader reads at a time.
 
     Attributes:
         name: The name at the server. It depends only on the loaders in use, so all workers choose the same.
@@ -61,38 +61,43 @@ class AssignedSampler(Sampler[int]):
         self.original_sampler: Any = original_sampler
         self._batch_size = batch_sampler.batch_size
         self._num_batches = len(batch_sampler)
-        self._loaders = splitter
+        self._splitter = splitter
 
     def __len__(self) -> int:
         return self._num_batches * self._batch_size
 
     def __iter__(self) -> Iterator[int]:
-        with self._loaders.reserve_assignment(len(self.original_sampler.data_source)) as assignment:
-            yield from self._one_pass(assignment)
+        with self._splitter.reserve_assignment(len(self.original_sampler.data_source)) as assignment:
+            yield from self._iter_pass(assignment)
 
-    def _one_pass(self, assignment: _Assignment) -> Iterator[int]:
-        loaders, first_step = self._loaders, self._loaders.steps
+    def _iter_pass(self, assignment: _Assignment) -> Iterator[int]:
+        splitter = self._splitter
+        first_step = splitter.steps
         # If earlier passes trained, this one probably does too, so its first batches are assigned ones already. Until
         # a step confirms that, no index is repeated: an evaluation can then continue with all the other indices.
-        num_early = assignment.batches_before_step if loaders.is_active else 0
+        num_early = assignment.batches_before_step if splitter.is_active else 0
         assigned = self._assigned_indices(assignment, self._num_batches, 0)
         yielded: set[int] = set()
         postponed: deque[int] = deque()
         shuffled = (index for index in self.original_sampler if index not in yielded)
-        for number in range(self._num_batches):
-            has_stepped = loaders.steps > first_step
-            if loaders.is_active and (has_stepped or loaders.assume_training):
-                assignment.batches_before_step = number
-                remaining = self._num_batches - number
-                if number > num_early:  # The steps for the batches so far must not count for assigned ones.
-                    untrained = max(0, number - (loaders.steps - first_step))
+        for batch_index in range(self._num_batches):
+            has_stepped = splitter.steps > first_step
+            if splitter.is_active and (has_stepped or splitter.assume_training):
+                assignment.batches_before_step = batch_index
+                remaining = self._num_batches - batch_index
+                if batch_index > num_early:  # Do not count steps on earlier batches as assigned.
+                    untrained = max(0, batch_index - (splitter.steps - first_step))
                     assigned = self._assigned_indices(assignment, remaining, untrained)
                     postponed.clear()
                 yield from islice(chain(postponed, assigned), remaining * self._batch_size)
-                deque(assigned, maxlen=0)  # Ends the pass at the assignment.
+                deque(assigned, maxlen=0)  # Exhaust the iterator, which ends the assignment's pass.
                 return
             batch: list[int] = []
-            while number < num_early and len(batch) < self._batch_size and (index := next(assigned, None)) is not None:
+            while (
+                batch_index < num_early
+                and len(batch) < self._batch_size
+                and (index := next(assigned, None)) is not None
+            ):
                 (postponed if index in yielded else batch).append(index)
                 yielded.add(index)
             yield from batch
@@ -100,16 +105,16 @@ class AssignedSampler(Sampler[int]):
 
     def _assigned_indices(self, assignment: _Assignment, num_batches: int, num_untrained: int) -> Iterator[int]:
         """Yield the indices of `num_batches` assigned batches, which follow `num_untrained` unassigned ones."""
-        session = self._loaders.get_session()
+        session = self._splitter.get_session()
         assert session is not None
         length = len(self.original_sampler.data_source)
         batches = session.batch_sampler(length, self._batch_size, seed=assignment.seed, name=assignment.name)
-        self._loaders.has_assigned = True
+        self._splitter.has_assigned = True
         yield from chain.from_iterable(batches.iter_across_epochs(num_batches, num_untrained))
 
 
 class DataLoaderSplitter:
-    """Gives shuffled loaders a `AssignedSampler`.
+    """Gives shuffled loaders an `AssignedSampler`.
 
     Args:
         get_session: Returns the session, or None before the first optimizer step.
@@ -124,7 +129,7 @@ class DataLoaderSplitter:
         self.get_session = get_session
         self.assume_training = assume_training
         self.has_assigned = False
-        self._assignments: dict[int, list[_Assignment]] = {}  # by the data set's length
+        self._assignments: dict[int, list[_Assignment]] = {}  # by the dataset's length
         self._has_loader = False
 
     @property
@@ -141,7 +146,7 @@ class DataLoaderSplitter:
 
     @contextmanager
     def reserve_assignment(self, length: int) -> Iterator[_Assignment]:
-        """Reserve the first assignment for data sets of this length that no other pass is reading."""
+        """Reserve the first assignment for datasets of this length that no other pass is reading."""
         candidates = self._assignments.setdefault(length, [])
         if all(candidate.in_use for candidate in candidates):
             suffix = f", loader {len(candidates) + 1}" if candidates else ""
@@ -154,7 +159,7 @@ class DataLoaderSplitter:
             assignment.in_use = False
 
     def install_sampler(self, loader: DataLoader[Any]) -> None:
-        """If this loader shuffles a data set, let it read assigned samples from its next pass on."""
+        """If this loader shuffles a dataset, let it read assigned samples from its next pass on."""
         batches: Any = loader.batch_sampler
         sampler = getattr(batches, "sampler", None)
         if isinstance(sampler, AssignedSampler):  # perhaps of an earlier run
@@ -165,31 +170,31 @@ class DataLoaderSplitter:
 
     @contextmanager
     def patch_data_loaders(self) -> Iterator[None]:
-        """Call `share` for every loader that is started with gradients enabled within this block."""
-        read = DataLoader.__iter__
+        """Call `install_sampler` for every loader that is iterated with gradients enabled within this block."""
+        original_iter = DataLoader.__iter__
 
-        def shared(loader: DataLoader[Any]) -> Any:
+        def patched_iter(loader: DataLoader[Any]) -> Any:
             if torch.is_grad_enabled():
                 self.install_sampler(loader)
-            return read(loader)
+            return original_iter(loader)
 
-        DataLoader.__iter__ = shared  # type: ignore[method-assign]
+        DataLoader.__iter__ = patched_iter  # type: ignore[method-assign]
         try:
             yield
         finally:
-            DataLoader.__iter__ = read  # type: ignore[method-assign]
+            DataLoader.__iter__ = original_iter  # type: ignore[method-assign]
 
     def require_shuffled_loader(self) -> None:
-        """Raise ConfigError if no loader shuffles a data set."""
+        """Raise ConfigError if no loader shuffles a dataset."""
         if not self._has_loader:
             if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
                 raise multi_rank_split_error()
-            raise ConfigError("split_data has nothing to share: no DataLoader shuffles a data set").with_hint(
-                "give it shuffle=True; streams are shared by session.units() (docs/own-model.md)"
+            raise ConfigError("split_data has nothing to split: no DataLoader shuffles a dataset").with_hint(
+                "pass shuffle=True, or split a stream with session.assigned_items() (docs/own-model.md)"
             )
 
     def warn_if_unused(self) -> None:
-        """Log a warning if training has gone on without reading any assigned sample."""
+        """Log a warning if training has not read any assigned sample."""
         if not self.has_assigned:
             log.warning(
                 "the data is not split among the workers: in %d steps, no shuffled DataLoader was read both before and "

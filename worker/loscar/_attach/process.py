@@ -1,4 +1,4 @@
-"""Attaches a process."""
+"""Attaches an entire process to a run, for `loscar worker ... -- COMMAND`."""
 
 from __future__ import annotations
 
@@ -14,35 +14,36 @@ from loscar._attach.exit_status import ExitWatcher
 from loscar._sync.log_handler import TqdmLogHandler
 
 ATTACH_ENV_VAR = "LOSCAR_ATTACH"
-"""Tells a command's processes what `attach_process` needs, as JSON."""
+"""The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
 
 
 def attach_process() -> None:
-    """As `attach`, from now on until this process ends, as `loscar worker … -- COMMAND` has asked for."""
-    told = json.loads(os.environ[ATTACH_ENV_VAR])
-    log_lines = TqdmLogHandler()
-    log_lines.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
-    logging.getLogger("loscar").addHandler(log_lines)
-    logging.getLogger("loscar").propagate = False  # a script that sets up logging would show each line twice
-    logging.getLogger("loscar").setLevel(told.pop("log_level").upper())
-    attached = AttachContext(None, **{**told, "joined": Path(told["joined"])})
+    """Enter an `attach` block that lasts until this process exits, configured by the variable `ATTACH_ENV_VAR`."""
+    settings = json.loads(os.environ[ATTACH_ENV_VAR])
+    handler = TqdmLogHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
+    logging.getLogger("loscar").addHandler(handler)
+    logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
+    logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
+    joined_marker = Path(settings.pop("joined"))
+    attached = AttachContext(None, joined_marker=joined_marker, **settings)
     attached.__enter__()
 
-    process = os.getpid()  # forked ones call both functions, too
+    pid = os.getpid()  # Forked children inherit both handlers and must ignore them.
     exit_watcher = ExitWatcher()
 
     def at_exit() -> None:
-        if attached.session is not None and os.getpid() == process:
+        if attached.session is not None and os.getpid() == pid:
             error = exit_watcher.find_failure()
             attached.__exit__(type(error) if error else None, error, None)
 
-    def terminated(number: int, _: object) -> None:
-        if attached.session is not None and os.getpid() == process:
-            attached.session.close()  # otherwise the others would wait for this worker to come back
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
+    def on_sigterm(signum: int, _: object) -> None:
+        if attached.session is not None and os.getpid() == pid:
+            attached.session.close()  # Otherwise the run would wait for this worker to reconnect.
+        signal.signal(signum, signal.SIG_DFL)
+        signal.raise_signal(signum)
 
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, terminated)
-    # Python's own `atexit` comes after the end of all thread pools, and a connection that is lost needs one.
+        signal.signal(signal.SIGTERM, on_sigterm)
+    # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
     threading._register_atexit(at_exit)  # type: ignore[attr-defined]

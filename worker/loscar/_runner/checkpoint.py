@@ -21,14 +21,14 @@ log = logging.getLogger("loscar.worker")
 
 
 class StatefulObserver(Observer, Protocol):
-    """An observer whose books belong to the worker's state."""
+    """An observer, such as an audit log, whose records are saved in the worker's checkpoint."""
 
     def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
-        """The books as of a session's `state_dict` that was just made."""
+        """Return the observer's records as of `session_state`, a `Session.state_dict` that was just created."""
 
 
 class WorkerCheckpointer:
-    """Writes a worker's state at intervals, each time completely or not at all."""
+    """Periodically writes a worker's checkpoint to `path`, atomically. Does nothing if `path` is None."""
 
     def __init__(
         self,
@@ -40,19 +40,19 @@ class WorkerCheckpointer:
         audit_log: StatefulObserver | None = None,
     ) -> None:
         self._path = path
-        self._every_s = interval_s
+        self._interval_s = interval_s
         self._session = session
         self._optimizer = optimizer
         self._batches = batches
-        self._books = audit_log
+        self._audit_log = audit_log
         self._saved_at = time.monotonic()
 
     def save_if_due(self) -> None:
-        if self._path is not None and time.monotonic() - self._saved_at >= self._every_s:
+        if self._path is not None and time.monotonic() - self._saved_at >= self._interval_s:
             self.save()
 
     def save(self) -> None:
-        """Save now; call it only between two steps."""
+        """Write a checkpoint now, and log an error if that fails. Call this only between two steps."""
         if self._path is None:
             return
         state = {
@@ -60,31 +60,38 @@ class WorkerCheckpointer:
             "optimizer": self._optimizer.state_dict(),
             "batches": self._batches.state_dict(),
         }
-        if self._books is not None:
-            state["books"] = self._books.export_state(state["session"])
+        if self._audit_log is not None:
+            state["audit_log"] = self._audit_log.export_state(state["session"])
         try:
             save_worker_checkpoint(self._path, state)
         except OSError as error:
             reason = error.strerror or error
-            log.error("--checkpoint %s cannot be written: %s; what was saved before is untouched", self._path, reason)
+            log.error("--checkpoint %s cannot be written: %s; the previous checkpoint is unchanged", self._path, reason)
         else:
             log.info("saved the worker's state in %s after %d steps", self._path, self._session.steps)
         self._saved_at = time.monotonic()
 
 
 def save_worker_checkpoint(path: Path, state: dict[str, Any]) -> None:
-    """Write a worker's state; whole or not at all. Raises OSError."""
-    with open_atomic(path, mode=0o600) as file:  # for this user only: it has the secret that proves the worker's name
+    """Write a worker's state atomically. Raises OSError if that fails."""
+    with open_atomic(path, mode=0o600) as file:  # Private: it contains the secret that authenticates the worker.
         try:
             torch.save(state, file)
-        except RuntimeError as error:  # torch's own writer does not say why it cannot write: trying once more does
+        except RuntimeError as error:  # PyTorch hides the cause of a failed write, so write again to get it.
             file.write(bytes(1 << 20))
             file.flush()
             raise OSError(str(error)) from None
 
 
 def load_worker_checkpoint(path: Path | None) -> dict[str, Any] | None:
-    """A worker's state, or {"over": RUN} if that run has ended for it. Raises ConfigError for another file."""
+    """Read a worker's checkpoint.
+
+    Returns:
+        The saved state; `{"end_marker": ...}` if the worker's run has finished; or None if there is no file.
+
+    Raises:
+        ConfigError: If the file is unreadable, damaged or not a worker checkpoint.
+    """
     if path is None or not path.exists():
         return None
     try:
@@ -94,6 +101,8 @@ def load_worker_checkpoint(path: Path | None) -> dict[str, Any] | None:
         raise ConfigError(f"--checkpoint {path} cannot be read: {error.strerror or error}") from None
     except Exception:  # torch may raise any error for a foreign file
         state = None
-    if isinstance(state, dict) and ({"session", "optimizer", "batches"} <= state.keys() or state.keys() == {"over"}):
-        return state
-    raise ConfigError(f"--checkpoint {path} is not a worker's state, or damaged: without it, a new worker joins")
+    if isinstance(state, dict):
+        is_resumable = {"session", "optimizer", "batches"} <= state.keys()
+        if is_resumable or state.keys() == {"end_marker"}:
+            return state
+    raise ConfigError(f"--checkpoint {path} is damaged or not a worker's state; remove it to join as a new worker")

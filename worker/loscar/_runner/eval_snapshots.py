@@ -1,9 +1,9 @@
-"""The files through which an evaluator gets the workers' live models while they train.
+"""Passes the workers' local models to an evaluator process through memory-mapped files.
 
-Every `eval_every`-th round is an evaluation round. Right after merging one, each worker copies its vector into its
-own memory-mapped file. Only those aside do not, since their rounds have other numbers. So another process can average
-vectors of the same round and test the result. A file has two slots, used in turn. Each holds a round's number, the run
-time, the worker's steps and a CRC that reveals half-written values.
+After merging every `eval_every`-th round, each worker copies its model into its own file. Stragglers do not, because
+their rounds are numbered separately. The evaluator averages the snapshots of one round and tests the result. A file has
+two slots that are written alternately. Each slot has a header with the round, the elapsed time, the worker's step count
+and a CRC that reveals incomplete writes.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from loscar_core.protocol.replica import Floats
 from loscar_proto.system.atomic_files import open_atomic
 
 _HEADER = struct.Struct("<QdQI4x")  # round, run time in s, steps, CRC-32 of the values
-_START = 64  # offset of the values in a slot; aligned
+_VALUES_OFFSET = 64  # offset of the values in a slot; aligned
 NUM_FILE_SLOTS = 2
 
 
 @dataclass(frozen=True, slots=True)
 class EvalSnapshot:
-    """One worker's parameters and statistics right after a round.
+    """One worker's parameters and buffers immediately after an evaluation round.
 
     Attributes:
-        round: the evaluation round.
-        elapsed_s: run time at that round.
-        steps: the worker's steps at that round.
-        values: parameters, then statistics; float32.
+        round: The round number.
+        elapsed_s: Seconds since the start of the run.
+        steps: Number of steps that the worker has taken.
+        values: The parameters followed by the buffers, as one float32 vector.
     """
 
     round: int
@@ -42,67 +42,67 @@ class EvalSnapshot:
 
 
 class EvalSnapshotWriter:
-    """Writes a worker's file.
+    """Writes one worker's evaluation snapshots to a memory-mapped file.
 
     Args:
-        path: the file; replaced if it exists.
-        size: number of values.
+        path: The file, which is replaced if it exists.
+        size: Number of values in a snapshot.
 
     Raises:
-        OSError: the disk has no room for it.
+        OSError: If the file cannot be created or the disk is full.
     """
 
     def __init__(self, path: Path, size: int) -> None:
-        self._slot_bytes = _START + 4 * size
+        self._slot_bytes = _VALUES_OFFSET + 4 * size
         with open_atomic(path) as file:
             file.truncate(NUM_FILE_SLOTS * self._slot_bytes)
-            if hasattr(os, "posix_fallocate"):  # a page for which the disk has no room later ends the process
+            if hasattr(os, "posix_fallocate"):  # Otherwise a full disk would later kill the process with SIGBUS.
                 os.posix_fallocate(file.fileno(), 0, NUM_FILE_SLOTS * self._slot_bytes)
         self._map = np.memmap(path, np.uint8, "r+")
-        self._turn = 0
+        self._next_slot = 0
 
     def write(self, snapshot: EvalSnapshot) -> None:
-        """Copy a vector into the next slot."""
-        slot = self._map[self._turn * self._slot_bytes :][: self._slot_bytes]
-        self._turn = (self._turn + 1) % NUM_FILE_SLOTS
+        """Overwrite the older of the two slots with `snapshot`."""
+        slot = self._map[self._next_slot * self._slot_bytes :][: self._slot_bytes]
+        self._next_slot = (self._next_slot + 1) % NUM_FILE_SLOTS
         values = np.ascontiguousarray(snapshot.values, "<f4")
         data = values.view(np.uint8)
         slot[: _HEADER.size] = 0  # invalid until it is complete
-        slot[_START:] = data
+        slot[_VALUES_OFFSET:] = data
         header = _HEADER.pack(snapshot.round, snapshot.elapsed_s, snapshot.steps, zlib.crc32(data.data))
         slot[: _HEADER.size] = np.frombuffer(header, np.uint8)
 
 
 def read_rounds(path: Path) -> dict[int, float]:
-    """The rounds in a worker's file with their run times; empty if there is no file yet. Does not read the values."""
-    found: dict[int, float] = {}
+    """Return the elapsed seconds of each round in a snapshot file, or an empty dict if it is unreadable."""
+    elapsed_by_round: dict[int, float] = {}
     try:
         size = path.stat().st_size
         if size == 0 or size % NUM_FILE_SLOTS:
-            return found
+            return elapsed_by_round
         with path.open("rb") as file:
             for slot in range(NUM_FILE_SLOTS):
                 file.seek(slot * (size // NUM_FILE_SLOTS))
                 round_, elapsed_s, _, _ = _HEADER.unpack(file.read(_HEADER.size))
                 if round_:
-                    found[round_] = elapsed_s
+                    elapsed_by_round[round_] = elapsed_s
     except (OSError, struct.error):
         return {}
-    return found
+    return elapsed_by_round
 
 
 def read_round(path: Path, round_: int) -> EvalSnapshot | None:
-    """A worker's vector of one round, or None if it is missing or incomplete."""
+    """Return the snapshot of one round from a worker's file, or None if it is missing or incomplete."""
     try:
         data = path.read_bytes()
     except OSError:
         return None
-    half = len(data) // NUM_FILE_SLOTS
+    slot_bytes = len(data) // NUM_FILE_SLOTS
     for slot in range(NUM_FILE_SLOTS):
-        piece = data[slot * half : (slot + 1) * half]
-        if len(piece) < _START:
+        slot_data = data[slot * slot_bytes : (slot + 1) * slot_bytes]
+        if len(slot_data) < _VALUES_OFFSET:
             return None
-        number, elapsed_s, steps, crc = _HEADER.unpack_from(piece)
-        if number == round_ and zlib.crc32(piece[_START:]) == crc:
-            return EvalSnapshot(number, elapsed_s, steps, np.frombuffer(piece[_START:], "<f4"))
+        stored_round, elapsed_s, steps, crc = _HEADER.unpack_from(slot_data)
+        if stored_round == round_ and zlib.crc32(slot_data[_VALUES_OFFSET:]) == crc:
+            return EvalSnapshot(stored_round, elapsed_s, steps, np.frombuffer(slot_data[_VALUES_OFFSET:], "<f4"))
     return None

@@ -1,4 +1,4 @@
-"""The worker process: load a task, join, train until the run is over, write down what happened."""
+"""The worker process of `loscar worker --task`: loads a task, joins a run, trains, and writes the results."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ log = logging.getLogger("loscar.worker")
 MAX_STEP_DURATIONS = 8192
 
 EXTENSION_TIMEOUT_S = 3.0
-"""How long a worker that has the final model of its --run-name looks for a server that continues the run."""
+"""Seconds that a worker whose run has finished tries to connect, in case a server has extended the run."""
 
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
 """Entries of an optimizer's parameter groups that a saved state does not restore. Others may be counters."""
@@ -71,10 +71,10 @@ JOIN_OPTIONS = (
 
 
 def choose_device(text: str) -> torch.device:
-    """The device that --device names. Raises ConfigError if this machine does not have it."""
+    """Return the device for a --device value. Raises ConfigError if this machine does not have it."""
     if text == "auto":
-        there = (gpu for gpu in GPU_DEVICE_TYPES if hasattr(torch, gpu) and getattr(torch, gpu).is_available())
-        return torch.device(next(there, "cpu"))
+        available = (gpu for gpu in GPU_DEVICE_TYPES if hasattr(torch, gpu) and getattr(torch, gpu).is_available())
+        return torch.device(next(available, "cpu"))
     try:
         device = torch.device(text)
         torch.zeros(1, device=device).item()  # works only if the device exists
@@ -84,8 +84,7 @@ def choose_device(text: str) -> torch.device:
 
 
 class GracefulShutdown:
-    """Ends the training after the current step when a signal tells this process to end; the same once more ends it at
-    once."""
+    """Stops training after the current step on a termination signal. A repeated signal exits immediately."""
 
     def __init__(self) -> None:
         self.requested = False
@@ -109,14 +108,14 @@ class GracefulShutdown:
             raise InterruptedRunError("interrupted before the run started")
         return self._session
 
-    def _on_signal(self, number: signal.Signals, again: bool) -> None:
-        if again:
-            os._exit(128 + number)
+    def _on_signal(self, signum: signal.Signals, is_repeated: bool) -> None:
+        if is_repeated:
+            os._exit(128 + signum)
         if self.requested:
             return
         self.requested = True
         when = "" if self._session is None else " after this step"
-        with contextlib.suppress(OSError):  # the log's reader may be gone, and its disk full
+        with contextlib.suppress(OSError):  # The pipe may be closed or the disk full.
             os.write(2, _log_line(f"leaving{when}; once more to stop at once"))
         if self._session is not None:
             self._session.interrupt()
@@ -132,30 +131,31 @@ def _log_line(text: str) -> bytes:
 
 
 class StepTimer:
-    """Slows steps down as the options ask, and records their durations.
+    """Records step durations, and sleeps to emulate a slower machine.
 
     Args:
-        min_step_s: least time of a step, to be multiplied by `slowdown`; 0 multiplies the step's own time.
-        slowdown: at least 1.
-        on_step: called with every step's seconds, or None.
+        min_step_s: Minimum seconds per step before `slowdown` is applied. If 0, `slowdown` multiplies the measured
+            duration instead.
+        slowdown: The factor by which steps are lengthened, at least 1.
+        on_step: Called with the duration of each step in seconds.
     """
 
     def __init__(self, min_step_s: float, slowdown: float, on_step: Callable[[float], None] | None = None) -> None:
-        self._floor_s = min_step_s * slowdown
+        self._min_duration_s = min_step_s * slowdown
         self._slowdown = slowdown
-        self._note = on_step
+        self._on_step = on_step
         self.durations_s: deque[float] = deque(maxlen=MAX_STEP_DURATIONS)
 
     def finish_step(self, started: float) -> None:
-        """Sleep until the step that began at `started` (`perf_counter`) has lasted long enough."""
-        took = time.perf_counter() - started
-        wanted = max(self._floor_s, took * self._slowdown if self._floor_s == 0 else 0.0)
-        if wanted > took:
-            time.sleep(wanted - took)
-        took = time.perf_counter() - started
-        self.durations_s.append(took)
-        if self._note is not None:
-            self._note(took)
+        """Sleep until the step has its target duration, and record it. `started` is a `time.perf_counter` value."""
+        duration_s = time.perf_counter() - started
+        target_s = max(self._min_duration_s, duration_s * self._slowdown if self._min_duration_s == 0 else 0.0)
+        if target_s > duration_s:
+            time.sleep(target_s - duration_s)
+        duration_s = time.perf_counter() - started
+        self.durations_s.append(duration_s)
+        if self._on_step is not None:
+            self._on_step(duration_s)
 
     @property
     def median_s(self) -> float:
@@ -168,54 +168,57 @@ def run_worker(
     on_join: Callable[[Session], None] | None = None,
     make_audit_log: Callable[[torch.nn.Module, dict[str, Any] | None], StatefulObserver] | None = None,
 ) -> int:
-    """Train until the run is over or a signal asks to leave; returns the exit status.
+    """Train until the run finishes or a signal stops the worker, and return the exit status.
 
     Args:
-        options: see `WorkerOptions`.
-        metrics: gets the session's events and figures.
-        on_join: called once the run has been joined.
-        make_audit_log: for an audit: makes the worker's observer, from its model and the books in its saved state.
+        options: The command-line options.
+        metrics: Receives step and round measurements for Prometheus.
+        on_join: Called with the session after joining.
+        make_audit_log: Creates an observer from the model and the observer's checkpointed state, if any.
 
     Raises:
-        LoscarError: see `loscar.join` and `Session.step`.
+        LoscarError: If an option is invalid, an output cannot be written, or joining or training fails.
     """
     if not options.slowdown >= 1:
-        raise ConfigError(f"slowdown {options.slowdown:g} is not at least 1: a machine can only be made slower")
+        raise ConfigError(f"slowdown must be at least 1, got {options.slowdown:g}")
     _check_outputs(options)
     if options.threads is not None:
         torch.set_num_threads(options.threads)
     saved = load_worker_checkpoint(options.checkpoint)
-    over = b"" if saved is None else bytes.fromhex(saved.get("over", ""))
-    if over:
+    end_marker = b"" if saved is None else bytes.fromhex(saved.get("end_marker", ""))
+    if end_marker:
         saved = None
-    if options.save_model is not None:  # if it was taken away, the run's end has to be seen again
-        over = bytes.fromhex(read_end_marker(options.save_model))
-    has_seen_end = bool(options.run_id) and over.startswith(options.run_id)
+    if options.save_model is not None:  # If the model file was removed, fetch the final model again.
+        end_marker = bytes.fromhex(read_end_marker(options.save_model))
+    has_seen_end = bool(options.run_id) and end_marker.startswith(options.run_id)
     if has_seen_end:  # Only a server that has extended the run has work for this worker.
         options = replace(options, connect_timeout_s=min(options.connect_timeout_s, EXTENSION_TIMEOUT_S))
-    stopper = GracefulShutdown()
-    stopper.install()
+    shutdown = GracefulShutdown()
+    shutdown.install()
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
     # Checked here, before this worker takes a slot in the run.
     partition(task.labels(), options.partition, options.num_partitions, options.slot or 0, options.seed)
     model = task.make_model(options.seed).to(choose_device(options.device))
-    task.make_optimizer(model)  # torch's first one imports its compiler for seconds: before the run, not in it
-    books = None if make_audit_log is None else make_audit_log(model, None if saved is None else saved["books"])
+    # The first optimizer imports PyTorch's compiler, which takes seconds. Do that before joining.
+    task.make_optimizer(model)
+    audit_log = None
+    if make_audit_log is not None:
+        audit_log = make_audit_log(model, None if saved is None else saved["audit_log"])
     timer = StepTimer(options.step_time_s, options.slowdown, None if metrics is None else metrics.record_step)
     try:
-        session = stopper.join_interruptibly(lambda: _join(options, model, saved, over, metrics, books))
+        session = shutdown.join_interruptibly(lambda: _join(options, model, saved, end_marker, metrics, audit_log))
     except (ConnectError, RunMismatchError) as error:
         if has_seen_end:
-            return _stay_away(options, "the run of this --run-name is over: this worker has been there")
+            return _exit_already_finished(options, "this run has finished and this worker already has its final model")
         if not (isinstance(error, RunFinishedError) and error.participated):
-            raise  # it has come for another run than the one that this server still has
-        return _stay_away(options, str(error))
+            raise  # The worker expects a different run from the one on this server.
+        return _exit_already_finished(options, str(error))
     with session:
-        batches = _batches(options, task, session, saved)
+        batches = _make_batches(options, task, session, saved)
         trainer = Trainer(task, model, session.method, batches)
         if saved is not None:
             _load_optimizer(options, trainer.optimizer, saved)
-            log.info("%s goes on from %s after %d steps", session.name, options.checkpoint, session.steps)
+            log.info("%s resumes from %s after %d steps", session.name, options.checkpoint, session.steps)
         if metrics is not None:
             metrics.set_session(session)
         if options.save_local_model is not None:
@@ -223,74 +226,83 @@ def run_worker(
         if on_join is not None:
             on_join(session)
         log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
-        saver = WorkerCheckpointer(
-            options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, books
+        checkpointer = WorkerCheckpointer(
+            options.checkpoint, options.checkpoint_every_s, session, trainer.optimizer, batches, audit_log
         )
-        _train(session, model, trainer, timer, stopper, saver)
+        _train(session, model, trainer, timer, shutdown, checkpointer)
         if not session.finished:
-            saver.save()
+            checkpointer.save()
             if options.drain_timeout_s > 0:
                 if not session.drain(options.drain_timeout_s):
                     log.info("left after %g s; the last progress was not sent", options.drain_timeout_s)
-                saver.save()
-    final_of = session.end_marker if session.finished else ""
-    for output, values, run in (
-        ("save_model", session.copy_local_values, final_of),
-        ("save_local_model", session.last_local_values, ""),
-    ):
-        if getattr(options, output) is not None:
-            with _writing(options, output) as path:
-                found, layout = values(), session.layout
-                size = found.size - layout.buffer_size
-                save_model(path, layout, found[:size], found[size:], run)
-            log.info("saved the model in %s", path)
-    if final_of and options.checkpoint is not None:  # after the model, which would be lost if this were all there is
-        with _expendable(options, "checkpoint"):
-            save_worker_checkpoint(options.checkpoint, {"over": final_of})
-    if options.result is not None:
-        with _expendable(options, "result"):
-            write_json(options.result, collect_results(session, timer))
+                checkpointer.save()
+    _write_outputs(options, session, timer)
     return 0
 
 
-def _stay_away(options: WorkerOptions, why: str) -> int:
-    """Whoever starts everything again after the end, as container engines do, must not replace the final model."""
-    kept = options.save_model or options.checkpoint
-    log.info("%s, and %s stays as it is. For another run name it anew (--run-name), or move that file away", why, kept)
+def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -> None:
+    """Write the model files, the final checkpoint and the result file that the options request."""
+    end_marker = session.end_marker if session.finished else ""
+    for output, read_values, marker in (
+        ("save_model", session.copy_local_values, end_marker),
+        ("save_local_model", session.last_local_values, ""),
+    ):
+        if getattr(options, output) is not None:
+            with _output_path(options, output) as path:
+                values = read_values()
+                num_parameters = values.size - session.layout.buffer_size
+                save_model(path, session.layout, values[:num_parameters], values[num_parameters:], marker)
+            log.info("saved the model in %s", path)
+    # Replace the checkpoint only after the model is saved, because it may hold the only other copy.
+    if end_marker and options.checkpoint is not None:
+        with _best_effort(options, "checkpoint"):
+            save_worker_checkpoint(options.checkpoint, {"end_marker": end_marker})
+    if options.result is not None:
+        with _best_effort(options, "result"):
+            write_json(options.result, collect_results(session, timer))
+
+
+def _exit_already_finished(options: WorkerOptions, reason: str) -> int:
+    """Log that the run has already finished, and return exit status 0.
+
+    Container engines may restart a worker after the run, and that must not overwrite the final model.
+    """
+    path = options.save_model or options.checkpoint
+    log.info("%s; %s is left unchanged. To train again, use a new --run-name or move that file", reason, path)
     return 0
 
 
 @contextlib.contextmanager
-def _writing(options: WorkerOptions, output: str) -> Iterator[Path]:
-    """The path of an output. A failed write raises ResourceError with the option and the file."""
+def _output_path(options: WorkerOptions, output: str) -> Iterator[Path]:
+    """Yield the path of the option `output`, and turn an OSError in the block into a ResourceError that names it."""
     path: Path = getattr(options, output)
     try:
         yield path
     except OSError as error:
-        raise ResourceError(f"{_named(output)} {path} cannot be written: {error.strerror or error}") from None
+        raise ResourceError(f"{_option_name(output)} {path} cannot be written: {error.strerror or error}") from None
 
 
-def _expendable(options: WorkerOptions, output: str) -> BestEffortWrites:
-    """For an output that only records what happened."""
-    return BestEffortWrites(f"{_named(output)} {getattr(options, output)}")
+def _best_effort(options: WorkerOptions, output: str) -> BestEffortWrites:
+    """Return a context manager that logs failed writes to a nonessential output instead of raising an error."""
+    return BestEffortWrites(f"{_option_name(output)} {getattr(options, output)}")
 
 
-def _named(output: str) -> str:
+def _option_name(output: str) -> str:
     return f"--{output.replace('_', '-')}"
 
 
 def _check_outputs(options: WorkerOptions) -> None:
-    """Raises ConfigError if an output file cannot be written, before the training rather than after it."""
+    """Raise ConfigError if an output file cannot be written, so that this is noticed before training."""
     for output in OUTPUT_OPTIONS:
-        option, path = _named(output), getattr(options, output)
+        option, path = _option_name(output), getattr(options, output)
         if path is None:
             continue
         if path.is_dir():
-            raise ConfigError(f"{option} {path} is a folder: give a file in it")
+            raise ConfigError(f"{option} {path} is a directory, but must be a file")
         if not path.parent.is_dir():
-            raise ConfigError(f"{option} {path} cannot be written: there is no folder {path.parent}")
+            raise ConfigError(f"{option} {path} cannot be written: there is no directory {path.parent}")
         if not os.access(path.parent, os.W_OK):
-            raise ConfigError(f"{option} {path} cannot be written: the folder is read-only for this user")
+            raise ConfigError(f"{option} {path} cannot be written: the directory is read-only for this user")
 
 
 def _load_optimizer(options: WorkerOptions, optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
@@ -317,29 +329,30 @@ def _join(
     options: WorkerOptions,
     model: torch.nn.Module,
     saved: dict[str, Any] | None,
-    over: bytes,
+    end_marker: bytes,
     metrics: WorkerMetrics | None,
     observer: Observer | None,
 ) -> Session:
     """Join the run with the callbacks that the options ask for."""
-    told: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.record_round]
+    round_callbacks: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.record_round]
     if options.rounds_log is not None:
-        path, expendable = options.rounds_log, _expendable(options, "rounds_log")
+        path = options.rounds_log
+        best_effort = _best_effort(options, "rounds_log")
         is_first = True
 
         def write(record: RoundRecord) -> None:
             nonlocal is_first
-            with expendable:
+            with best_effort:
                 if is_first:
-                    path.open("wb").close()  # not those of an earlier life
+                    path.open("wb").close()  # Discard the records of an earlier process.
                     is_first = False
                 append_to_series(path, json.dumps(asdict(record)) + "\n", "merged_s")
 
-        told.append(write)
+        round_callbacks.append(write)
 
     def on_round(record: RoundRecord) -> None:
-        for tell in told:
-            tell(record)
+        for callback in round_callbacks:
+            callback(record)
 
     writer: EvalSnapshotWriter | None = None
     evaluation = options.evaluation
@@ -352,7 +365,9 @@ def _join(
         try:
             writer = writer or EvalSnapshotWriter(evaluation, values.size)
         except OSError as error:
-            log.error("%s cannot be written: %s; training goes on without live evaluations", evaluation, error.strerror)
+            log.error(
+                "%s cannot be written: %s; training continues without live evaluations", evaluation, error.strerror
+            )
             evaluation = None
         else:
             writer.write(EvalSnapshot(round_, session.elapsed_s, session.steps, values))
@@ -362,10 +377,10 @@ def _join(
         model,
         **{name: getattr(options, name) for name in JOIN_OPTIONS},
         run_name=options.run_id.hex(),
-        on_round=on_round if told else None,
+        on_round=on_round if round_callbacks else None,
         on_evaluation=None if options.evaluation is None else on_evaluation,
         state_dict=None if saved is None else saved["session"],
-        seen_end_marker=over,
+        seen_end_marker=end_marker,
         observer=observer,
         metadata=parse_metadata(options.metadata),
         tune_allocator=True,
@@ -373,28 +388,31 @@ def _join(
     )
 
 
-def _batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
+def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: dict[str, Any] | None) -> BatchIterator:
+    """Create the iterator over this worker's partition, resuming from the checkpoint if it matches."""
     slot = session.slot
     indices = partition(task.labels(), options.partition, options.num_partitions, slot, options.seed)
     # A worker that takes over a slot later must not repeat the data order of the slot's first worker.
     incarnation = 0 if session.joined_at_start else int.from_bytes(session.engine.incarnation[:4], "little")
-    kept = None if saved is None else saved["batches"]
-    if kept is not None and kept["slot"] != slot:
+    state = None if saved is None else saved["batches"]
+    if state is not None and state["slot"] != slot:
         log.warning(
-            "slot %d belongs to another worker now: starting the data of slot %d from the beginning", kept["slot"], slot
+            "slot %d belongs to another worker now: starting the data of slot %d from the beginning",
+            state["slot"],
+            slot,
         )
-        kept = None
-    if kept is not None:
-        incarnation = kept["incarnation"]
+        state = None
+    if state is not None:
+        incarnation = state["incarnation"]
     batches = BatchIterator(task.train, indices, task.batch_size, seed=options.seed, slot=slot, incarnation=incarnation)
-    if kept is not None:
+    if state is not None:
         try:
-            batches.load_state_dict(kept)
+            batches.load_state_dict(state)
         except ConfigError:
             log.warning(
                 "the data starts from the beginning: the saved state has --seed %d and a partition of %d samples, and "
                 "this worker --seed %d and %d samples",
-                *(kept["seed"], kept["samples"], options.seed, len(indices)),
+                *(state["seed"], state["samples"], options.seed, len(indices)),
             )
     return batches
 
@@ -404,11 +422,11 @@ def _train(
     model: torch.nn.Module,
     trainer: Trainer,
     timer: StepTimer,
-    stopper: GracefulShutdown,
-    saver: WorkerCheckpointer,
+    shutdown: GracefulShutdown,
+    checkpointer: WorkerCheckpointer,
 ) -> None:
     model.train()
-    while not session.finished and not stopper.requested:
+    while not session.finished and not shutdown.requested:
         if trainer.mixvr is not None:
             trainer.mixvr.synchronize(session)
         started = time.perf_counter()
@@ -417,13 +435,13 @@ def _train(
         try:
             session.step(loss=loss)
         except ServerLostError:
-            saver.save()  # for a restart of this worker, when the run may have a server again
+            checkpointer.save()  # A restarted worker can resume once the server is back.
             raise
-        saver.save_if_due()
+        checkpointer.save_if_due()
 
 
 def collect_results(session: Session, timer: StepTimer) -> dict[str, Any]:
-    """The worker's final figures, for --result."""
+    """Return the worker's final metrics for the --result file."""
     return {
         "name": session.name,
         "slot": session.slot,

@@ -16,12 +16,12 @@ from loscar_core.methods.mixvr import MixVr
 
 
 class Trainer:
-    """Takes a task's optimizer steps.
+    """Takes optimizer steps on a task's model.
 
     Attributes:
-        batches: its data.
-        optimizer: the task's own, or the method's.
-        mixvr: the same if the method is Local MixVR, whose averages are due between two steps; else None.
+        batches: The training batches.
+        optimizer: The task's optimizer, or `MixVR` if the run's method requires it.
+        mixvr: The optimizer if it is `MixVR`, else None. The caller must call its `synchronize` before each step.
     """
 
     def __init__(self, task: Task, model: nn.Module, method: Method, batches: BatchIterator) -> None:
@@ -30,19 +30,19 @@ class Trainer:
         self.batches = batches
         self.mixvr: MixVR | None = None
         if isinstance(method, MixVr):
-            self.mixvr = MixVR(model, lr=task.lr, method=method, minibatch=self._loss)
+            self.mixvr = MixVR(model, lr=task.lr, method=method, minibatch=self._next_loss_closure)
         self.optimizer: torch.optim.Optimizer = self.mixvr or task.make_optimizer(model)
 
     def step(self) -> Tensor:
-        """Take one step; returns its loss, which a GPU may still be computing."""
+        """Take one step and return its loss, without waiting for a GPU."""
         if self.mixvr is not None:
-            return self.mixvr.take_step(self._loss())
-        loss = self._loss()()
+            return self.mixvr.take_step(self._next_loss_closure())
+        loss = self._next_loss_closure()()
         loss.backward()  # type: ignore[no-untyped-call]
         self.optimizer.step()
         self.optimizer.zero_grad()
         return loss
 
-    def _loss(self) -> Callable[[], Tensor]:
-        """Draw the next samples; returns a function that computes their loss."""
+    def _next_loss_closure(self) -> Callable[[], Tensor]:
+        """Draw the next batch, and return a function that computes its loss."""
         return partial(self._task.loss, self._model, next(self.batches))

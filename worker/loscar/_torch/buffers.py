@@ -1,12 +1,9 @@
-"""The tensors of a model that no optimizer moves: which of them travel, and how the others are compared.
+"""Classifies the tensors that no optimizer trains, and reads and writes the ones that are synchronized.
 
-Processors, devices and versions of torch round differently. So a table that each worker computes for itself is not
-quite the same everywhere. Therefore buffers travel with the model, and those that training changes are averaged. They
-are the layout's *statistics*.
-
-Frozen weights may be too large for that, and each worker has them already. They are compared by sketches: a tensor's
-length, its projection on a fixed direction, and a few of its values. What hardly differs has sketches that hardly
-differ, while a checksum of rounded values would differ wherever two of them lie on either side of a border.
+CPUs, GPUs and PyTorch versions round differently, so even a constant table that each worker computes can differ between
+workers. Buffers are therefore sent with the model, and averaged if training changes them. The protocol calls all such
+synchronized tensors *buffers*, including small frozen parameters. Tensors that are too large to send are only compared;
+see `loscar._torch.frozen`.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ log = logging.getLogger("loscar.worker")
 
 @dataclass(frozen=True, slots=True)
 class TensorRef:
-    """A tensor by its module and name, since a module may assign a new one at any time."""
+    """A reference to a tensor by module and attribute name, which stays valid if the module assigns a new tensor."""
 
     owner: nn.Module
     key: str
@@ -42,171 +39,190 @@ class TensorRef:
 
     @property
     def tensor(self) -> Tensor | None:
-        """The tensor; None if the module has none of this shape any more, as where a cache has grown."""
-        found = getattr(self.owner, self.key, None)
-        found = _real(found.detach()) if isinstance(found, Tensor) else None
-        return found if found is not None and found.shape == self.spec.shape else None
+        """The current tensor, or None if it is missing or its shape has changed, as when a cache grows."""
+        value = getattr(self.owner, self.key, None)
+        value = _as_real(value.detach()) if isinstance(value, Tensor) else None
+        return value if value is not None and value.shape == self.spec.shape else None
 
     def assign(self, tensor: Tensor, values: Tensor) -> None:
-        """Give its `tensor` other values, of the same shape and device."""
+        """Overwrite `tensor`, the current value of this reference, with `values` of the same shape and device."""
         if any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
-            setattr(self.owner, self.key, values.to(tensor))  # expanded: several of its values share their memory
+            setattr(self.owner, self.key, values.to(tensor))  # An expanded tensor's elements share memory.
         else:
             tensor.copy_(values)
 
 
 class BufferSync:
-    """The tensors that travel beside the parameters, as one float32 vector.
+    """Reads and writes a model's synchronized buffers as one float32 vector.
+
+    An integer that float32 cannot represent exactly is split into several elements of the vector, called digits.
 
     Args:
-        refs: in the vector's order.
+        refs: The buffers, in the order of the vector.
 
     Attributes:
-        size: of the vector.
+        size: Number of elements in the vector.
     """
 
     def __init__(self, refs: Sequence[TensorRef] = ()) -> None:
-        starts = tensor_offsets(kept.spec for kept in refs)
+        starts = tensor_offsets(ref.spec for ref in refs)
         self.size = starts[-1]
-        self._kept = [(each, slice(*place)) for each, place in zip(refs, pairwise(starts), strict=True)]
-        self._run = np.zeros(self.size, np.float32)  # what the tensors were last given
+        self._entries = [(ref, slice(*bounds)) for ref, bounds in zip(refs, pairwise(starts), strict=True)]
+        self._global_values = np.zeros(self.size, np.float32)  # The global model's buffers at the last load.
         self._warned = False
 
     def copy_to(self, add: Callable[[Tensor, slice], None]) -> None:
-        """Hand over all values: float32 vectors on their devices, with their places."""
+        """Call `add(values, positions)` for each group of buffers, with a float32 vector on the group's device."""
         start = 0
-        for alike, digits in self._groups(self._kept):
-            flat = _flat(alike, digits)
+        for group, digits in self._group_tensors(self._entries):
+            flat = _concatenate(group, digits)
             if digits > 1:
                 flat = torch.stack(split_digits(flat, digits), -1).reshape(-1).float()
             add(flat, slice(start, start + flat.numel()))
             start += flat.numel()
 
     def load(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
-        """Give the tensors these values.
+        """Write a vector into the buffers.
 
         Args:
-            global_values: what the run has, if these values are this worker's own.
-            only_changed: those that the run has not changed since the last call keep what training has made of them.
+            values: The new values; float32 of shape (size,).
+            global_values: The global model's buffers, if `values` are local values that differ from them.
+            only_changed: Skip the buffers whose global value is the same as at the last call, so that they keep their
+                local changes.
         """
-        before, self._run = self._run, values if global_values is None else global_values
+        previous = self._global_values
+        self._global_values = values if global_values is None else global_values
 
-        def same(place: slice) -> bool:
-            return np.array_equal(values[place].view(np.int32), before[place].view(np.int32))
+        def is_unchanged(span: slice) -> bool:
+            return np.array_equal(values[span].view(np.int32), previous[span].view(np.int32))
 
-        places = {id(kept): place for kept, place in self._kept if not (only_changed and same(place))}
-        for alike, digits in self._groups([each for each in self._kept if id(each[0]) in places]):
-            new = np.concatenate([values[places[id(kept)]] for kept, _ in alike])
-            host = torch.from_numpy(new if digits == 1 else join_digits(new, digits))
-            _write(alike, copy_to_device(host, alike[0][1].device))
+        spans = {id(ref): span for ref, span in self._entries if not (only_changed and is_unchanged(span))}
+        for group, digits in self._group_tensors([entry for entry in self._entries if id(entry[0]) in spans]):
+            group_values = np.concatenate([values[spans[id(ref)]] for ref, _ in group])
+            host = torch.from_numpy(group_values if digits == 1 else join_digits(group_values, digits))
+            _write(group, copy_to_device(host, group[0][1].device))
 
     def broadcast(self, broadcast: Callable[[Tensor], None]) -> None:
-        """Let `share` replace all values: vectors on their devices."""
-        for alike, digits in self._groups(self._kept):
-            flat = _flat(alike, digits)
+        """Pass each group of buffers to `broadcast` as a flat tensor, and write the modified tensor back."""
+        for group, digits in self._group_tensors(self._entries):
+            flat = _concatenate(group, digits)
             broadcast(flat)
-            _write(alike, flat)
+            _write(group, flat)
 
-    def _groups(self, some: Sequence[tuple[TensorRef, slice]]) -> Iterator[tuple[list[tuple[TensorRef, Tensor]], int]]:
-        """Some of the tensors in their order, in groups of the same device and number of digits. Where a module has
-        none of its tensor's shape any more, the run's values stand for it."""
-        now = []
-        for kept, place in some:
-            tensor, digits = kept.tensor, DIGITS_PER_DTYPE.get(kept.spec.dtype, 1)
+    def _group_tensors(
+        self, entries: Sequence[tuple[TensorRef, slice]]
+    ) -> Iterator[tuple[list[tuple[TensorRef, Tensor]], int]]:
+        """Yield consecutive buffers with the same device and number of digits, together with that number.
+
+        A buffer that is missing or has changed its shape is replaced by a copy of its global value.
+        """
+        resolved = []
+        for ref, span in entries:
+            tensor, digits = ref.tensor, DIGITS_PER_DTYPE.get(ref.spec.dtype, 1)
             if tensor is None:
-                self._miss(kept)
-                tensor, digits = torch.from_numpy(self._run[place].copy()), 1
-            now.append((kept, tensor, digits))
-        for (_, digits), group in groupby(now, lambda each: (each[1].device, each[2])):
-            yield [(kept, tensor) for kept, tensor, _ in group], digits
+                self._warn_if_reshaped(ref)
+                tensor, digits = torch.from_numpy(self._global_values[span].copy()), 1
+            resolved.append((ref, tensor, digits))
+        for (_, digits), group in groupby(resolved, lambda item: (item[1].device, item[2])):
+            yield [(ref, tensor) for ref, tensor, _ in group], digits
 
-    def _miss(self, kept: TensorRef) -> None:
-        """A tensor has another shape now: that is usual for caches, but not for what belongs to the saved model."""
-        if kept.spec.persistent and not self._warned and isinstance(getattr(kept.owner, kept.key, None), Tensor):
+    def _warn_if_reshaped(self, ref: TensorRef) -> None:
+        """Warn once if a persistent buffer has changed its shape. Non-persistent buffers, such as caches, often do."""
+        if ref.spec.persistent and not self._warned and isinstance(getattr(ref.owner, ref.key, None), Tensor):
             self._warned = True
             log.warning(
-                "the buffer %s has another shape than when this worker joined, and is not averaged. If buffers get "
-                "their shapes in the first step, run the model once before joining",
-                kept.spec.name,
+                "buffer %s has changed its shape since this worker joined and is not averaged. If buffers get their "
+                "shapes in the first step, run the model once before joining",
+                ref.spec.name,
             )
 
     def back_up(self) -> Callable[[], None]:
-        """Copy the tensors; returns what puts the copies back."""
-        run, own = self._run, [kept.tensor for kept, _ in self._kept]
-        copies = [(tensor, tensor.to("cpu", copy=True)) for tensor in own if tensor is not None]
+        """Copy the buffers to the host, and return a function that restores them."""
+        global_values = self._global_values
+        tensors = [ref.tensor for ref, _ in self._entries]
+        copies = [(tensor, tensor.to("cpu", copy=True)) for tensor in tensors if tensor is not None]
 
-        def put_back() -> None:
-            self._run = run
+        def restore() -> None:
+            self._global_values = global_values
             with torch.no_grad():
                 for tensor, copy in copies:
                     tensor.copy_(copy)
 
-        return put_back
+        return restore
 
 
-def _flat(alike: Sequence[tuple[TensorRef, Tensor]], digits: int) -> Tensor:
-    return torch.cat([tensor.reshape(-1).to(torch.int64 if digits > 1 else torch.float32) for _, tensor in alike])
+def _concatenate(group: Sequence[tuple[TensorRef, Tensor]], digits: int) -> Tensor:
+    return torch.cat([tensor.reshape(-1).to(torch.int64 if digits > 1 else torch.float32) for _, tensor in group])
 
 
-def _write(alike: Sequence[tuple[TensorRef, Tensor]], values: Tensor) -> None:
+def _write(group: Sequence[tuple[TensorRef, Tensor]], values: Tensor) -> None:
     start = 0
     with torch.no_grad():
-        for kept, tensor in alike:
-            kept.assign(tensor, values[start : start + tensor.numel()].view(tensor.shape))
+        for ref, tensor in group:
+            ref.assign(tensor, values[start : start + tensor.numel()].view(tensor.shape))
             start += tensor.numel()
 
 
 def classify_tensors(
     module: nn.Module, extra_buffers: set[str], sizes: Sizes, *, sync_frozen: bool = True
 ) -> tuple[list[TensorRef], list[TensorRef]]:
-    """The untrained tensors that travel, in their order, and those that are compared.
+    """Decide which untrained tensors are synchronized and which are only compared between workers.
 
-    Those that change come first: running means and variances, and those in `named`. The others follow by their size, so
-    that a change of small ones does not touch the parts of large ones. All workers come to the same order. With
-    `sync_frozen=False` the others stay here and are not compared.
+    Running statistics of normalization layers and `extra_buffers` are always synchronized, and come first. Other
+    tensors are synchronized while a size budget lasts. They follow in ascending size, so that a change to a small
+    tensor does not touch the buckets of large ones. The order is the same on all workers.
+
+    Args:
+        module: The model.
+        extra_buffers: Names of further tensors that training changes.
+        sizes: The limits on the size of synchronized tensors.
+        sync_frozen: If False, tensors that are not always synchronized are neither synchronized nor compared.
+
+    Returns:
+        The synchronized tensors, and the tensors to compare by fingerprint. Small frozen parameters are in both lists.
 
     Raises:
-        ConfigError: a name in `named` is that of no untrained tensor.
+        ConfigError: If a name in `extra_buffers` is not the name of an untrained tensor.
     """
-    trained = sum(p.numel() for p in module.parameters() if p.requires_grad)
-    first: list[TensorRef] = []
+    num_trainable = sum(p.numel() for p in module.parameters() if p.requires_grad)
+    always_synced: list[TensorRef] = []
     state: list[tuple[TensorRef, Tensor]] = []
     frozen: list[tuple[TensorRef, Tensor]] = []
-    for owner, key, name, tensor, is_state in _untrained(module):
-        saved = is_state and key not in owner._non_persistent_buffers_set and not tensor.is_complex()
-        real = _real(tensor)
-        kept = TensorRef(owner, key, make_tensor_spec(name, real, saved=saved))
+    for owner, key, name, tensor, is_state in _iter_untrained(module):
+        persistent = is_state and key not in owner._non_persistent_buffers_set and not tensor.is_complex()
+        real = _as_real(tensor)
+        ref = TensorRef(owner, key, make_tensor_spec(name, real, saved=persistent))
         if name in extra_buffers or (isinstance(owner, _NormBase) and key in ("running_mean", "running_var")):
             extra_buffers = extra_buffers - {name}
-            first.append(kept)
+            always_synced.append(ref)
         else:
-            (state if is_state else frozen).append((kept, real))
+            (state if is_state else frozen).append((ref, real))
     if extra_buffers:
         raise ConfigError(f"the model has no buffer {min(extra_buffers)!r} to average")
     if not sync_frozen:
-        return first, []
+        return always_synced, []
     compared = list(frozen)
-    travel = []
-    for group, room in ((state, max(sizes.memory.synced_buffer_budget, trained)), (frozen, trained)):
-        for kept, tensor in sorted(group, key=lambda each: each[0].spec.size):
-            room -= kept.spec.size
-            plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-            if (
-                room >= 0
-                and plain
-                and (tensor.is_floating_point() or tensor.numel() <= sizes.memory.max_integer_buffer_size)
-            ):
-                travel.append(kept)
+    synced = []
+    for group, budget in ((state, max(sizes.memory.synced_buffer_budget, num_trainable)), (frozen, num_trainable)):
+        for ref, tensor in sorted(group, key=lambda item: item[0].spec.size):
+            budget -= ref.spec.size
+            is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+            is_float_or_small = tensor.is_floating_point() or tensor.numel() <= sizes.memory.max_integer_buffer_size
+            if budget >= 0 and is_dense and is_float_or_small:
+                synced.append(ref)
             elif group is state:
-                compared.append((kept, tensor))
-    travel.sort(key=lambda kept: kept.spec.size)
-    return first + travel, [kept for kept, _ in compared]
+                compared.append((ref, tensor))
+    synced.sort(key=lambda ref: ref.spec.size)
+    return always_synced + synced, [ref for ref, _ in compared]
 
 
-def _untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Tensor, bool]]:
-    """Each tensor once, with its module, its name there and in the model, and whether it is state and no weight."""
+def _iter_untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Tensor, bool]]:
+    """Yield (owning module, attribute name, full name, tensor, is_state) once for each untrained tensor.
+
+    `is_state` is True for buffers, counters and Keras variables, and False for frozen weights.
+    """
     seen: set[int] = set()
-    # Keras keeps running means as parameters without gradient, and its layers are no modules of the model.
+    # Keras stores running means as parameters without gradients, in layers that are not submodules.
     layers: Iterable[Any] = getattr(module, "_flatten_layers", tuple)()
     variables = {id(v.value) for layer in layers for v in getattr(layer, "_non_trainable_variables", ())}
     for prefix, owner in module.named_modules():
@@ -214,21 +230,20 @@ def _untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Tensor,
             if tensor is None or id(tensor) in seen or (key in owner._parameters and tensor.requires_grad):
                 continue
             seen.add(id(tensor))
-            counter = (
-                tensor.dim() < 2 and DIGITS_PER_DTYPE.get(_dtype(tensor), 0) > 1
-            )  # quantised weights have narrow types
-            is_state = key in owner._buffers or id(tensor) in variables or counter
+            # Quantized weights are integers too, but their dtypes are small enough for one digit.
+            is_counter = tensor.dim() < 2 and DIGITS_PER_DTYPE.get(_dtype_name(tensor), 0) > 1
+            is_state = key in owner._buffers or id(tensor) in variables or is_counter
             yield owner, key, f"{prefix}.{key}".lstrip("."), tensor, is_state
 
 
-def _real(tensor: Tensor) -> Tensor:
+def _as_real(tensor: Tensor) -> Tensor:
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
 
 
-def _dtype(tensor: Tensor) -> str:
+def _dtype_name(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
 def make_tensor_spec(name: str, tensor: Tensor, *, saved: bool = True, fingerprint: Sequence[float] = ()) -> TensorSpec:
-    """A tensor as layouts describe it."""
-    return TensorSpec(name, tuple(tensor.shape), _dtype(tensor), saved, tuple(fingerprint))
+    """Describe a tensor for a `Layout`. `saved` says whether the tensor belongs in a model file."""
+    return TensorSpec(name, tuple(tensor.shape), _dtype_name(tensor), saved, tuple(fingerprint))

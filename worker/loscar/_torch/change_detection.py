@@ -1,7 +1,7 @@
-"""Notices when a module trains other tensors than those that the run averages.
+"""Detects parameters that are replaced, added or unfrozen after a model has joined a run.
 
-These are the ones that it had when it joined. To replace, add or unfreeze one afterwards is ordinary PyTorch, and
-nothing else would tell that each worker trains it alone from then on.
+The run averages only the parameters that were trainable at the time of joining. Without this check, each worker would
+silently train any other parameter on its own.
 """
 
 from __future__ import annotations
@@ -19,99 +19,108 @@ from loscar_core.errors import ModelChangedError
 log = logging.getLogger("loscar.worker")
 
 INT_DTYPE_BY_ITEMSIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""Types that show a value's bits, by its size in bytes."""
+"""Integer dtypes for reinterpreting the bits of a value, by size in bytes."""
 
 
 class ModelChangeDetector:
-    """Compares a module with what it was when it joined.
+    """Compares a module with its structure at the time of joining.
 
     Args:
-        module: without wrappers.
-        synced_parameters: the parameters that it trained then, by name.
+        module: The model, without DDP or `torch.compile` wrappers.
+        synced_parameters: The parameters that the run averages, by name.
     """
 
     def __init__(self, module: nn.Module, synced_parameters: Mapping[str, Tensor]) -> None:
         self._module = module
-        self._averaged = synced_parameters
-        self._with_buffers: dict[str, nn.Module | None] = {  # None once they are not averaged, which was said
-            name: part for name, part in module.named_modules() if _saved_buffers(part)
+        self._synced = synced_parameters
+        # The value is None after the warning that a submodule's buffers are not averaged.
+        self._buffer_owners: dict[str, nn.Module | None] = {
+            name: submodule for name, submodule in module.named_modules() if _has_persistent_buffers(submodule)
         }
-        self._untrained: dict[int, int] = {}  # checksums of unfrozen parameters
-        self._looks = 0  # since there are any
-        self._accept()
+        self._checksums: dict[int, int] = {}  # Of unfrozen parameters, by id.
+        self._checks_since_unfreeze = 0
+        self._record_structure()
 
-    def _accept(self) -> None:
-        """Remember what the module consists of."""
-        averaged = {id(p) for p in self._averaged.values()}
-        self._others = [p for p in self._module.parameters() if id(p) not in averaged]
-        self._tables = [table for part in self._module.modules() for table in (part._parameters, part._modules)]
+    def _record_structure(self) -> None:
+        """Record the module's current parameters and submodules as the baseline for later checks."""
+        synced_ids = {id(p) for p in self._synced.values()}
+        self._unsynced = [p for p in self._module.parameters() if id(p) not in synced_ids]
+        self._tables = [
+            table for submodule in self._module.modules() for table in (submodule._parameters, submodule._modules)
+        ]
         self._lengths = list(map(len, self._tables))
-        self._content = [(table, name, value) for table in self._tables for name, value in table.items()]
+        self._entries = [(table, name, value) for table in self._tables for name, value in table.items()]
 
-    def _is_as_before(self) -> bool:
-        for table, name, value in self._content:
+    def _is_structure_unchanged(self) -> bool:
+        for table, name, value in self._entries:
             if table.get(name) is not value:
                 return False
         return self._lengths == list(map(len, self._tables))
 
     def check(self) -> None:
-        """Takes a fraction of a microsecond for each tensor and layer, and longer only if something has changed.
+        """Check that the run still averages everything that the module trains.
+
+        If nothing has changed, this takes a fraction of a microsecond per tensor and layer.
 
         Raises:
-            ModelChangedError: the module trains a tensor that is not averaged, or has lost one that is.
+            ModelChangedError: If the module trains a tensor that is not averaged, or has lost an averaged tensor.
         """
-        if not self._is_as_before():
-            self._compare()
-            self._accept()
-        self._look_at_unfrozen([p for p in self._others if p.requires_grad])
+        if not self._is_structure_unchanged():
+            self._check_structure()
+            self._record_structure()
+        self._check_unfrozen([p for p in self._unsynced if p.requires_grad])
 
-    def _look_at_unfrozen(self, parameters: Sequence[Tensor]) -> None:
-        """To require gradients is not yet to be trained: who trains one network against another switches that on and
-        off. So their values have to change."""
-        self._looks = self._looks + 1 if parameters else 0
+    def _check_unfrozen(self, parameters: Sequence[Tensor]) -> None:
+        """Raise ModelChangedError if the values of a formerly frozen parameter change.
+
+        `requires_grad` alone is not enough, because adversarial training switches it on and off.
+        """
+        self._checks_since_unfreeze = self._checks_since_unfreeze + 1 if parameters else 0
         if not parameters:
-            self._untrained.clear()
-        elif self._looks & (self._looks - 1) == 0:  # 1, 2, 4, 8, …, since a checksum reads all values
+            self._checksums.clear()
+        elif self._checks_since_unfreeze.bit_count() == 1:  # Only at powers of two: a checksum reads all values.
             for p in parameters:
-                now = _checksum(p)
-                if self._untrained.setdefault(id(p), now) != now:
-                    self._refuse(self._name(p), "was frozen, and is trained now")
+                checksum = _checksum(p)
+                if self._checksums.setdefault(id(p), checksum) != checksum:
+                    self._raise_changed(self._name_of(p), "was frozen, and is trained now")
 
-    def _compare(self) -> None:
-        """The module consists of other things than before: raises ModelChangedError if that concerns the run."""
+    def _check_structure(self) -> None:
+        """Raise ModelChangedError if a structural change affects training, and warn if it only affects buffers."""
         present = dict(self._module.named_parameters(remove_duplicate=False))
-        here = {id(p) for p in present.values()} | {id(part) for part in self._module.modules()}
-        known = {id(p) for p in (*self._averaged.values(), *self._others)}
-        for name, p in self._averaged.items():
-            if id(p) not in here:  # under another name it is averaged all the same
-                self._refuse(name, "was replaced after joining" if name in present else "was removed after joining")
-        for name, part in list(self._with_buffers.items()):
-            if part is not None and id(part) not in here:
-                if isinstance(part, _NormBase):  # training surely changes its running means
-                    self._refuse(name, "was replaced or removed after joining")
-                self._with_buffers[name] = None
+        present_ids = {id(p) for p in present.values()} | {id(submodule) for submodule in self._module.modules()}
+        known_ids = {id(p) for p in (*self._synced.values(), *self._unsynced)}
+        for name, p in self._synced.items():
+            if id(p) not in present_ids:  # A parameter that was only renamed is still averaged.
+                self._raise_changed(
+                    name, "was replaced after joining" if name in present else "was removed after joining"
+                )
+        for name, submodule in list(self._buffer_owners.items()):
+            if submodule is not None and id(submodule) not in present_ids:
+                if isinstance(submodule, _NormBase):  # Training always changes its running statistics.
+                    self._raise_changed(name, "was replaced or removed after joining")
+                self._buffer_owners[name] = None
                 log.warning("%s was replaced or removed after joining: its buffers are not averaged any more", name)
-        for name, part in self._module.named_modules():
-            if name not in self._with_buffers and _saved_buffers(part):
-                self._with_buffers[name] = None
+        for name, submodule in self._module.named_modules():
+            if name not in self._buffer_owners and _has_persistent_buffers(submodule):
+                self._buffer_owners[name] = None
                 log.warning("%s got buffers after joining, such as a mask: each worker ends with its own", name)
         for name, p in present.items():
-            if p.requires_grad and id(p) not in known:
-                self._refuse(name, "was added after joining")
+            if p.requires_grad and id(p) not in known_ids:
+                self._raise_changed(name, "was added after joining")
 
-    def _name(self, parameter: Tensor) -> str:
+    def _name_of(self, parameter: Tensor) -> str:
         return next(name for name, p in self._module.named_parameters() if p is parameter)
 
     @staticmethod
-    def _refuse(name: str, what: str) -> NoReturn:
-        raise ModelChangedError(f"{name} {what}: the run would not average what is trained")
+    def _raise_changed(name: str, change: str) -> NoReturn:
+        raise ModelChangedError(f"{name} {change}: the run would not average what is trained")
 
 
-def _saved_buffers(part: nn.Module) -> bool:
-    return any(b is not None and key not in part._non_persistent_buffers_set for key, b in part._buffers.items())
+def _has_persistent_buffers(module: nn.Module) -> bool:
+    return any(b is not None and key not in module._non_persistent_buffers_set for key, b in module._buffers.items())
 
 
 def _checksum(parameter: Tensor) -> int:
-    """The sum of its values' bits. On a GPU this waits for the training."""
+    """Return the sum of the parameter's values, reinterpreted as integers. This synchronizes with a GPU."""
     values = torch.view_as_real(parameter.detach()) if parameter.is_complex() else parameter.detach()
     return int(values.view(INT_DTYPE_BY_ITEMSIZE[values.itemsize]).sum())

@@ -53,7 +53,7 @@ class _WriteProbe:
 class _WatchedParameter(nn.Parameter):
     """A parameter that records the tensors that its `data` attribute returns."""
 
-    aliases: dict[int, list[tuple[Tensor, Tensor]]] = {}  # noqa: RUF012 - by the parameter's id
+    aliases: dict[int, list[tuple[Tensor, Tensor]]] = {}  # noqa: RUF012 - keyed by the parameter's id
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)

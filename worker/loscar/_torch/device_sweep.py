@@ -1,4 +1,4 @@
-"""A sweep's coordinates, computed on the model's device: the indices need not travel there, nor wait."""
+"""Computes the indices of a sweep selection on the model's device, which avoids copying them from the host."""
 
 from __future__ import annotations
 
@@ -10,12 +10,20 @@ from loscar_core.selection.sweep import OFFSET_HASH_BITS, sweep_key
 
 
 def sweep_indices_on_device(device: torch.device, groups: range, length: int, seed: int, round_: int) -> Tensor:
-    """What `loscar_core.selection.sweep.sweep_indices` gives, as a tensor on a device."""
+    """Return the indices of `loscar_core.selection.sweep.sweep_indices` as an int64 tensor on `device`.
+
+    Args:
+        device: The device that computes and holds the result.
+        groups: The groups of consecutive coordinates. One coordinate is selected from each group.
+        length: Number of coordinates in a group, which is also the number of rounds in a sweep.
+        seed: The run's selection seed.
+        round_: The round number.
+    """
     multiplier, addend = sweep_key(seed)
-    low = (1 << 32) - 1  # int64 wraps: the lower half of a product is right
-    numbers = torch.arange(groups.start, groups.stop, device=device)
-    places = (numbers * multiplier).add_(addend).bitwise_and_(low)
-    places.bitwise_xor_(places >> 16).mul_(int(MIX32_FIRST)).bitwise_and_(low)
-    places.bitwise_xor_(places >> 15).mul_(int(MIX32_SECOND)).bitwise_and_(low)
-    places.bitwise_right_shift_(32 - OFFSET_HASH_BITS).mul_(length).bitwise_right_shift_(OFFSET_HASH_BITS)
-    return numbers.mul_(length).add_(places.add_(round_ % length).remainder_(length))
+    mask = (1 << 32) - 1  # int64 products wrap around, so their low 32 bits are correct.
+    group_ids = torch.arange(groups.start, groups.stop, device=device)
+    offsets = (group_ids * multiplier).add_(addend).bitwise_and_(mask)
+    offsets.bitwise_xor_(offsets >> 16).mul_(int(MIX32_FIRST)).bitwise_and_(mask)
+    offsets.bitwise_xor_(offsets >> 15).mul_(int(MIX32_SECOND)).bitwise_and_(mask)
+    offsets.bitwise_right_shift_(32 - OFFSET_HASH_BITS).mul_(length).bitwise_right_shift_(OFFSET_HASH_BITS)
+    return group_ids.mul_(length).add_(offsets.add_(round_ % length).remainder_(length))

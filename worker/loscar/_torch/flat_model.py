@@ -1,9 +1,8 @@
-"""Reads and writes a torch module as one logical vector.
+"""Reads and writes a PyTorch module as one flat vector.
 
-The trainable parameters get their places in one flat tensor per (device, dtype), so that a selection is gathered with
-one indexed read and scattered with one indexed write instead of one per tensor. The logical order of the
-coordinates is the registration order, whatever device or dtype a tensor has; δ and the merge are computed in
-float32 and rounded once, on store.
+The trainable parameters are moved into one flat tensor per device and dtype (a *storage*), so that a selection takes
+one indexed read or write instead of one per parameter. The vector's elements (*coordinates*) follow the order in which
+the parameters were registered. Updates and merges are computed in float32 and rounded once, when they are stored.
 """
 
 from __future__ import annotations
@@ -49,29 +48,28 @@ from loscar_proto.system.memory import release_freed_memory
 FLOAT_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 
 ALIGNMENT_BYTES = 16
-"""Bytes: each parameter begins at a multiple of them. Compiled code for GPUs takes that for granted and does not look
-again after joining."""
+"""Alignment of each parameter in its storage. Compiled GPU kernels assume it and do not check again after joining."""
 
 MALLOC_TRIM_INTERVAL_BYTES = 1 << 25
-"""A model's former memory is returned to the system in pieces of this size."""
+"""Bytes of parameters to move between two requests to return freed memory to the operating system."""
 
 FLAT_STORAGE_DEVICE_TYPES = ("cpu", *GPU_DEVICE_TYPES)
-"""Types of devices on which several storages may lie in one piece of memory."""
+"""Device types on which several parameters can share one allocation."""
 
 
 @dataclass(frozen=True, slots=True)
 class StorageMap:
-    """Where parameters lie.
+    """The mapping from a model's parameters and coordinates to its flat storages.
 
-    A *stretch* is a range of coordinates that lie in one storage in the model's order, without gaps.
+    A *span* is a range of consecutive coordinates that are also consecutive in one storage.
 
     Attributes:
-        storages: flat tensors.
-        storage_offsets: for each parameter the number of its storage, and where it begins there.
-        pointers: each parameter's address and number of values.
-        span_starts: the first coordinate of each stretch, and the number of coordinates.
-        span_storage: the number of each stretch's storage.
-        span_shift: what to add to its coordinates for their places there.
+        storages: The flat tensors.
+        storage_offsets: For each parameter, the index of its storage and its offset in that storage.
+        pointers: Each parameter's address and number of elements.
+        span_starts: The first coordinate of each span, followed by the total number of coordinates.
+        span_storage: The index of each span's storage.
+        span_shift: For each span, the number to add to a coordinate to get its index in the storage.
     """
 
     storages: tuple[Tensor, ...]
@@ -83,24 +81,25 @@ class StorageMap:
 
 
 class FlatModel:
-    """Reads and writes a module's state as the protocol sees it: as one vector of parameters and one of statistics.
+    """Presents a module as two float32 vectors: its trainable parameters and its synchronized buffers.
 
     Args:
-        module: its trainable parameters move to flat storage at once; their values do not change.
-        read_buffers: names of untrained tensors that travel in any case.
-        sizes: of what is merged and copied at a time, and of the untrained tensors that travel.
-        sync_frozen: If False, other untrained tensors stay as they are here, and may differ between workers.
-        metadata: see `Layout`.
+        module: The model. Its trainable parameters move to flat storages immediately and keep their values.
+        extra_buffers: Names of untrained tensors that are always synchronized.
+        sizes: Chunk sizes for copies and merges, and size limits for synchronized buffers.
+        sync_frozen: If False, frozen and constant tensors are left alone and may differ between workers.
+        metadata: Key-value pairs that must be equal on all workers.
 
     Attributes:
-        layout: names, shapes and dtypes.
-        total_parameters: coordinates of the whole module, also in a view that `part` has made.
-        change_detector: notices what would be trained and not averaged.
-        shadow_weights: those that optimizers keep.
-        constraints: what the training loop enforces on the weights.
+        layout: Names, shapes and dtypes of the tensors.
+        total_parameters: Number of coordinates of the entire module, even in a view from `shard_view`.
+        change_detector: Detects parameters that are trained but not averaged.
+        shadow_weights: The optimizers' copies of the parameters.
+        constraints: The constraints that the training loop enforces on the weights.
 
     Raises:
-        ConfigError: nothing is trainable, or a name or dtype does not fit.
+        ConfigError: If nothing is trainable, a dtype is unsupported, an extra buffer does not exist, or the model is
+            lazy, offloaded or sharded.
     """
 
     def __init__(
@@ -114,146 +113,160 @@ class FlatModel:
     ) -> None:
         self._sizes = sizes
         *_, module = iter_wrapped_modules(module)
-        _require_whole(module)
+        _require_complete_model(module)
         named: list[tuple[str, Tensor]] = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         for name, parameter in named:
             if parameter.dtype not in FLOAT_DTYPES:
                 raise ConfigError(f"parameter {name} has dtype {parameter.dtype}, which cannot be averaged").with_hint(
-                    "freeze it, or keep complex numbers as pairs, of which `torch.view_as_complex` makes them"
+                    "freeze it, or store complex numbers as real pairs and use `torch.view_as_complex`"
                 )
         self.total_parameters = sum(p.numel() for _, p in named)
-        self._names, self._parameters = [n for n, _ in named], [p for _, p in named]
-        kept, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
-        self._statistics = BufferSync(kept)
+        self._names = [name for name, _ in named]
+        self._parameters = [parameter for _, parameter in named]
+        buffers, self._frozen = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
+        self._buffer_sync = BufferSync(buffers)
         self.layout = Layout(
             tuple(make_tensor_spec(n, p) for n, p in named),
-            tuple(k.spec for k in kept),
+            tuple(ref.spec for ref in buffers),
             fingerprint_tensors(self._frozen),
             metadata,
         )
-        self._first = 0
-        self._memory = _placed(self._parameters)
+        self._shard_start = 0
+        self._storage_map = _move_to_storages(self._parameters)
         self.shadow_weights = ShadowWeights(self._parameters, self.storage_offsets)
         self.constraints = WeightConstraints(self._parameters, self.shadow_weights.is_tracking)
-        self._parts: list[FlatModel] = []
+        self._shard_views: list[FlatModel] = []
         self.change_detector = ModelChangeDetector(module, dict(named))
 
     @property
     def storages(self) -> tuple[Tensor, ...]:
-        """The parameters' memory: a flat tensor per device and dtype, or per parameter after `release`."""
-        return self._memory.storages
+        """The flat parameter tensors: one per device and dtype, or one per parameter after `unflatten`."""
+        return self._storage_map.storages
 
     @property
     def storage_offsets(self) -> tuple[tuple[int, int], ...]:
-        """For each parameter the number of its storage, and where it begins there."""
-        return self._memory.storage_offsets
+        """For each parameter, the index of its storage and its offset in that storage."""
+        return self._storage_map.storage_offsets
 
     @property
     def versions(self) -> list[int]:
-        """Counters that grow when this view writes to the parameters; optimizers do not change them."""
+        """The storages' version counters. Writes by this class increase them, but optimizer steps do not."""
         return [storage._version for storage in self.storages]
 
     def unflatten(self) -> None:
-        """Give each parameter memory of its own again, so that it can be freed and saved by itself.
+        """Give each parameter its own allocation again, so that it can be freed and saved separately.
 
-        All stay where they are if there is no room for a second model, or if one was moved by others.
+        Nothing moves if there is not enough memory for a second copy, or if a parameter was moved or cast after
+        joining.
         """
         self.shadow_weights.close()
         with suppress(ModelChangedError, RuntimeError):
             self.reattach_parameters()
-            memory = _placed(self._parameters, apart=True)
-            for view in (self, *self._parts):
-                view._memory = memory
+            storage_map = _move_to_storages(self._parameters, separate=True)
+            for view in (self, *self._shard_views):
+                view._storage_map = storage_map
 
     def shard_view(self, shard: Shard) -> FlatModel:
-        """A view of the coordinates of one shard, numbered from 0; shard 0 has the statistics.
+        """Return a view of one shard's coordinates, renumbered from 0. The buffers belong to shard 0.
 
         Raises:
-            ConfigError: there are fewer coordinates than shards.
+            ConfigError: If there are fewer coordinates than shards.
         """
-        part = copy(self)  # shares the storages
-        self._parts.append(part)
-        part.layout = shard.slice_layout(self.layout)
-        part._first, _ = shard.coordinate_range(self.layout.num_parameters)
-        part._statistics = self._statistics if shard.index == 0 else BufferSync()
-        return part
+        view = copy(self)  # The shallow copy shares the storages.
+        self._shard_views.append(view)
+        view.layout = shard.slice_layout(self.layout)
+        view._shard_start, _ = shard.coordinate_range(self.layout.num_parameters)
+        view._buffer_sync = self._buffer_sync if shard.index == 0 else BufferSync()
+        return view
 
     def reattach_parameters(self) -> None:
-        """Take parameters back that were given other memory, as by `p.data = …`, with the values that they have there.
+        """Move parameters that were reallocated, as by `p.data = ...`, back into their storages with their new values.
 
         Raises:
-            ModelChangedError: one has another size, dtype or device (`.to()`, `.half()` after joining).
+            ModelChangedError: If a parameter has changed its size, dtype or device, as by `.to()` or `.half()`.
         """
-        for number, (p, (pointer, size)) in enumerate(zip(self._parameters, self._memory.pointers, strict=True)):
+        for index, (p, (pointer, size)) in enumerate(zip(self._parameters, self._storage_map.pointers, strict=True)):
             if (p.data_ptr() != pointer or p.numel() != size) and size:
-                place, start = self.storage_offsets[number]
-                storage = self.storages[place]
+                storage_index, start = self.storage_offsets[index]
+                storage = self.storages[storage_index]
                 if (p.numel(), p.dtype, p.device) != (size, storage.dtype, storage.device):
                     raise ModelChangedError(
-                        f"parameter {self._names[number]} was moved or cast after joining: the run would train another "
-                        "copy"
+                        f"parameter {self._names[index]} was moved or cast after joining, so the run cannot average it"
                     )
-                p.data = _own_tensor(storage, start, p.shape).copy_(p.data)
+                p.data = _independent_view(storage, start, p.shape).copy_(p.data)
 
     # --- selections -----------------------------------------------------------------------------------------
 
     def select(self, indices: Indices | slice | None) -> PreparedSelection:
-        """Prepare a selection (all coordinates, a range, or explicit ones) for gathers and scatters: split it by
-        storage."""
-        all_ = slice(0, self.layout.num_parameters) if indices is None else indices
-        span = range(all_.start, all_.stop) if isinstance(all_, slice) else all_
-        if self._first:
-            first = self._first
-            span = range(first + span.start, first + span.stop) if isinstance(span, range) else first + span
+        """Split a selection by storage, for use with `gather` and `update_values`.
+
+        Args:
+            indices: An array of coordinates, a slice of coordinates, or None for all coordinates.
+        """
+        selected = slice(0, self.layout.num_parameters) if indices is None else indices
+        coordinates = range(selected.start, selected.stop) if isinstance(selected, slice) else selected
+        if self._shard_start:
+            offset = self._shard_start
+            if isinstance(coordinates, range):
+                coordinates = range(offset + coordinates.start, offset + coordinates.stop)
+            else:
+                coordinates = offset + coordinates
         if self.is_contiguous:
-            if isinstance(span, range):
-                return PreparedSelection(len(span), ((0, slice(span.start, span.stop), None),))
-            return PreparedSelection(span.size, ((0, torch.from_numpy(span), None),))
-        if isinstance(span, range):
-            return self._select_range(span)
-        logical = span
-        stretch = np.searchsorted(self._memory.span_starts, logical, side="right") - 1
-        storage_of = self._memory.span_storage[stretch]
-        local = logical + self._memory.span_shift[stretch]
-        pieces = []
-        for number in range(len(self.storages)):
-            among = np.flatnonzero(storage_of == number)
-            if among.size:
-                where = torch.from_numpy(local[among])
-                pieces.append((number, where, None if among.size == logical.size else torch.from_numpy(among)))
-        return PreparedSelection(logical.size, tuple(pieces))
+            if isinstance(coordinates, range):
+                return PreparedSelection(len(coordinates), ((0, slice(coordinates.start, coordinates.stop), None),))
+            return PreparedSelection(coordinates.size, ((0, torch.from_numpy(coordinates), None),))
+        if isinstance(coordinates, range):
+            return self._select_range(coordinates)
+        span_index = np.searchsorted(self._storage_map.span_starts, coordinates, side="right") - 1
+        storage_of = self._storage_map.span_storage[span_index]
+        local = coordinates + self._storage_map.span_shift[span_index]
+        indexers = []
+        for storage_index in range(len(self.storages)):
+            positions = np.flatnonzero(storage_of == storage_index)
+            if positions.size:
+                storage_indices = torch.from_numpy(local[positions])
+                indexers.append(
+                    (
+                        storage_index,
+                        storage_indices,
+                        None if positions.size == coordinates.size else torch.from_numpy(positions),
+                    )
+                )
+        return PreparedSelection(coordinates.size, tuple(indexers))
 
     def select_round(self, plan: RoundPlan, indices: Indices | slice, seed: int) -> PreparedSelection:
-        """As `select`, for the coordinates `where` of a round. A sweep's are computed on the model's GPU if there is
-        one, so that they do not travel."""
+        """Prepare the coordinates `indices` of the round `plan` like `select`.
+
+        If the model is one contiguous GPU storage, the GPU computes the indices of a sweep from `seed` itself, so that
+        they need not be copied to it.
+        """
         on_gpu = self.is_contiguous and self.storages[0].device.type in GPU_DEVICE_TYPES
         if isinstance(indices, slice) or plan.selection is not SelectionKind.SWEEP or not on_gpu:
             return self.select(indices)
         length = sweep_length(self.layout.num_parameters, plan.count)
-        swept = SweepIndex(range(indices.size), length, seed, plan.round, self._first)
-        return PreparedSelection(indices.size, ((0, swept, None),))
+        sweep = SweepIndex(range(indices.size), length, seed, plan.round, self._shard_start)
+        return PreparedSelection(indices.size, ((0, sweep, None),))
 
-    def _select_range(self, span: range) -> PreparedSelection:
-        """Split a range into ranges of the storages, which have their coordinates in the model's order."""
-        pieces: list[tuple[int, slice, slice]] = []
-        first = int(np.searchsorted(self._memory.span_starts, span.start, side="right")) - 1
-        for stretch in range(first, len(self._memory.span_storage)):
-            start, stop = (
-                min(max(int(at), span.start), span.stop) for at in self._memory.span_starts[stretch : stretch + 2]
-            )
-            if start >= span.stop:
+    def _select_range(self, coordinates: range) -> PreparedSelection:
+        """Split a range of coordinates into one storage slice for each span that it overlaps."""
+        spans = self._storage_map
+        indexers: list[tuple[int, slice, slice]] = []
+        first_span = int(np.searchsorted(spans.span_starts, coordinates.start, side="right")) - 1
+        for span in range(first_span, len(spans.span_storage)):
+            start = max(int(spans.span_starts[span]), coordinates.start)
+            stop = min(int(spans.span_starts[span + 1]), coordinates.stop)
+            if start >= coordinates.stop:
                 break
             if start < stop:
-                number, shift = int(self._memory.span_storage[stretch]), int(self._memory.span_shift[stretch])
-                pieces.append(
-                    (number, slice(start + shift, stop + shift), slice(start - span.start, stop - span.start))
-                )
-        return PreparedSelection(len(span), tuple(pieces))
+                shift = int(spans.span_shift[span])
+                positions = slice(start - coordinates.start, stop - coordinates.start)
+                indexers.append((int(spans.span_storage[span]), slice(start + shift, stop + shift), positions))
+        return PreparedSelection(len(coordinates), tuple(indexers))
 
     @property
     def is_contiguous(self) -> bool:
-        """Whether there is one storage, which has the model's coordinates in its order and nothing else."""
-        return len(self._memory.span_storage) == 1
+        """Whether a single storage holds all coordinates in order, without padding."""
+        return len(self._storage_map.span_storage) == 1
 
     def gather(
         self,
@@ -261,11 +274,12 @@ class FlatModel:
         pool: ArrayPool | None = None,
         anchor: Callable[[slice], Floats] | None = None,
     ) -> HostCopy:
-        """Copy the selected values out; on a GPU this only queues the copy, `HostCopy.values` waits for it.
+        """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it.
 
         Args:
-            pool: provide the memory.
-            anchor: see `HostCopy`.
+            selection: The coordinates to copy.
+            pool: Allocates the host memory.
+            anchor: Returns values to subtract at the given positions. The differences are then stored in bfloat16.
         """
         copy = HostCopy(selection.size, pool or ArrayPool(), anchor)
         for _ in self.gather_incrementally(selection, copy, lambda: False):
@@ -275,32 +289,34 @@ class FlatModel:
     def gather_incrementally(
         self, selection: PreparedSelection, out: HostCopy, should_pause: Callable[[], bool] = lambda: True
     ) -> Iterator[None]:
-        """As `gather`, with pauses in which the model may be trained.
+        """Copy the selected values into `out`, yielding between chunks so that the caller can train in between.
 
         Args:
-            should_pause: whether to pause; asked after every `Sizes.gather_block_size` coordinates.
+            selection: The coordinates to copy.
+            out: The destination.
+            should_pause: Returns whether to yield. It is called after every `Sizes.gather_block_size` coordinates.
         """
         self.reattach_parameters()
-        for piece, (number, where, among) in enumerate(selection.storage_indexers):
-            storage = self.storages[number]
-            for here in iter_chunks(storage, where, self._sizes.gather_block_size):
-                if (piece or here.start) and should_pause():
+        for indexer_id, (storage_index, indexer, positions) in enumerate(selection.storage_indexers):
+            storage = self.storages[storage_index]
+            for chunk in iter_chunks(storage, indexer, self._sizes.gather_block_size):
+                if (indexer_id or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
-                values = read_at(storage, index_for_chunk(where, here, storage.device)).float()
-                out.add(values, here if among is None else index_for_chunk(among, here))
+                values = read_at(storage, index_for_chunk(indexer, chunk, storage.device)).float()
+                out.add(values, chunk if positions is None else index_for_chunk(positions, chunk))
 
     @staticmethod
     def split_by_storage(selection: PreparedSelection, values: Floats) -> list[Tensor]:
-        """K float32 values as tensors, one per piece, for a merge.
+        """Split a selection's float32 values into one tensor for each entry of `selection.storage_indexers`.
 
-        They stay in the host's memory: many may have to wait for the end of a step, and a GPU has no room for that.
+        The tensors stay in host memory, because many merges can be pending and GPU memory is scarce.
         """
-        source = torch.from_numpy(np.require(values, requirements="W"))  # a method may return what it was lent
-        return [
-            source if among is None else source[among] if isinstance(among, slice) else source.index_select(0, among)
-            for _, _, among in selection.storage_indexers
-        ]
+        source = torch.from_numpy(np.require(values, requirements="W"))  # A method may return a read-only view.
+        tensors = []
+        for _, _, positions in selection.storage_indexers:
+            tensors.append(source if positions is None else read_at(source, positions))
+        return tensors
 
     @property
     def has_float64(self) -> bool:
@@ -308,19 +324,24 @@ class FlatModel:
         return any(storage.dtype is torch.float64 for storage in self.storages)
 
     def read_chunks(self, selection: PreparedSelection) -> Iterator[tuple[Tensor, int, slice]]:
-        """The selected values, `Sizes.merge_block_size` at a time: float32 on their device, with the number of their piece, and
-        their positions in that piece."""
+        """Yield the selected values in chunks of `Sizes.merge_block_size` coordinates.
+
+        Yields:
+            The float32 values on their device, the index of their entry in `selection.storage_indexers`, and their
+                positions within that entry.
+        """
         self.reattach_parameters()
-        for piece, (number, where, _) in enumerate(selection.storage_indexers):
-            storage = self.storages[number]
-            for here in iter_chunks(storage, where, self._sizes.merge_block_size):
-                yield read_at(storage, index_for_chunk(where, here, storage.device)).float(), piece, here
+        for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
+            storage = self.storages[storage_index]
+            for chunk in iter_chunks(storage, indexer, self._sizes.merge_block_size):
+                yield read_at(storage, index_for_chunk(indexer, chunk, storage.device)).float(), indexer_id, chunk
 
     def update_values(self, selection: PreparedSelection, update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
-        """Replace the selected values by a function of them, `Sizes.merge_block_size` coordinates at a time.
+        """Replace the selected values by a function of them, and add the same change to the shadow weights.
 
         Args:
-            update_fn: called with what `read` provides; returns the new values, on any device.
+            selection: The coordinates to update.
+            update_fn: Takes the three items that `read_chunks` yields, and returns the new values on any device.
         """
         for _ in self.update_incrementally(selection, update_fn, lambda: False):
             pass
@@ -331,87 +352,94 @@ class FlatModel:
         update_fn: Callable[[Tensor, int, slice], Tensor],
         should_pause: Callable[[], bool],
     ) -> Iterator[None]:
-        """As `change`, with pauses in which the model may be trained.
+        """Update values like `update_values`, yielding between chunks so that the caller can train in between.
 
         Args:
-            should_pause: whether to pause; asked after every `Sizes.merge_block_size` coordinates. After a pause all parameters are looked
-                at, which takes longer than these coordinates if there are hundreds.
+            selection: The coordinates to update.
+            update_fn: Takes the three items that `read_chunks` yields, and returns the new values on any device.
+            should_pause: Returns whether to yield. It is called after every `Sizes.merge_block_size` coordinates.
+                Resuming checks all parameters, which costs more than a chunk if there are hundreds.
         """
         self.reattach_parameters()
         self.shadow_weights.scan(self.storages)
-        for piece, (number, where, _) in enumerate(selection.storage_indexers):
-            storage = self.storages[number]
-            for here in iter_chunks(storage, where, self._sizes.merge_block_size):
-                if (piece or here.start) and should_pause():
+        for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
+            storage = self.storages[storage_index]
+            for chunk in iter_chunks(storage, indexer, self._sizes.merge_block_size):
+                if (indexer_id or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
                     self.shadow_weights.scan(self.storages)
-                part = index_for_chunk(where, here, storage.device)
+                index = index_for_chunk(indexer, chunk, storage.device)
                 with torch.no_grad():
-                    before = read_at(storage, part).float()
-                    after = update_fn(before, piece, here)
-                    for copy_ in self.shadow_weights.for_storage(number):
-                        write_at(copy_, part, read_at(copy_, part).float() + (after.to(before) - before))
-                    write_at(storage, part, after)
+                    before = read_at(storage, index).float()
+                    after = update_fn(before, indexer_id, chunk)
+                    for shadow in self.shadow_weights.for_storage(storage_index):
+                        write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
+                    write_at(storage, index, after)
 
-    # --- whole states ---------------------------------------------------------------------------------------
+    # --- complete states ------------------------------------------------------------------------------------
 
     def synchronize_devices(self) -> None:
-        """Wait until the devices have done what they were told so far, copies included."""
+        """Wait until the model's devices have finished all queued work, including copies."""
         for storage in self.storages:
             storage[:1].cpu()
 
     def read_parameters(self) -> Floats:
-        """All parameters in logical order, a new d float32 array."""
+        """Return all parameters as a new float32 array of shape (num_parameters,)."""
         selected = self.select(None)
         copy = HostCopy(selected.size, ArrayPool())
         for _ in self.gather_incrementally(selected, copy):
-            copy.values()  # frees pinned memory for the rest: PyTorch never gives it back
+            copy.values()  # Lets the next chunk reuse the pinned memory, which PyTorch never releases.
         return copy.values()
 
     def round_to_float32(self) -> None:
-        """Round wider values to float32, which the run has."""
+        """Round float64 parameters to float32, the precision of the global model."""
         self.update_values(self.select(None), lambda live, *_: live)
 
     def load_parameters(self, values: Floats) -> None:
-        """Give all parameters these values, d float32 in logical order."""
+        """Overwrite all parameters and shadow weights with `values`, float32 of shape (num_parameters,)."""
         selected = self.select(None)
-        pieces = self.split_by_storage(selected, values)
-        self.update_values(selected, lambda live, piece, here: copy_to_device(pieces[piece][here], live.device))
+        tensors = self.split_by_storage(selected, values)
+        self.update_values(selected, lambda live, index, chunk: copy_to_device(tensors[index][chunk], live.device))
         self.shadow_weights.reset_to_model(self.storages)
 
     def restore(self, vector: Floats | None, buffers: Floats) -> bool:
-        """Give parameters and statistics these values again, wherever they are by now; None keeps the parameters.
+        """Overwrite the parameters and buffers, even if the parameters have left their storages.
+
+        Args:
+            vector: The float32 parameters, or None to leave the parameters unchanged.
+            buffers: The float32 buffers.
 
         Returns:
-            Whether any had others.
+            Whether any value changed.
         """
-        before, start = self.read_buffers(), 0
+        before = self.read_buffers()
         self.load_buffers(buffers)
         changed = not np.array_equal(before, self.read_buffers(), equal_nan=True)
         if vector is None:
             return changed
+        start = 0
         for tensor in self._parameters:
             values = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape)
             start += tensor.numel()
-            # In pieces, since a narrower dtype takes a copy; on a GPU each piece would take a wait.
-            pieces = 1 + tensor.numel() // self._sizes.gather_block_size if tensor.is_cpu else 1
-            both = (each.view(each.shape or 1).chunk(pieces) for each in (tensor.detach(), values))
-            for live, piece in zip(*both, strict=True):
-                if not torch.equal(live, own := piece.to(live)):
+            # Use chunks to limit the memory for dtype conversion. On a GPU, each chunk would synchronize.
+            num_chunks = 1 + tensor.numel() // self._sizes.gather_block_size if tensor.is_cpu else 1
+            chunks = (source.view(source.shape or 1).chunk(num_chunks) for source in (tensor.detach(), values))
+            for live, chunk in zip(*chunks, strict=True):
+                if not torch.equal(live, expected := chunk.to(live)):
                     changed = True
-                    live.copy_(own)
+                    live.copy_(expected)
         self.constraints.apply()
         return changed
 
     @contextmanager
     def swap_values(self, vector: Floats, buffers: Floats) -> Iterator[None]:
-        """Within the block the model has these values; after it, its own again, bit for bit."""
+        """Load the given parameters and buffers for the duration of the block, then restore the old values exactly."""
         self.reattach_parameters()
         self.shadow_weights.scan(self.storages)
         tensors = [*self.storages, *self.shadow_weights.tensors]
-        own = [tensor.to("cpu", copy=True) for tensor in tensors]  # a GPU may have no room for a second model
-        put_back = self._statistics.back_up()
+        backups = [tensor.to("cpu", copy=True) for tensor in tensors]  # A second model may not fit on the GPU.
+        restore_buffers = self._buffer_sync.back_up()
         try:
             self.load_parameters(vector)
             self.load_buffers(buffers)
@@ -420,112 +448,115 @@ class FlatModel:
             yield
         finally:
             with torch.no_grad():
-                for tensor, values in zip(tensors, own, strict=True):
+                for tensor, values in zip(tensors, backups, strict=True):
                     tensor.copy_(values)
-            put_back()
+            restore_buffers()
 
     def read_buffers(self) -> Floats:
-        """All statistics in order, a new float32 array."""
+        """Return all synchronized buffers as a new float32 array."""
         return self.copy_buffers().values()
 
     def copy_buffers(self) -> HostCopy:
-        """The same on their way to the host, as `gather`."""
-        copy = HostCopy(self._statistics.size, ArrayPool())
-        self._statistics.copy_to(copy.add)
+        """Start copying all synchronized buffers to the host, without waiting for a GPU."""
+        copy = HostCopy(self._buffer_sync.size, ArrayPool())
+        self._buffer_sync.copy_to(copy.add)
         return copy
 
     def load_buffers(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
-        """Give the model these statistics; see `BufferSync.load`."""
-        self._statistics.load(values, global_values=global_values, only_changed=only_changed)
+        """Overwrite the synchronized buffers with `values`. `BufferSync.load` describes the options."""
+        self._buffer_sync.load(values, global_values=global_values, only_changed=only_changed)
 
     def broadcast_buffers(self, broadcast: Callable[[Tensor], None]) -> None:
-        """Let `share` replace all statistics: vectors on their devices."""
-        self._statistics.broadcast(broadcast)
+        """Overwrite the buffers through `broadcast`, which changes flat tensors of their values in place."""
+        self._buffer_sync.broadcast(broadcast)
 
     def fingerprint_frozen(self) -> tuple[TensorSpec, ...]:
-        """The layout's frozen tensors, with new sketches of those that training has changed since."""
+        """Return the specs of the frozen tensors, with new fingerprints for the tensors that changed after joining."""
         return fingerprint_tensors(self._frozen, self.layout.frozen)
 
 
-def _placed(parameters: Sequence[Tensor], *, apart: bool = False) -> StorageMap:
-    """Move parameters to flat storages; from a GPU through the host, since it may have no room for a second model.
+def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -> StorageMap:
+    """Move parameters into flat storages. GPU parameters go through the host, because a second copy may not fit.
 
     Args:
-        apart: each to one of its own. Then all stay where they are if there is no room for a second model.
+        parameters: The parameters to move.
+        separate: Give each parameter its own storage, without going through the host.
+
+    Raises:
+        RuntimeError: If the storages cannot be allocated. The parameters then keep their values.
     """
     keys: dict[tuple[torch.device, torch.dtype, int | None], int] = {}
     sizes: list[int] = []
-    places: list[tuple[int, int]] = []
-    for number, p in enumerate(parameters):
-        own = number if apart or p.device.type not in FLAT_STORAGE_DEVICE_TYPES else None
-        storage = keys.setdefault((p.device, p.dtype, own), len(keys))
+    offsets: list[tuple[int, int]] = []
+    for index, p in enumerate(parameters):
+        private_key = index if separate or p.device.type not in FLAT_STORAGE_DEVICE_TYPES else None
+        storage = keys.setdefault((p.device, p.dtype, private_key), len(keys))
         if storage == len(sizes):
             sizes.append(0)
         start = sizes[storage] + -sizes[storage] % (ALIGNMENT_BYTES // p.itemsize)
-        places.append((storage, start))
+        offsets.append((storage, start))
         sizes[storage] = start + p.numel()
     with torch.no_grad():
-        lifted: dict[Tensor, Tensor] = {}
+        host_copies: dict[Tensor, Tensor] = {}
         for p in parameters:
-            if not apart and p.device.type not in ("cpu", "meta"):
-                lifted[p] = p.detach().cpu()
-                p.data = p.new_empty(0)  # not on the host: DDP would no longer see its gradients
+            if not separate and p.device.type not in ("cpu", "meta"):
+                host_copies[p] = p.detach().cpu()
+                p.data = p.new_empty(0)  # Stay on the device, or DDP would lose the gradients.
         try:
-            storages = tuple(  # zeros, since the gaps are copied and compared with the rest
+            storages = tuple(  # Zeros, because the padding is copied and compared too.
                 torch.zeros(size, device=device, dtype=dtype)
                 for (device, dtype, _), size in zip(keys, sizes, strict=True)
             )
         except RuntimeError:
-            for p, values in lifted.items():
+            for p, values in host_copies.items():
                 p.data = values.to(p.device)
             raise
         freed = 0
-        for p, (storage, start) in zip(parameters, places, strict=True):
-            values = lifted.pop(p, p.data)
-            p.data = _own_tensor(storages[storage], start, values.shape).copy_(values)
+        for p, (storage, start) in zip(parameters, offsets, strict=True):
+            values = host_copies.pop(p, p.data)
+            p.data = _independent_view(storages[storage], start, values.shape).copy_(values)
             freed += values.nbytes
             del values
-            if (
-                freed >= MALLOC_TRIM_INTERVAL_BYTES
-            ):  # otherwise the C library may keep a whole model until the run's start
+            # Otherwise the C library may hold on to the memory of an entire model.
+            if freed >= MALLOC_TRIM_INTERVAL_BYTES:
                 release_freed_memory()
                 freed = 0
     starts = [0, *accumulate(p.numel() for p in parameters)]
-    shifts = [(storage, start - first) for (storage, start), first in zip(places, starts, strict=False)]
-    # Where the storage's order differs from the model's: one stretch, unless there are gaps or several storages.
-    new = [i for i, shift in enumerate(shifts) if i == 0 or shift != shifts[i - 1]]
+    shifts = [(storage, start - first) for (storage, start), first in zip(offsets, starts, strict=False)]
+    # A new span starts at each padding gap and at each change of storage.
+    span_heads = [i for i, shift in enumerate(shifts) if i == 0 or shift != shifts[i - 1]]
     return StorageMap(
         storages,
-        tuple(places),
+        tuple(offsets),
         tuple((p.data_ptr(), p.numel()) for p in parameters),
-        np.array([*(starts[i] for i in new), starts[-1]], np.int64),
-        np.array([shifts[i][0] for i in new], np.int64),
-        np.array([shifts[i][1] for i in new], np.int64),
+        np.array([*(starts[i] for i in span_heads), starts[-1]], np.int64),
+        np.array([shifts[i][0] for i in span_heads], np.int64),
+        np.array([shifts[i][1] for i in span_heads], np.int64),
     )
 
 
-def _own_tensor(storage: Tensor, start: int, shape: torch.Size) -> Tensor:
-    """A part of a flat tensor, as one that has no others beside it.
+def _independent_view(storage: Tensor, start: int, shape: torch.Size) -> Tensor:
+    """Return a view of `storage` at `start` that appears to have a PyTorch storage of its own.
 
-    Several libraries take parameters that are views of one storage for tied weights, and save only one of them.
+    Several libraries treat parameters that share a storage as tied weights, and save only one of them.
     """
     if storage.device.type not in FLAT_STORAGE_DEVICE_TYPES:
         return storage.view(shape)
-    first, last = (at * storage.itemsize for at in (start, start + shape.numel()))
-    own = torch.empty(0, device=storage.device, dtype=storage.dtype)
-    return own.set_(storage.untyped_storage()[first:last]).view(shape)
+    first, last = (index * storage.itemsize for index in (start, start + shape.numel()))
+    view = torch.empty(0, device=storage.device, dtype=storage.dtype)
+    return view.set_(storage.untyped_storage()[first:last]).view(shape)
 
 
 def iter_wrapped_modules(module: nn.Module) -> Iterator[nn.Module]:
-    """The module, and what is in it if it is a wrapper: `torch.compile` and DDP name the tensors differently."""
+    """Yield `module` and then each module inside its DDP and `torch.compile` wrappers, outermost first."""
     inner: nn.Module | None = module
     while inner is not None:
         yield inner
         inner = inner.module if isinstance(inner, DistributedDataParallel) else getattr(inner, "_orig_mod", None)
 
 
-def _require_whole(module: nn.Module) -> None:
-    """Raises ConfigError if parts of the model are elsewhere: in other processes, or not in memory."""
+def _require_complete_model(module: nn.Module) -> None:
+    """Raise ConfigError if the model has uninitialized, offloaded or sharded tensors."""
     tensors = [*module.named_parameters(), *module.named_buffers()]
     for name, tensor in tensors:
         if is_lazy(tensor):
@@ -535,9 +566,9 @@ def _require_whole(module: nn.Module) -> None:
                 "offloaded layers are not supported: load the whole model into the memory of the machine or its GPUs, "
                 "without `cpu` or `disk` in accelerate's device_map"
             )
-    of_fsdp = any("_fsdp_wrapped_module" in name for name, _ in module.named_modules())
+    uses_fsdp = any("_fsdp_wrapped_module" in name for name, _ in module.named_modules())
     for name, parameter in module.named_parameters():
-        if of_fsdp or hasattr(parameter, "device_mesh"):  # the second is what a DTensor has
+        if uses_fsdp or hasattr(parameter, "device_mesh"):  # A DTensor has a device mesh.
             raise ConfigError(f"this process has only a part of parameter {name}: the model is sharded").with_hint(
                 "FSDP and DTensors are not supported; each process needs the whole model, as with "
                 "DistributedDataParallel"

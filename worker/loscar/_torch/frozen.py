@@ -1,4 +1,9 @@
-"""Fingerprints of frozen tensors."""
+"""Computes fingerprints of frozen tensors, so that the server can check that all workers have the same ones.
+
+Frozen weights can be too large to send. A fingerprint consists of a tensor's L2 norm, its projection on a fixed
+pseudo-random direction, and a few sampled values. Nearly equal tensors have nearly equal fingerprints, so the
+comparison tolerates rounding differences between machines, which a checksum would not.
+"""
 
 from __future__ import annotations
 
@@ -14,48 +19,56 @@ from torch import Tensor
 from loscar._torch.buffers import TensorRef, make_tensor_spec
 from loscar_core.protocol.layout import FINGERPRINT_SAMPLES, TensorSpec
 
-FINGERPRINT_ROW_SIZE, FINGERPRINT_ROWS_PER_CHUNK = 1 << 12, 1 << 8
-"""Values that a sketch multiplies by the same directions, and how many such rows it takes at a time: so it needs no
-copy of a large model."""
+FINGERPRINT_ROW_SIZE = 1 << 12
+"""Length of the sign vector with which each row of values is multiplied."""
+
+FINGERPRINT_CHUNK_SIZE = FINGERPRINT_ROW_SIZE << 8
+"""Number of values that are processed at a time, so that a large tensor is never copied in full."""
 
 MAX_FINGERPRINT_VALUE = 1e15
-"""Stands for NaN, infinity and larger values in sketches."""
+"""Magnitude that replaces NaN, infinity and larger values in a fingerprint."""
 
 
 def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:
-    """The tensors' descriptions with their sketches. Tensors that consist of others, as quantised ones, give those.
+    """Return a spec with a fingerprint for each tensor, or for each component of a quantized or sparse tensor.
 
     Args:
-        previous: earlier results; they stand for tensors whose samples are still the same.
+        frozen: The tensors to describe.
+        previous: The result of an earlier call. A spec is reused if its tensor's sampled values have not changed.
     """
-    plain = list(_plain([(kept.spec.name, kept.tensor) for kept in frozen]))
+    tensors = list(_iter_dense([(ref.spec.name, ref.tensor) for ref in frozen]))
     with torch.no_grad():
         if previous:
-            now = [_samples(tensor) for _, tensor in plain]
+            current_samples = [_samples(tensor) for _, tensor in tensors]
             return tuple(
-                before
-                if before.fingerprint[2:] == tuple(samples.tolist())
-                else _described(name, tensor, _sketch(tensor))
-                for before, (name, tensor), samples in zip(previous, plain, now, strict=True)
+                spec
+                if spec.fingerprint[2:] == tuple(samples.tolist())
+                else _make_spec(name, tensor, _fingerprint(tensor))
+                for spec, (name, tensor), samples in zip(previous, tensors, current_samples, strict=True)
             )
-        found = [_sketch(tensor) for _, tensor in plain]  # first all, since each result waits for a GPU
-        return tuple(_described(name, tensor, each) for (name, tensor), each in zip(plain, found, strict=True))
+        # Queue all computations before reading any result, because each read waits for the GPU.
+        fingerprints = [_fingerprint(tensor) for _, tensor in tensors]
+        return tuple(
+            _make_spec(name, tensor, fingerprint)
+            for (name, tensor), fingerprint in zip(tensors, fingerprints, strict=True)
+        )
 
 
-def _described(name: str, tensor: Tensor, sketch: Tensor) -> TensorSpec:
-    values = sketch.tolist()
+def _make_spec(name: str, tensor: Tensor, fingerprint: Tensor) -> TensorSpec:
+    values = fingerprint.tolist()
     if not np.isfinite(values[:2]).all():
-        values = _sketch(tensor, clean=True).tolist()
+        values = _fingerprint(tensor, clean=True).tolist()
     return make_tensor_spec(name, tensor, fingerprint=values)
 
 
-def _plain(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[str, Tensor]]:
+def _iter_dense(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[str, Tensor]]:
+    """Yield named dense tensors, splitting tensor subclasses and sparse tensors into their components."""
     for name, tensor in tensors:
         if tensor is None:
             yield name, torch.empty(0, dtype=torch.float32, device="cpu")
         elif hasattr(tensor, "__tensor_flatten__"):
             inner, _ = tensor.__tensor_flatten__()
-            yield from _plain([(f"{name}.{each}", getattr(tensor, each)) for each in inner])
+            yield from _iter_dense([(f"{name}.{attribute}", getattr(tensor, attribute)) for attribute in inner])
         elif tensor.layout is not torch.strided:
             sparse = tensor.detach().to_sparse(layout=torch.sparse_coo).coalesce()
             yield from ((f"{name}.indices", sparse.indices()), (f"{name}.values", sparse.values()))
@@ -63,43 +76,40 @@ def _plain(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[str, 
             yield name, tensor.detach()
 
 
-def _sketch(tensor: Tensor, *, clean: bool = False) -> Tensor:
-    """Length, projection and samples, float32 on the tensor's device.
+def _fingerprint(tensor: Tensor, *, clean: bool = False) -> Tensor:
+    """Return a tensor's norm, projection and samples as one float32 vector on its device.
 
     Args:
-        clean: replace what is no number.
+        tensor: A dense tensor of any shape.
+        clean: Whether to replace NaN, infinite and very large values first.
     """
-    flat, signs = tensor.reshape(-1), _signs(tensor.device)
-    here: dict[str, Any] = {"device": tensor.device, "dtype": torch.float32}
-    memory = torch.empty(
-        min(FINGERPRINT_ROW_SIZE * FINGERPRINT_ROWS_PER_CHUNK, flat.numel()), **here
-    )  # new pages would cost more than the sums
-    squares, projection = torch.zeros(2, **here)
-    for number, start in enumerate(range(0, flat.numel(), FINGERPRINT_ROW_SIZE * FINGERPRINT_ROWS_PER_CHUNK)):
-        values = flat[start : start + FINGERPRINT_ROW_SIZE * FINGERPRINT_ROWS_PER_CHUNK]
+    flat = tensor.reshape(-1)
+    signs = _signs(tensor.device)
+    # Reuse one array, because touching new memory pages would cost more than the sums.
+    scratch = torch.empty(min(FINGERPRINT_CHUNK_SIZE, flat.numel()), device=tensor.device, dtype=torch.float32)
+    squares, projection = torch.zeros(2, device=tensor.device, dtype=torch.float32)
+    limit = MAX_FINGERPRINT_VALUE
+    for chunk_index, start in enumerate(range(0, flat.numel(), FINGERPRINT_CHUNK_SIZE)):
+        values = flat[start : start + FINGERPRINT_CHUNK_SIZE]
         if clean or values.dtype is not torch.float32:
-            values = memory[: values.numel()].copy_(values)
+            values = scratch[: values.numel()].copy_(values)
         if clean:
-            values = values.nan_to_num_(MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE, -MAX_FINGERPRINT_VALUE).clamp_(
-                -MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE
-            )
-        whole = values.numel() // FINGERPRINT_ROW_SIZE
-        rows, rest = (
-            values[: whole * FINGERPRINT_ROW_SIZE].view(whole, FINGERPRINT_ROW_SIZE),
-            values[whole * FINGERPRINT_ROW_SIZE :],
-        )
+            values = values.nan_to_num_(limit, limit, -limit).clamp_(-limit, limit)
+        num_rows = values.numel() // FINGERPRINT_ROW_SIZE
+        rows = values[: num_rows * FINGERPRINT_ROW_SIZE].view(num_rows, FINGERPRINT_ROW_SIZE)
+        tail = values[num_rows * FINGERPRINT_ROW_SIZE :]
         squares = squares + torch.linalg.vector_norm(values).square()
-        part = (rows.mv(signs) * signs[:whole]).sum() + (rest * signs[: rest.numel()]).sum()
-        projection = projection + part * signs[number % FINGERPRINT_ROW_SIZE]
+        chunk_projection = (rows.mv(signs) * signs[:num_rows]).sum() + (tail * signs[: tail.numel()]).sum()
+        projection = projection + chunk_projection * signs[chunk_index % FINGERPRINT_ROW_SIZE]
     return torch.cat((torch.stack((squares.sqrt(), projection)), _samples(tensor)))
 
 
 def _samples(tensor: Tensor) -> Tensor:
-    """Evenly spaced values of a tensor, float32; all if there are few."""
+    """Return up to `FINGERPRINT_SAMPLES` evenly spaced values of a tensor, as finite float32."""
     last, count = tensor.numel() - 1, min(FINGERPRINT_SAMPLES, tensor.numel())
-    at = torch.arange(count, device=tensor.device) * last // max(1, count - 1)
+    indices = torch.arange(count, device=tensor.device) * last // max(1, count - 1)
     return (
-        tensor.reshape(-1)[at]
+        tensor.reshape(-1)[indices]
         .float()
         .nan_to_num(MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE, -MAX_FINGERPRINT_VALUE)
         .clamp(-MAX_FINGERPRINT_VALUE, MAX_FINGERPRINT_VALUE)
@@ -108,7 +118,7 @@ def _samples(tensor: Tensor) -> Tensor:
 
 @cache
 def _signs(device: torch.device) -> Tensor:
-    """The fixed direction: a pseudo-random sign for each place."""
+    """Return the fixed pseudo-random vector of +1 and -1 on which rows are projected."""
     mixed: NDArray[Any] = np.arange(FINGERPRINT_ROW_SIZE, dtype=np.uint64) * 0x9E3779B1 % 2**32
     mixed = (mixed ^ mixed >> 15) * 0x85EBCA77 % 2**32
     return torch.from_numpy(np.where(mixed >> 31, -1, 1).astype(np.float32)).to(device)

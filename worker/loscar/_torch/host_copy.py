@@ -16,15 +16,16 @@ from loscar_core.worker.effects import BFloat16Bits
 
 
 class HostCopy:
-    """Values on their way to the host.
+    """A vector in host memory that is filled by possibly asynchronous copies from a device.
 
     Args:
-        size: their number K.
-        pool: provides the memory.
-        anchor: returns what to subtract at these positions, float32. Then the difference is kept as bfloat16.
+        size: Number of values.
+        pool: Allocates the memory.
+        anchor: Returns the float32 values to subtract at the given positions. If it is given, only the differences are
+            stored, in bfloat16, which halves the memory.
 
     Attributes:
-        pending_copies: values that a GPU still copies to pinned memory, with their positions.
+        pending_copies: For each unfinished GPU copy: its pinned tensor, its completion event and its positions.
     """
 
     def __init__(self, size: int, pool: ArrayPool, anchor: Callable[[slice], Floats] | None = None) -> None:
@@ -33,7 +34,7 @@ class HostCopy:
         self._values = torch.from_numpy(pool.allocate(size)) if anchor is None else empty_bfloat16(size, pool)
 
     def add(self, values: Tensor, positions: StorageIndex) -> None:
-        """Copy some values, float32, to these positions; on a GPU this only queues the copy."""
+        """Copy float32 `values` to `positions` of the vector. On a GPU this only queues the copy."""
         if values.device.type in GPU_DEVICE_TYPES:
             host = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
             host.copy_(values, non_blocking=True)
@@ -44,51 +45,51 @@ class HostCopy:
         else:
             self._write(positions, values)
 
-    def _write(self, among: StorageIndex, values: Tensor) -> None:
+    def _write(self, positions: StorageIndex, values: Tensor) -> None:
         if self._anchor is None:
-            write_at(self._values, among, values)
+            write_at(self._values, positions, values)
         else:
-            assert isinstance(among, slice)
-            self._values[among] = values.cpu() - torch.from_numpy(self._anchor(among))
+            assert isinstance(positions, slice)
+            self._values[positions] = values.cpu() - torch.from_numpy(self._anchor(positions))
 
     @property
     def is_ready(self) -> bool:
-        """Whether `values` does not wait."""
+        """Whether all copies have finished, so that `values` returns without blocking."""
         return all(event.query() for _, event, _ in self.pending_copies)
 
     def values(self) -> Floats:
-        """K float32 in the selection's order. Waits for the device: do not call it on the training thread."""
-        self._arrive()
+        """Return the vector as float32. This waits for the device, so the training thread should avoid it."""
+        self._finish_copies()
         return (self._values if self._anchor is None else self._values.float()).numpy()
 
     def raw_values(self) -> Floats | BFloat16Bits:
-        """The same as it is kept."""
+        """Return the vector as it is stored: float32, or the bits of bfloat16 if there is an anchor."""
         if self._anchor is None:
             return self.values()
-        self._arrive()
+        self._finish_copies()
         return self._values.view(torch.int16).numpy().view(np.uint16)
 
-    def _arrive(self) -> None:
+    def _finish_copies(self) -> None:
         while self.pending_copies:
-            host, event, among = self.pending_copies.pop()
+            host, event, positions = self.pending_copies.pop()
             event.synchronize()
-            self._write(among, host)
+            self._write(positions, host)
 
 
 def empty_bfloat16(size: int, pool: ArrayPool) -> Tensor:
-    """A bfloat16 vector with arbitrary values."""
-    return torch.from_numpy(pool.allocate(-(-size // 2))).view(torch.bfloat16)[:size]
+    """Allocate an uninitialized bfloat16 vector from `pool`."""
+    return torch.from_numpy(pool.allocate((size + 1) // 2)).view(torch.bfloat16)[:size]
 
 
 def round_to_dtype(values: Tensor, dtype: torch.dtype) -> Tensor:
-    """Float32 values as a tensor of that dtype would hold them, as `LowPrecisionRounder` rounds."""
+    """Round float32 values to the precision and range of `dtype`, and return them as float32."""
     if dtype.itemsize >= values.itemsize:
         return values
     return values.clamp(torch.finfo(dtype).min, torch.finfo(dtype).max).to(dtype).float()
 
 
 def copy_to_host(values: Tensor) -> HostCopy:
-    """A float32 vector on its way to the host."""
+    """Start copying a float32 vector to the host."""
     copy = HostCopy(values.numel(), ArrayPool())
     copy.add(values, slice(0, values.numel()))
     return copy

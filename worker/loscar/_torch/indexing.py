@@ -1,4 +1,4 @@
-"""Where coordinates lie in a flat storage, and their values on the way between host and device."""
+"""Locates selected coordinates in a model's flat storages, and reads and writes their values in chunks."""
 
 from __future__ import annotations
 
@@ -13,22 +13,26 @@ from loscar._torch.device_sweep import sweep_indices_on_device
 CPU_DEVICE = torch.device("cpu")
 
 GPU_DEVICE_TYPES = ("cuda", "xpu", torch._C._get_privateuse1_backend_name())
-"""Types of devices that work through streams, beside the host; the last is the one that another package may have added
-to PyTorch, such as `npu`. Not `mps`: its copies that do not wait may deliver wrong values
-(https://github.com/pytorch/pytorch/issues/189690)."""
+"""Device types that run asynchronously on streams.
+
+The last entry is the backend that another package may have registered, such as `npu`. `mps` is excluded because its
+non-blocking copies can deliver wrong values (https://github.com/pytorch/pytorch/issues/189690).
+"""
 
 MAX_DEVICE_CHUNK_SIZE = 1 << 19
-"""Coordinates that take memory beside the model at a time if it is on a GPU."""
+"""Number of coordinates that a GPU processes at a time, unless the caller allows more. It bounds temporary memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class SweepIndex:
-    """A sweep's coordinates on a GPU, which computes them whenever it needs some: they take no memory.
+    """The indices of a sweep selection, in a form from which a GPU computes them on demand instead of storing them.
 
     Attributes:
-        groups: each has one of them.
-        length, seed, round: as for `sweep_indices`.
-        offset: the storage's coordinate at which the sweep begins.
+        groups: The groups of consecutive coordinates. One coordinate is selected from each group.
+        length: Number of coordinates in a group.
+        seed: The run's selection seed.
+        round: The round number.
+        offset: Index in the storage of the first coordinate of group 0.
     """
 
     groups: range
@@ -44,12 +48,13 @@ StorageIndexer = StorageIndex | SweepIndex
 
 @dataclass(frozen=True, slots=True)
 class PreparedSelection:
-    """A selection prepared for gathers and scatters; made off the training thread.
+    """A selection of coordinates, split by storage in advance so that the training thread can index with it directly.
 
     Attributes:
-        size: number of coordinates.
-        storage_indexers: per storage: its number, the indices in it, and the positions of these coordinates in the selection
-            (None if the selection has no others). Tensors are in the host's memory, since many selections may wait.
+        size: Number of selected coordinates.
+        storage_indexers: Tuples of a storage's index, the selected indices in that storage, and their positions in the
+            selection (None if they are the entire selection). Index tensors stay in host memory, because many
+            selections can be pending.
     """
 
     size: int
@@ -57,14 +62,14 @@ class PreparedSelection:
 
 
 def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
-    """Values on a device; the training thread does not wait until a GPU has them."""
+    """Return `values` on `device`. A copy to a GPU is queued without blocking the calling thread."""
     if values.device == device:
-        return values  # many times as quick as `to`, at which another thread may take over
+        return values  # Much faster than `to`, which may release the GIL to another thread.
     return values.pin_memory().to(device, non_blocking=True) if device.type in GPU_DEVICE_TYPES else values.to(device)
 
 
 def read_at(storage: Tensor, index: StorageIndex) -> Tensor:
-    """The values in the storage's dtype; a view if `where` is a range."""
+    """Return the storage's values at `index`, in its dtype. The result is a view if `index` is a slice."""
     return storage[index] if isinstance(index, slice) else storage.index_select(0, index)
 
 
@@ -77,30 +82,30 @@ def write_at(storage: Tensor, index: StorageIndex, values: Tensor) -> None:
     storage.index_copy_(0, index, values)
 
 
-def _size(where: StorageIndexer) -> int:
-    match where:
-        case SweepIndex(runs):
-            return len(runs)
+def _num_indices(indexer: StorageIndexer) -> int:
+    match indexer:
+        case SweepIndex(groups):
+            return len(groups)
         case slice():
-            return int(where.stop - where.start)
+            return int(indexer.stop - indexer.start)
         case _:
-            return where.numel()
+            return indexer.numel()
 
 
 def iter_chunks(storage: Tensor, indexer: StorageIndexer, max_chunk_size: int) -> Iterator[slice]:
-    """A piece's positions in parts of at most so many; of larger ones on a GPU."""
-    size = _size(indexer)
+    """Yield slices that cover the positions of `indexer`, `max_chunk_size` at a time (possibly more on a GPU)."""
+    size = _num_indices(indexer)
     step = max_chunk_size if storage.device.type == "cpu" else max(max_chunk_size, MAX_DEVICE_CHUNK_SIZE)
     return (slice(start, min(start + step, size)) for start in range(0, size, step))
 
 
 def index_for_chunk(indexer: StorageIndexer, chunk: slice, device: torch.device = CPU_DEVICE) -> StorageIndex:
-    """The part `here` of a piece's coordinates, on a device."""
+    """Return the storage indices at the positions `chunk` of `indexer`, as a slice or a tensor on `device`."""
     match indexer:
-        case SweepIndex(runs, length, seed, round_, first):
-            return sweep_indices_on_device(device, runs[chunk], length, seed, round_).add_(first)
+        case SweepIndex(groups, length, seed, round_, offset):
+            return sweep_indices_on_device(device, groups[chunk], length, seed, round_).add_(offset)
         case slice():
             return slice(indexer.start + chunk.start, indexer.start + chunk.stop)
         case _:
-            whole = chunk.start == 0 and chunk.stop >= indexer.numel()
-            return copy_to_device(indexer if whole else indexer[chunk], device)
+            covers_all = chunk.start == 0 and chunk.stop >= indexer.numel()
+            return copy_to_device(indexer if covers_all else indexer[chunk], device)

@@ -1,7 +1,7 @@
-"""Tells of the steps of all optimizers in this process.
+"""Notifies listeners before and after each step of any optimizer in this process.
 
-PyTorch goes through its hooks while it calls them, and fails if one is added or taken away meanwhile, be it by another
-thread or by the garbage collector. So it gets one of each kind here, which stays.
+PyTorch fails if a global hook is added or removed while it iterates over its hooks, which another thread or the garbage
+collector could cause. This module therefore registers one permanent hook of each kind and keeps its own listeners.
 """
 
 from __future__ import annotations
@@ -17,52 +17,60 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
-"""The function in which PyTorch calls an optimizer's `step` and the hooks."""
+"""Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
 
 
 class OptimizerStepHook:
-    """Whose methods are called with the optimizer at each step. They may come and go at any time, in any thread."""
+    """Dispatches one of PyTorch's global optimizer hooks to a set of listeners that any thread may change.
+
+    Args:
+        register: `register_optimizer_step_pre_hook` or `register_optimizer_step_post_hook`.
+    """
 
     def __init__(self, register: Callable[[Callable[..., None]], object]) -> None:
-        self._told: dict[ref[object], Callable[[Any, Optimizer], None]] = {}
+        self._listeners: dict[ref[object], Callable[[Any, Optimizer], None]] = {}
 
-        @_disable_dynamo  # or `torch.compile` of an optimizer's step would try to compile this
+        @_disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the listeners.
         def hook(optimizer: Optimizer, *_: Any) -> None:
-            self._tell(optimizer)
+            self._dispatch(optimizer)
 
         register(hook)
 
     def add_listener(self, method: Callable[[Optimizer], None]) -> None:
-        """Until `leave`, or until its object is gone: one method of each."""
+        """Call the bound `method(optimizer)` at every step, replacing any listener of the same object.
+
+        The object is referenced weakly, so listening does not keep it alive.
+        """
         assert isinstance(method, MethodType)
-        self._told[ref(method.__self__, lambda gone: self._told.pop(gone, None))] = method.__func__
+        self._listeners[ref(method.__self__, lambda dead_ref: self._listeners.pop(dead_ref, None))] = method.__func__
 
     def remove_listener(self, method: Callable[[Optimizer], None]) -> None:
+        """Remove the listener of the object that `method` is bound to, if there is one."""
         assert isinstance(method, MethodType)
-        self._told.pop(ref(method.__self__), None)
+        self._listeners.pop(ref(method.__self__), None)
 
-    def _tell(self, optimizer: Optimizer) -> None:
-        told = list(self._told.items())
-        if told and not _is_part_of_a_step(optimizer):
-            for of, method in told:
-                if (its := of()) is not None:
-                    method(its, optimizer)
+    def _dispatch(self, optimizer: Optimizer) -> None:
+        listeners = list(self._listeners.items())
+        if listeners and not _is_nested_step(optimizer):
+            for owner_ref, function in listeners:
+                if (owner := owner_ref()) is not None:
+                    function(owner, optimizer)
 
 
-def _is_part_of_a_step(optimizer: Optimizer) -> bool:
-    """Whether an optimizer's `step` has called that of its parent class: PyTorch may tell of both.
+def _is_nested_step(optimizer: Optimizer) -> bool:
+    """Return whether the current hook call comes from `super().step()` inside the same optimizer's `step`.
 
-    It does if an optimizer of the parent class was made before. A count of open steps would be wrong after one that
-    failed, so this looks at who has called PyTorch's wrapper.
+    PyTorch runs the hooks for both calls if the parent class has been instantiated before. A counter of open steps
+    would be wrong after a step that raised an exception, so this function inspects the call stack.
     """
     frame: FrameType | None = sys._getframe()
-    steps = 0
+    depth = 0
     while frame is not None:
         code = frame.f_code
         if (code.co_name, code.co_filename) == STEP_WRAPPER_LOCATION and frame.f_locals["self"] is optimizer:
-            steps += 1
+            depth += 1
         frame = frame.f_back
-    return steps > 1
+    return depth > 1
 
 
 pre_step_hook = OptimizerStepHook(register_optimizer_step_pre_hook)

@@ -1,7 +1,8 @@
-"""Copies of the weights that an optimizer keeps, and draws the model back to.
+"""Keeps an optimizer's own copies of the weights ("shadow weights") consistent with merges.
 
-Such are Schedule-Free's z, Lookahead's slow weights, and float32 masters of narrower weights. A merge that changed the
-model alone would be undone by the next steps, without a word. So these copies move along with the model.
+Examples are Schedule-Free's z, Lookahead's slow weights, and float32 master copies of low-precision weights. If a merge
+changed only the model, the next optimizer steps would silently undo it. Every merge is therefore also applied to these
+copies.
 """
 
 from __future__ import annotations
@@ -18,72 +19,77 @@ from loscar._torch.optimizer_hooks import post_step_hook, pre_step_hook
 from loscar_core.errors import ConfigError
 
 MAX_SHADOW_RELATIVE_DISTANCE = 0.5
-"""A tensor of an optimizer's state is a copy of a parameter if it differs from it by less than this share of its norm,
-when it is first seen. Moments and other states are far away."""
+"""Largest distance from the parameters, relative to their norm, at which a new optimizer state counts as a copy.
+
+Moments and other states are much further away.
+"""
 
 NUM_COMPARED_VALUES = 1 << 12
-"""Values of a tensor that are compared for that."""
+"""Number of leading values of each tensor from which the distance to its parameter is computed."""
 
 UNSUPPORTED_OPTIMIZERS = ("FTRL", "TRAC")
-"""Classes that compute the weights anew from sums of gradients."""
+"""Names of optimizers that recompute the weights from gradient sums at each step, which discards any merge."""
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
-    """Without wrappers, such as accelerate's, which skips steps while gradients are accumulated."""
+    """Return the innermost optimizer. Wrappers such as Accelerate's skip steps during gradient accumulation."""
     while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
         optimizer = inner
     return optimizer
 
 
 class ShadowWeights:
-    """The copies of a model's parameters in the states of its optimizers, as flat tensors like the model's storages.
+    """Finds copies of the parameters in optimizer states, and stores them in flat tensors laid out like the model's.
 
     Args:
-        parameters: the model's.
-        storage_offsets: for each of them the number of its storage, and where it begins there.
+        parameters: The model's trainable parameters.
+        storage_offsets: For each parameter, the index of its storage and its offset in that storage.
     """
 
     def __init__(self, parameters: Sequence[Tensor], storage_offsets: Sequence[tuple[int, int]]) -> None:
-        self._parameters, self._places = parameters, storage_offsets
-        self._known = {id(p) for p in parameters}
+        self._parameters = parameters
+        self._storage_offsets = storage_offsets
+        self._parameter_ids = {id(p) for p in parameters}
         self._optimizers: dict[int, Optimizer] = {}
-        self._strangers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._names: dict[int, tuple[str, ...]] = {}  # in an optimizer's first state, when it was last looked through
-        self._is_copy: dict[tuple[int, str], bool] = {}  # by optimizer and name in its states
-        self._distances: dict[tuple[int, str], HostCopy] = {}  # that a GPU may still compute: a step does not wait
+        self._unrelated: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._state_keys: dict[int, tuple[str, ...]] = {}  # At the last scan, by optimizer id.
+        self._is_shadow: dict[tuple[int, str], bool] = {}  # By optimizer id and state key.
+        self._pending_distances: dict[tuple[int, str], HostCopy] = {}  # A GPU may still be computing these.
         self._flat: dict[tuple[int, str], tuple[Tensor, ...]] = {}
 
     def register_hooks(self) -> None:
-        """Find the model's optimizers by their steps, until `close`."""
-        pre_step_hook.add_listener(self._steps)
-        post_step_hook.add_listener(self._stepped)
+        """Start detecting the model's optimizers from their steps."""
+        pre_step_hook.add_listener(self._before_step)
+        post_step_hook.add_listener(self._after_step)
 
     def close(self) -> None:
-        """Follow the model no longer."""
-        pre_step_hook.remove_listener(self._steps)
-        post_step_hook.remove_listener(self._stepped)
+        """Stop detecting optimizers and stop updating their shadow weights."""
+        pre_step_hook.remove_listener(self._before_step)
+        post_step_hook.remove_listener(self._after_step)
         self._flat.clear()
         self._optimizers.clear()
 
-    def _steps(self, optimizer: Optimizer) -> None:
+    def _before_step(self, optimizer: Optimizer) -> None:
         if self._is_new(optimizer):
             self.make_state_contiguous(optimizer)
 
     def _is_new(self, optimizer: Optimizer) -> bool:
-        """Whether this one trains the model, and has not taken a step yet.
+        """Return whether `optimizer` trains this model and is not tracked yet.
 
-        Others may train other models, in other threads: nothing here may be touched while they take steps.
+        Optimizers of other models may step in other threads, so their steps must not touch the tracked state.
         """
-        if id(optimizer) in self._optimizers or optimizer in self._strangers:
+        if id(optimizer) in self._optimizers or optimizer in self._unrelated:
             return False
-        if any(id(p) in self._known for group in optimizer.param_groups for p in group["params"]):
+        if any(id(p) in self._parameter_ids for group in optimizer.param_groups for p in group["params"]):
             return True
-        self._strangers.add(optimizer)
+        self._unrelated.add(optimizer)
         return False
 
     def make_state_contiguous(self, optimizer: Optimizer) -> None:
-        """Let gradients and states from before joining lie in memory as the parameters do now. Those of a model in the
-        format `channels_last` do not, and fused steps would take one value for another."""
+        """Make gradients and optimizer states from before joining contiguous, as the parameters now are.
+
+        In a `channels_last` model their memory order would differ, and a fused step would mix up the elements.
+        """
         for p in self._parameters:
             if p.grad is not None and p.grad.layout is torch.strided:
                 p.grad = p.grad.contiguous()
@@ -92,83 +98,92 @@ class ShadowWeights:
                 if isinstance(tensor, Tensor) and tensor.shape == p.shape and tensor.layout is torch.strided:
                     state[name] = tensor.contiguous()
 
-    def _stepped(self, optimizer: Optimizer) -> None:
-        """An optimizer has taken a step. Raises ConfigError if averages would be lost on it."""
+    def _after_step(self, optimizer: Optimizer) -> None:
+        """Track a new optimizer of the model. Raises ConfigError if the optimizer cannot work with merges."""
         if not self._is_new(optimizer):
             return
         name = type(optimizer).__name__
         if name in UNSUPPORTED_OPTIMIZERS:
-            raise ConfigError(f"{name} computes the weights anew at each step, so averages would have no effect")
+            raise ConfigError(f"{name} recomputes the weights at each step, so averaging would have no effect")
         if isinstance(optimizer, LBFGS) and optimizer.param_groups[0]["line_search_fn"] is None:
-            raise ConfigError("after an average, a step of LBFGS may go far astray").with_hint(
+            raise ConfigError("LBFGS without a line search can diverge after averaging").with_hint(
                 'use LBFGS(…, line_search_fn="strong_wolfe"), or another optimizer'
             )
         self._optimizers[id(optimizer)] = optimizer
 
     def is_tracking(self, optimizer: Optimizer) -> bool:
-        """Whether this one has trained the model."""
+        """Return whether `optimizer` has taken a step on this model."""
         return id(optimizer) in self._optimizers
 
     def scan(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
-        """Find new copies, and those that an optimizer has replaced; call it before a merge.
+        """Find shadow weights that are new or that an optimizer has reallocated. Call this before each merge.
 
         Args:
-            wait: for a GPU that still has to tell which tensors are copies. Otherwise these may miss a merge.
+            storages: The model's flat storages.
+            wait: Whether to wait for a GPU to finish comparing new states with the parameters. Otherwise new shadow
+                weights may miss one merge.
         """
-        for number, optimizer in self._optimizers.items():
-            present = tuple(next((optimizer.state[p] for p in self._parameters if p in optimizer.state), ()))
-            open_ = any(of == number for of, _ in (*self._flat, *self._distances))
-            if self._names.get(number) == present and not open_:
-                continue  # it has none
-            self._names[number], names = present, dict[str, list[int]]()
-            for at, parameter in enumerate(self._parameters):
+        for optimizer_id, optimizer in self._optimizers.items():
+            state_keys = tuple(next((optimizer.state[p] for p in self._parameters if p in optimizer.state), ()))
+            needs_rescan = any(owner_id == optimizer_id for owner_id, _ in (*self._flat, *self._pending_distances))
+            if self._state_keys.get(optimizer_id) == state_keys and not needs_rescan:
+                continue  # This optimizer has no shadow weights.
+            self._state_keys[optimizer_id] = state_keys
+            candidates: dict[str, list[int]] = {}  # Parameter indices, by state key.
+            for index, parameter in enumerate(self._parameters):
                 for name, tensor in optimizer.state.get(parameter, {}).items():
-                    alike = isinstance(tensor, Tensor) and tensor.shape == parameter.shape
-                    if alike and tensor.is_floating_point() and self._is_copy.get((number, name), True):
-                        names.setdefault(name, []).append(at)
-            for name, those in names.items():
-                key = number, name
-                if key not in self._is_copy and key not in self._distances:
-                    self._distances[key] = copy_to_host(self._distance(optimizer, name, those))
-                if key in self._distances and (wait or self._distances[key].is_ready):
-                    distance, norm = self._distances.pop(key).values()
-                    self._is_copy[key] = bool(distance < MAX_SHADOW_RELATIVE_DISTANCE**2 * norm)
-                if self._is_copy.get(key):
-                    self._gather(key, optimizer, those, storages)
+                    has_same_shape = isinstance(tensor, Tensor) and tensor.shape == parameter.shape
+                    if (
+                        has_same_shape
+                        and tensor.is_floating_point()
+                        and self._is_shadow.get((optimizer_id, name), True)
+                    ):
+                        candidates.setdefault(name, []).append(index)
+            for name, indices in candidates.items():
+                key = optimizer_id, name
+                if key not in self._is_shadow and key not in self._pending_distances:
+                    self._pending_distances[key] = copy_to_host(self._squared_distance(optimizer, name, indices))
+                if key in self._pending_distances and (wait or self._pending_distances[key].is_ready):
+                    distance, norm = self._pending_distances.pop(key).values()
+                    self._is_shadow[key] = bool(distance < MAX_SHADOW_RELATIVE_DISTANCE**2 * norm)
+                if self._is_shadow.get(key):
+                    self._move_to_flat(key, optimizer, indices, storages)
 
-    def _distance(self, optimizer: Optimizer, name: str, those: Sequence[int]) -> Tensor:
-        """Of a state's tensors from their parameters, and the parameters' norm, both squared; in their first values."""
+    def _squared_distance(self, optimizer: Optimizer, name: str, indices: Sequence[int]) -> Tensor:
+        """Return the squared distance of the state `name` from the parameters, and the parameters' squared norm."""
         sums = []
-        for at in those:
-            pair = self._parameters[at].detach(), optimizer.state[self._parameters[at]][name]
-            parameter, other = (each.reshape(-1)[:NUM_COMPARED_VALUES].float() for each in pair)
+        for index in indices:
+            pair = self._parameters[index].detach(), optimizer.state[self._parameters[index]][name]
+            parameter, other = (tensor.reshape(-1)[:NUM_COMPARED_VALUES].float() for tensor in pair)
             sums.append(torch.stack([(other.to(parameter) - parameter).square().sum(), parameter.square().sum()]))
-        return torch.stack([each.to(sums[0].device, non_blocking=True) for each in sums]).sum(0)
+        return torch.stack([tensor.to(sums[0].device, non_blocking=True) for tensor in sums]).sum(0)
 
-    def _gather(self, key: tuple[int, str], optimizer: Optimizer, those: Sequence[int], like: Sequence[Tensor]) -> None:
-        """Let an optimizer's copies be parts of flat tensors."""
-        for at in those:
-            parameter, (storage, start) = self._parameters[at], self._places[at]
+    def _move_to_flat(
+        self, key: tuple[int, str], optimizer: Optimizer, indices: Sequence[int], storages: Sequence[Tensor]
+    ) -> None:
+        """Replace the state tensors of the parameters at `indices` with views of flat tensors."""
+        for index in indices:
+            parameter, (storage, start) = self._parameters[index], self._storage_offsets[index]
             state = optimizer.state[parameter]
-            own: Tensor = state[key[1]]
+            shadow: Tensor = state[key[1]]
             if key not in self._flat:
-                self._flat[key] = tuple(torch.zeros_like(each, dtype=own.dtype) for each in like)
-            part = self._flat[key][storage][start : start + parameter.numel()].view(parameter.shape)
-            if own.data_ptr() != part.data_ptr():
-                part.copy_(own)
-                state[key[1]] = part
+                self._flat[key] = tuple(torch.zeros_like(tensor, dtype=shadow.dtype) for tensor in storages)
+            view = self._flat[key][storage][start : start + parameter.numel()].view(parameter.shape)
+            if shadow.data_ptr() != view.data_ptr():
+                view.copy_(shadow)
+                state[key[1]] = view
 
     def for_storage(self, storage: int) -> Iterator[Tensor]:
-        """The copies of one storage."""
+        """Yield the flat shadow tensors that correspond to the storage with this index."""
         return (flat[storage] for flat in self._flat.values())
 
     @property
     def tensors(self) -> list[Tensor]:
-        """All of them."""
+        """All flat shadow tensors."""
         return [tensor for flat in self._flat.values() for tensor in flat]
 
     def reset_to_model(self, storages: Sequence[Tensor]) -> None:
-        """Give the copies the model's values: those of the run, which all workers have."""
-        for number, storage in enumerate(storages):
-            for copy in self.for_storage(number):
+        """Overwrite all shadow weights with the model's current values."""
+        for index, storage in enumerate(storages):
+            for copy in self.for_storage(index):
                 copy.copy_(storage)

@@ -1,1 +1,1 @@
-"""Callbacks with which a training framework's loop joins a run; each module needs the extra of the same name."""
+"""Integrations with training libraries. They need the extra `loscar[huggingface]` or `loscar[lightning]`."""

@@ -1,4 +1,4 @@
-"""A callback for the Hugging Face `Trainer`: `train()` as one worker of a run. Needs `loscar[huggingface]`."""
+"""A callback that makes a Hugging Face `Trainer` a worker of a run. Requires `loscar[huggingface]`."""
 
 from __future__ import annotations
 
@@ -27,186 +27,205 @@ from loscar_core.errors import ConfigError
 log = logging.getLogger("loscar.worker")
 
 STATE_FILE = "loscar.pt"
-"""The session's state, in each checkpoint folder."""
+"""Name of the file with the session's state in each checkpoint directory."""
 
 
 class LoscarCallback(TrainerCallback):
-    """Joins a run when training begins, and stops the trainer when the run is over.
+    """A `Trainer` callback that joins a run when training begins and stops the trainer when the run finishes.
 
-    A trainer that stops earlier still takes part until the run's end, so that `train()` returns with the run's model.
+    If the trainer stops first, the worker stays in the run until it finishes, so `train()` returns with the final
+    global model. If the run has no fixed length, the worker sends its remaining progress and leaves instead.
 
-    The trainer evaluates and saves what the run has learned so far, not what this worker has, and at the end the run's
-    final model. So with `load_best_model_at_end`, `train()` returns with the best of these that this worker has saved.
+    The trainer evaluates and saves the global model rather than this worker's local model. With
+    `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved. Each
+    checkpoint also gets a file `loscar.pt`, with which `train(resume_from_checkpoint=True)` resumes as the same worker.
 
-    The trainer's learning rate schedule goes over the run instead of over its `max_steps`, if the run has an end. Each
-    worker shuffles the data in an order of its own.
+    If the run has a fixed length, the learning rate schedule spans the run instead of `max_steps`. Each worker shuffles
+    the data in a different order. A trainer with several processes is one worker.
 
-    Use it as a context manager around `train()`: the trainer does not report exceptions to its callbacks, but an
-    exception that leaves the block closes the session and tells the server why. Without the block, such a session stays
-    open until the next `train()` or the end of the process.
-
-    A trainer of several processes is one worker.
-
-    The trainer's checkpoints get a file `loscar.pt`, so that `train(resume_from_checkpoint=True)` goes on as the
-    worker that saved it.
+    Use the callback as a context manager around `train()`, because the trainer does not report exceptions to callbacks.
+    An exception that leaves the block closes the session and is reported to the server. Without the block, the session
+    would stay open until the next `train()` or the end of the process.
 
     Args:
-        servers: as for `join`.
-        split_data: all machines have the same data set, and each trains its share. See `Session.batch_sampler`.
-        options: further arguments of `join`. A `state` is used for the first `train()`, instead of a checkpoint's.
+        servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
+            LOSCAR_JOIN.
+        split_data: Whether the server divides the training samples among the workers. All workers must have the same
+            dataset.
+        **options: Further keyword arguments for `loscar.join`. A `state_dict` applies only to the first `train()`, and
+            takes precedence over a checkpoint's state.
 
     Attributes:
-        session: the session of the newest `train()`; None before the first.
+        session: The session of the latest `train()`, or None before the first.
 
     Raises:
-        ConfigError: by `train()`, if the trainer uses DeepSpeed or FSDP, or there are no data to share.
-        LoscarError: by `train()`, as `join` and `Session.step`.
-        OSError: by `train()`, when `loscar.pt` cannot be written.
+        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP, or if `split_data` finds no shuffled loader.
+        LoscarError: From `train()`, for the same reasons as in `loscar.join` and `Session.step`.
+        OSError: From `train()`, if `loscar.pt` cannot be written.
+
+    Example:
+        >>> from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+        >>> from loscar.integrations.huggingface import LoscarCallback
+        >>> model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_embd=8, n_layer=1, n_head=2))
+        >>> samples = [{"input_ids": torch.arange(8), "labels": torch.arange(8)}] * 16
+        >>> arguments = TrainingArguments("output", max_steps=4, report_to="none", use_cpu=True)
+        >>> with LoscarCallback(address) as callback:
+        ...     result = Trainer(model, arguments, train_dataset=samples, callbacks=[callback]).train()
+        {...}
+        >>> callback.session.finished
+        True
     """
 
     def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
-        self._state: Mapping[str, Any] | None = options.pop("state_dict", None)
+        self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
         self._split_data = split_data
-        self._lent = ExitStack()  # while the model has the run's values
-        self._over = False  # whether this worker takes no more steps
-        self._began = 0, 0.0  # the trainer's steps and the run's progress when this worker came
+        self._global_model_scope = ExitStack()  # Open while the module holds the global model.
+        self._stopped = False  # Whether this worker has taken its last step.
+        self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
         self._bar: tqdm[Any] | None = None
 
     @property
     def progress(self) -> float | None:
-        """As `Session.progress`, and 0 before there is a session: `loscar.lr_scheduler` takes this callback."""
+        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
         return 0.0 if self.session is None else self.session.progress
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._lent.__exit__(kind, error, at)
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._global_model_scope.__exit__(exc_type, error, traceback)
         if self.session is not None:
-            self.session.__exit__(kind, error, at)
+            self.session.__exit__(exc_type, error, traceback)
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         if args.deepspeed:
             raise ConfigError("a trainer with DeepSpeed cannot join: it trains copies of the parameters")
-        self._lent.close()
+        self._global_model_scope.close()
         if self.session is not None:
             self.session.close()
-        saved, self._state = self._state, None
-        file = _checkpoint(args, state) / STATE_FILE
+        saved, self._initial_state = self._initial_state, None
+        file = _checkpoint_dir(args, state) / STATE_FILE
         if saved is None and state.global_step and file.exists():
             saved = torch.load(file, weights_only=True)
         elif saved is None and state.global_step:
-            log.warning("%s is not there: this worker joins as a new one", file)
+            log.warning("%s does not exist, so this worker joins as a new one", file)
         model: nn.Module = kwargs["model"]
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
         metadata |= self._options.get("metadata") or {}
         self.session = join(self._servers, model, state_dict=saved, **{**self._options, "metadata": metadata})
-        self._over = False
-        self._began, self._bar = (state.global_step, self.progress or 0.0), None
+        self._stopped = False
+        self._start = state.global_step, self.progress or 0.0
+        self._bar = None
         sampler = get_sampler(loader)
         if self._split_data:
-            shared = DataLoaderSplitter(lambda: self.session, assume_training=True)
-            shared.install_sampler(loader)
-            shared.require_shuffled_loader()
-            args.ignore_data_skip = True  # the server knows what is trained
-        elif isinstance(sampler, SeedableRandomSampler):  # the seed is the same in all workers
-            sampler.initial_seed += 1_000_003 * self.session.slot  # the epoch's number is added, too
+            splitter = DataLoaderSplitter(lambda: self.session, assume_training=True)
+            splitter.install_sampler(loader)
+            splitter.require_shuffled_loader()
+            args.ignore_data_skip = True  # The server tracks which samples have been trained.
+        elif isinstance(sampler, SeedableRandomSampler):  # All workers would otherwise use the same seed.
+            sampler.initial_seed += 1_000_003 * self.session.slot  # A large stride, because the epoch is added too.
         if isinstance(kwargs["lr_scheduler"], LambdaLR):
-            self._spread(kwargs["lr_scheduler"], state.max_steps)
+            self._stretch_schedule(kwargs["lr_scheduler"], state.max_steps)
 
-    def _spread(self, scheduler: LambdaLR, steps: int) -> None:
-        """Let a schedule over so many steps go over the run."""
+    def _stretch_schedule(self, scheduler: LambdaLR, steps: int) -> None:
+        """Stretch a schedule that was made for `steps` steps over the length of the run."""
 
         def over_run(factor: Callable[..., float]) -> Callable[[int], float]:
             return lambda step: factor(step if self.progress is None else self.progress * steps)
 
         scheduler.lr_lambdas = [over_run(factor) for factor in scheduler.lr_lambdas]
-        # For the first step too, since the run may be near its end.
-        for group, highest, factor in zip(
+        # Also set the rate of the first step, because the run may be almost finished.
+        for group, base_lr, factor in zip(
             scheduler.optimizer.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True
         ):
-            group["lr"] = highest * factor(scheduler.last_epoch)
+            group["lr"] = base_lr * factor(scheduler.last_epoch)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._lent.close()
+        self._global_model_scope.close()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         assert self.session is not None
         self.session.step()
-        self._measure(state)
-        if self.session.finished:  # as the trainer does after its last step
+        self._update_progress_bar(state)
+        if self.session.finished:  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
-        self._lend(control)
+        self._load_global_model_if_needed(control)
 
-    def _measure(self, state: TrainerState) -> None:
-        """Let the trainer's bar end with the run, which mostly comes long before `max_steps`."""
-        if self._bar is None:  # the trainer makes it after `on_train_begin`, and hands it to nobody
+    def _update_progress_bar(self, state: TrainerState) -> None:
+        """Set the progress bar's total to the estimated last step, because the run usually ends before `max_steps`."""
+        if self._bar is None:  # The trainer creates the bar after `on_train_begin` and does not expose it.
             self._bar = next((bar for bar in tqdm._instances if bar.total == state.max_steps), None)
-        (steps, before), progress = self._began, self.progress
-        if self._bar is not None and progress is not None and progress > before:
-            left = (state.global_step - steps) * (1 - progress) / (progress - before)
-            self._bar.total = min(state.max_steps, state.global_step + round(left))
+        start_step, start_progress = self._start
+        progress = self.progress
+        if self._bar is not None and progress is not None and progress > start_progress:
+            remaining_steps = (state.global_step - start_step) * (1 - progress) / (progress - start_progress)
+            self._bar.total = min(state.max_steps, state.global_step + round(remaining_steps))
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._lend(control)
+        self._load_global_model_if_needed(control)
 
-    def _lend(self, control: TrainerControl) -> None:
-        """Let the trainer evaluate and save the run's values, after its last step the final ones."""
+    def _load_global_model_if_needed(self, control: TrainerControl) -> None:
+        """Load the global model before an evaluation or save. After the last step, finish the run first."""
         assert self.session is not None
-        self._lent.close()
+        self._global_model_scope.close()
         if control.should_training_stop:
             self._finish()
         if control.should_evaluate or control.should_save:
-            self._lent.enter_context(self.session.global_model())
+            self._global_model_scope.enter_context(self.session.global_model())
 
     def _finish(self) -> None:
-        """Take part until the run's end, before the best model is loaded: that must not count as progress."""
+        """Wait for the end of the run, or drain if it has no fixed length.
+
+        This must happen before the trainer loads its best model, which would otherwise count as training progress.
+        """
         assert self.session is not None
-        if self._over:
+        if self._stopped:
             return
-        self._over = True
+        self._stopped = True
         if self.session.progress is None:
             self.session.drain(DRAIN_TIMEOUT_S)
         else:
             self.session.finish()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        if "train_runtime" in kwargs["logs"]:  # the training is over, perhaps since an evaluation has stopped it
-            self._lent.close()
+        if "train_runtime" in kwargs["logs"]:  # Training has ended, possibly through early stopping.
+            self._global_model_scope.close()
             self._finish()
         loss = kwargs["logs"].get("loss")
         if loss is not None and self.session is not None:
             self.session.report_loss(float(loss))
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._lent.close()  # the session's state has this worker's own model
+        self._global_model_scope.close()  # The session's state contains the local model.
         if self.session is not None and not self.session.finished:
             saved = self.session.state_dict()
-            if saved:  # of several processes, one has it
-                save_worker_checkpoint(_checkpoint(args, state) / STATE_FILE, saved)
+            if saved:  # Only one rank has the state.
+                save_worker_checkpoint(_checkpoint_dir(args, state) / STATE_FILE, saved)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         if self.session is not None:
             self._finish()
-            self.session.close()  # the trainer may have loaded its best model, which stays
+            self.session.close()  # Keep the best model if the trainer has loaded it.
 
 
-def _checkpoint(args: TrainingArguments, state: TrainerState) -> Path:
-    """The trainer's checkpoint folder for the present step."""
+def _checkpoint_dir(args: TrainingArguments, state: TrainerState) -> Path:
+    """Return the trainer's checkpoint directory for the current step."""
     return Path(args.output_dir or ".") / f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
 
 

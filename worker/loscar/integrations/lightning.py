@@ -1,4 +1,4 @@
-"""A callback for Lightning: `Trainer.fit` as one worker of a run. Needs `loscar[lightning]`."""
+"""A callback that makes a Lightning `Trainer` a worker of a run. Requires `loscar[lightning]`."""
 
 from __future__ import annotations
 
@@ -20,60 +20,79 @@ from loscar_core.errors import ConfigError
 
 
 class LoscarCallback(Callback):
-    """Joins a run when training starts, and stops the trainer when the run is over.
+    """A Lightning callback that joins a run when training starts and stops the trainer when the run finishes.
 
-    A trainer that stops earlier still takes part until the run's end, so that `fit` returns with the run's model.
+    If the trainer stops first, the worker stays in the run until it finishes, so `fit` returns with the final global
+    model. The entire `LightningModule` is averaged. A trainer with several processes is one worker.
 
-    The trainer validates and saves what the run has learned so far, not what this worker has. (With
-    `save_weights_only=True`, Lightning saves this worker's own model.)
-
-    The whole LightningModule is averaged. A trainer of several processes is one worker.
-
-    Lightning's checkpoints include the session's state, so that `Trainer.fit(ckpt_path=…)` goes on as the worker that
-    saved it.
+    The trainer validates and saves the global model rather than this worker's local model, except that
+    `save_weights_only=True` saves the local model. Checkpoints include the session's state, so
+    `Trainer.fit(ckpt_path=...)` resumes as the same worker.
 
     Args:
-        servers: as for `join`.
-        split_data: all machines have the same data set, and each trains its share. See `Session.batch_sampler`.
-        options: further arguments of `join`. A `state` is used for the first `fit` without a checkpoint.
+        servers: The server addresses, in any form that `loscar.join` accepts. None uses the environment variable
+            LOSCAR_JOIN.
+        split_data: Whether the server divides the training samples among the workers. All workers must have the same
+            dataset.
+        **options: Further keyword arguments for `loscar.join`. A `state_dict` applies only to the first `fit`, and only
+            if that does not resume from a checkpoint.
 
     Attributes:
-        session: the session of the newest `fit`; None before the first.
+        session: The session of the latest `fit`, or None before the first.
 
     Raises:
-        ConfigError: by `fit`, if the trainer has several processes with another strategy than DDP, or there are no data
-            to share.
-        LoscarError: by `fit`, as `join` and `Session.step`.
+        ConfigError: From `fit`, if several processes use a strategy other than DDP, or if `split_data` finds no
+            shuffled loader.
+        LoscarError: From `fit`, for the same reasons as in `loscar.join` and `Session.step`.
+
+    Example:
+        >>> import lightning
+        >>> from loscar.integrations.lightning import LoscarCallback
+        >>> class Regression(lightning.LightningModule):
+        ...     def __init__(self):
+        ...         super().__init__()
+        ...         self.linear = torch.nn.Linear(4, 2)
+        ...     def training_step(self, batch, batch_idx):
+        ...         return loss_fn(self.linear(batch[0]), batch[1])
+        ...     def configure_optimizers(self):
+        ...         return torch.optim.SGD(self.parameters(), lr=0.01)
+        >>> callback = LoscarCallback(address)
+        >>> trainer = lightning.Trainer(
+        ...     max_epochs=1, callbacks=[callback], enable_progress_bar=False, enable_model_summary=False
+        ... )
+        >>> trainer.fit(Regression(), loader)
+        >>> callback.session.finished
+        True
     """
 
     def __init__(self, servers: str | Sequence[str] | None, *, split_data: bool = False, **options: Any) -> None:
         self.session: Session | None = None
         self._servers = servers
-        self._state: Mapping[str, Any] | None = options.pop("state_dict", None)
+        self._initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self._options = options
-        self._shared = DataLoaderSplitter(lambda: self.session, assume_training=True) if split_data else None
-        self._sharing = ExitStack()
+        self._splitter = DataLoaderSplitter(lambda: self.session, assume_training=True) if split_data else None
+        self._loader_patch = ExitStack()
         self._optimizer_steps = 0
-        self._lent = ExitStack()  # while the model has the run's values
-        self._validates = False  # whether it has them for a validation
+        self._global_model_scope = ExitStack()  # Open while the module holds the global model.
+        self._is_validating = False
 
     @property
     def progress(self) -> float | None:
-        """As `Session.progress`, and 0 before there is a session: `loscar.lr_scheduler` takes this callback."""
+        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
         return 0.0 if self.session is None else self.session.progress
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        if self._shared is not None and stage == TrainerFn.FITTING:
-            self._sharing.enter_context(self._shared.patch_data_loaders())
+        if self._splitter is not None and stage == TrainerFn.FITTING:
+            self._loader_patch.enter_context(self._splitter.patch_data_loaders())
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.world_size > 1 and not isinstance(trainer.strategy, DDPStrategy):
             raise ConfigError(
                 f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
             )
-        if self._shared is not None:
-            self._shared.require_shuffled_loader()
-        state, self._state = self._state, None
+        if self._splitter is not None:
+            self._splitter.require_shuffled_loader()
+        state, self._initial_state = self._initial_state, None
         owners = (pl_module, getattr(trainer, "datamodule", None))
         metadata = dataset_metadata(trainer.train_dataloader)
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
@@ -97,55 +116,55 @@ class LoscarCallback(Callback):
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is not None and trainer.state.fn == TrainerFn.FITTING and not trainer.sanity_checking:
-            self._lent.enter_context(self.session.global_model())
-            self._validates = True
+            self._global_model_scope.enter_context(self.session.global_model())
+            self._is_validating = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._validates = False
-        self._lent.close()
+        self._is_validating = False
+        self._global_model_scope.close()
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if self.session is not None and self._can_save:
-            # The checkpoint has the module's own tensors.
-            with nullcontext() if self._validates else self.session.global_model():
+            # The checkpoint refers to the module's tensors, so clone them while they hold the global model.
+            with nullcontext() if self._is_validating else self.session.global_model():
                 checkpoint["state_dict"] = {name: value.clone() for name, value in checkpoint["state_dict"].items()}
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self.session is not None:  # before the last checkpoint is written
+        if self.session is not None:  # Finish the run before the last checkpoint is written.
             if not self.session.finished:
                 self.session.__exit__(None, None, None)
-            self.session.close()  # what other callbacks make of the model stays
+            self.session.close()  # Keep any changes that other callbacks make to the model.
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
-        self._validates = False
-        self._sharing.close()
-        self._lent.__exit__(type(exception), exception, exception.__traceback__)
+        self._is_validating = False
+        self._loader_patch.close()
+        self._global_model_scope.__exit__(type(exception), exception, exception.__traceback__)
         if self.session is not None:
             self.session.__exit__(type(exception), exception, exception.__traceback__)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        self._sharing.close()
+        self._loader_patch.close()
         if self.session is not None:
             self.session.close()
 
     @property
     def _can_save(self) -> bool:
-        """Whether there is more to save than the module. Once closed, a session of several processes has no state."""
+        """Whether there is a session state to save. A finished session and a closed multi-rank session have none."""
         session = self.session
         return not (session is None or session.finished or (isinstance(session, MultiRankSession) and session.closed))
 
     def state_dict(self) -> dict[str, Any]:
-        """The session's state for Lightning's checkpoint; empty if there is none."""
+        """Return the session's state for Lightning's checkpoint, or an empty dict if there is none."""
         if self.session is None or not self._can_save:
             return {}
-        self._lent.close()  # the state has this worker's own model
+        self._global_model_scope.close()  # The session's state contains the local model.
         state = self.session.state_dict()
-        if self._validates:
-            self._lent.enter_context(self.session.global_model())
+        if self._is_validating:
+            self._global_model_scope.enter_context(self.session.global_model())
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._state = state_dict or None
+        self._initial_state = state_dict or None
 
 
 __all__ = ["LoscarCallback"]

@@ -18,10 +18,10 @@ BASE_URL = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 
 
 class A9a(Task):
-    """Logistic regression, 123 weights and a bias, on 32,561 training and 16,281 test rows.
+    """Logistic regression with 123 weights and a bias, on 32,561 training and 16,281 test rows.
 
-    Inputs are float32 (123,), targets float32 0 or 1. The training loss has the penalty l2 / 2 * |weights|^2 (not the
-    bias), the evaluation has none.
+    Inputs are float32 of shape (123,), and targets are float32 zeros and ones. The training loss includes the penalty
+    l2 / 2 * |weights|^2, which excludes the bias. The test loss has no penalty.
     """
 
     files = (
@@ -52,7 +52,7 @@ class A9a(Task):
 
 
 def read_libsvm(path: Path) -> ArrayDataset:
-    """Rows of the form `LABEL INDEX:VALUE …`, with labels -1 and +1. Raises ConfigError for other files."""
+    """Read rows of the form `LABEL INDEX:VALUE ...` with labels -1 and +1. Raises ConfigError for other contents."""
     lines = [line.split() for line in read_bytes(path).decode(errors="replace").splitlines() if line.strip()]
     rows = np.zeros((len(lines), NUM_FEATURES), np.float32)
     try:

@@ -1,4 +1,4 @@
-"""From stored uint8 images to what a network takes: random crop and flip, then normalisation, for a whole batch."""
+"""Batched image augmentation and normalization: random crops and flips of uint8 images."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from torch.nn import functional
 
 
 class ImageTransform:
-    """Turns uint8 images (b, c, h, w) into normalised float32 ones of the same shape.
+    """Converts uint8 images of shape (b, c, h, w) to normalized float32 images of the same shape.
 
     Args:
-        mean, std: one value per channel, of pixels scaled to 0..1.
-        pad: width in pixels of the black border out of which each image is cropped at random.
-        flip: mirror each image with probability 1/2.
+        mean: The mean of each channel, for pixels scaled to [0, 1].
+        std: The standard deviation of each channel, for pixels scaled to [0, 1].
+        pad: Width in pixels of the black border that is added before a random crop. 0 disables cropping.
+        flip: Whether to mirror each image with probability 1/2.
     """
 
     def __init__(self, mean: Sequence[float], std: Sequence[float], *, pad: int = 0, flip: bool = False) -> None:

@@ -19,14 +19,12 @@ NUM_SECTIONS = 10
 
 
 class WindowDataset(ArrayDataset):
-    """Consecutive windows of a text: sample i starts at character i * context.
-
-    With `jitter`, `take` moves every start by a random 0 to context - 1 characters, so that training sees all
-    alignments while each window still comes once an epoch.
+    """Consecutive windows of a text. Inputs are int64 of shape (context,), and targets are the next characters.
 
     Args:
-        codes: int64 (characters,), more than `context` of them. Inputs are int64 (context,), targets the same shifted
-            by one.
+        codes: The encoded text: an int64 vector with more than `context` elements.
+        context: Number of characters in a window. Sample i starts at character i * context.
+        jitter: Whether to shift each window by a random offset below `context`, so that training sees all alignments.
     """
 
     def __init__(self, codes: Tensor, context: int, *, jitter: bool) -> None:
@@ -34,23 +32,23 @@ class WindowDataset(ArrayDataset):
             codes[:-1].unfold(0, context, context), codes[1:].unfold(0, context, context), has_random_transform=jitter
         )
         self._codes = codes
-        self._span = torch.arange(context + 1)
+        self._window_offsets = torch.arange(context + 1)
 
     def take(self, indices: Tensor, generator: torch.Generator | None = None) -> Batch:
-        context = len(self._span) - 1
+        context = len(self._window_offsets) - 1
         starts = indices * context
         if self.has_random_transform:
             starts = starts + torch.randint(0, context, starts.shape, generator=generator)
             starts = starts.clamp_(max=len(self._codes) - context - 1)
-        windows = self._codes[starts[:, None] + self._span]
+        windows = self._codes[starts[:, None] + self._window_offsets]
         return windows[:, :-1], windows[:, 1:]
 
 
 class CharLm(Task):
-    """GPT with 4 layers, 4 heads, width 128 and a context of 128 characters, 0.83 M parameters.
+    """A GPT with 4 layers, 4 heads, width 128 and a context of 128 characters (0.83 M parameters), trained with AdamW.
 
-    The first 90 % of the text are for training. The vocabulary is the text's own set of characters in order, so all
-    workers of a run need the same file. AdamW on a constant learning rate.
+    The first 90 % of the text is the training set. The vocabulary is the sorted set of the text's characters, so all
+    workers need the same file.
     """
 
     files = (
@@ -83,7 +81,7 @@ class CharLm(Task):
         return Gpt(self.vocabulary_size, context=CONTEXT_LENGTH, width=128, layers=4, heads=4)
 
     def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        """AdamW; the decay acts on matrices only, not on biases and normalisation gains."""
+        """Create an AdamW optimizer that applies weight decay to matrices but not to biases and normalization gains."""
         parameters = [p for p in model.parameters() if p.requires_grad]
         groups = [
             {"params": [p for p in parameters if p.ndim >= 2], "weight_decay": self.weight_decay},
@@ -92,5 +90,5 @@ class CharLm(Task):
         return torch.optim.AdamW(groups, lr=self.lr, betas=(0.9, 0.99))
 
     def labels(self) -> NDArray[np.generic]:
-        """The tenth of the training text that a window lies in, 0 to 9: other plays, other speakers."""
+        """Label each window by the tenth of the text that contains it (0 to 9), as a proxy for its topic."""
         return np.arange(len(self.train), dtype=np.int64) * NUM_SECTIONS // len(self.train)

@@ -42,15 +42,17 @@ class Cifar10(Task):
     eval_batch_size = 500
 
     def __init__(self, data_dir: Path | None = None, name: str = "cifar10") -> None:
-        folder = self.files[0].find(data_dir)
-        paths = sorted(folder.glob("data_batch_*.bin"))
+        directory = self.files[0].find(data_dir)
+        paths = sorted(directory.glob("data_batch_*.bin"))
         if not paths:
-            raise DataMissingError(f"{folder / 'data_batch_1.bin'} is missing; put it there from {self.files[0].url}")
+            raise DataMissingError(
+                f"{directory / 'data_batch_1.bin'} is missing; put it there from {self.files[0].url}"
+            )
         if len(paths) < NUM_TRAIN_FILES:
-            log.warning("%s: %d of %d training files in %s", name, len(paths), NUM_TRAIN_FILES, folder)
+            log.warning("%s: %d of %d training files in %s", name, len(paths), NUM_TRAIN_FILES, directory)
         images, labels = map(torch.cat, zip(*map(read_binary, paths), strict=True))
         train = ArrayDataset(images, labels, ImageTransform(MEAN, STD, pad=4, flip=True), has_random_transform=True)
-        test = ArrayDataset(*read_binary(folder / "test_batch.bin"), ImageTransform(MEAN, STD))
+        test = ArrayDataset(*read_binary(directory / "test_batch.bin"), ImageTransform(MEAN, STD))
         super().__init__(name, train, test, batch_size=64, lr=0.05)
 
     def build_model(self) -> nn.Module:
@@ -68,7 +70,7 @@ class Cifar10ResNet18(Cifar10):
 
 
 def read_binary(path: Path) -> tuple[Tensor, Tensor]:
-    """The uint8 images (n, 3, 32, 32) and int64 labels (n,) of one file. Raises ConfigError for other files."""
+    """Read uint8 images (n, 3, 32, 32) and int64 labels (n,) from a CIFAR-10 file. Raises ConfigError if malformed."""
     data = read_bytes(path)
     if not data or len(data) % RECORD_BYTES:
         raise corrupt_file_error(path, f"its size of {len(data)} bytes is not a positive multiple of {RECORD_BYTES}")

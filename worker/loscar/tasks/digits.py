@@ -1,6 +1,6 @@
-"""`digits`: 8 x 8 handwritten digits that come with the package, and a small perceptron. Needs no download.
+"""The `digits` task: a small multilayer perceptron on 8 x 8 handwritten digits that are bundled with the package.
 
-The images are the test part of "Optical Recognition of Handwritten Digits" (E. Alpaydin and C. Kaynak, UCI Machine
+The images are the test split of "Optical Recognition of Handwritten Digits" (E. Alpaydin and C. Kaynak, UCI Machine
 Learning Repository, 1998, CC BY 4.0), in the order of scikit-learn's `load_digits`.
 """
 
@@ -24,7 +24,7 @@ class Digits(Task):
     def __init__(self) -> None:
         with np.load(Path(__file__).with_name("digits.npz")) as file:
             images, labels = file["images"], file["labels"]
-        # RandomState's stream is frozen for good, so the split is the same under every NumPy.
+        # RandomState is stable across NumPy versions, so all workers get the same split.
         order = np.random.RandomState(0).permutation(len(labels))
         inputs = torch.from_numpy(images[order].astype(np.float32) / 16)
         targets = torch.from_numpy(labels[order].astype(np.int64))

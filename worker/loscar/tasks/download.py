@@ -1,4 +1,4 @@
-"""Finds the files of data sets, and downloads missing ones."""
+"""Locates dataset files and downloads missing ones."""
 
 from __future__ import annotations
 
@@ -19,18 +19,35 @@ DOWNLOAD_TIMEOUT_S = 30.0
 
 
 def resolve_data_dir(data_dir: Path | str | None) -> Path:
-    """The folder that holds all data sets: the argument, else $LOSCAR_DATA_DIR, else ./.data; absolute."""
+    """Return the absolute path of the directory that holds all datasets.
+
+    Args:
+        data_dir: The directory. None means $LOSCAR_DATA_DIR, or ./.data if that is not set.
+
+    Example:
+        >>> from loscar.tasks import resolve_data_dir
+        >>> resolve_data_dir("datasets").is_absolute()
+        True
+    """
     return Path(data_dir or os.environ.get(DATA_DIR_VARIABLE) or DEFAULT_DATA_DIR).expanduser().absolute()
 
 
 @dataclass(frozen=True, slots=True)
 class DataFile:
-    """A file of a data set, or a folder that is distributed as an archive.
+    """A downloadable dataset file, or a directory that is distributed as an archive. Tasks list these in `Task.files`.
 
     Attributes:
-        path: relative to the data folder. Instead of a file `x.gz` there may be the unpacked `x`.
-        url: the official source: the file itself, or a .zip or .tar.gz archive with the folder in it.
-        known_hash: of the file at `url`: "sha256:…" or "md5:…".
+        path: The location relative to the data directory. For `x.gz`, an unpacked `x` is accepted too.
+        url: The URL of the file, or of a .zip or .tar.gz archive that contains the directory.
+        known_hash: The hash of the download, as "sha256:..." or "md5:...".
+
+    Example:
+        >>> from pathlib import Path
+        >>> from loscar.tasks import DataFile
+        >>> file = DataFile("corpus.txt", "https://example.org/corpus.txt", "md5:d41d8cd98f00b204e9800998ecf8427e")
+        >>> Path("corpus.txt").touch()
+        >>> file.find(Path(".")).name
+        'corpus.txt'
     """
 
     path: str
@@ -38,45 +55,45 @@ class DataFile:
     known_hash: str
 
     def find(self, data_dir: Path | None) -> Path:
-        """Its path. Raises DataMissingError, which names the expected path and the source."""
-        folder = resolve_data_dir(data_dir)
-        found = self.find_in(folder)
-        if found is None:
-            raise DataMissingError(f"{folder / self.path} is missing; put it there from {self.url}")
-        return found
+        """Return the file's path under `data_dir` (None for the default). Raises DataMissingError if it is missing."""
+        directory = resolve_data_dir(data_dir)
+        path = self.find_in(directory)
+        if path is None:
+            raise DataMissingError(f"{directory / self.path} is missing; put it there from {self.url}")
+        return path
 
     def find_in(self, directory: Path) -> Path | None:
-        """Its path in this data folder, or None if it is missing."""
-        places = (directory / self.path, directory / self.path.removesuffix(".gz"))
-        return next((path for path in places if path.exists()), None)
+        """Return the file's path under `directory`, or None if it is missing."""
+        candidates = (directory / self.path, directory / self.path.removesuffix(".gz"))
+        return next((path for path in candidates if path.exists()), None)
 
 
 def download_missing(files: Iterable[DataFile], data_dir: Path | None = None) -> None:
-    """Download missing files. Each file or folder appears complete and checked, or not at all.
+    """Download the missing files. Each file or directory appears atomically, after its hash has been verified.
 
-    Processes that do this at the same time take turns, so each file is downloaded once.
+    A file lock ensures that concurrent processes download each file only once.
 
     Raises:
-        DataMissingError: a source does not answer.
-        ConfigError: a download has another hash than it should, or the data folder cannot be written.
+        DataMissingError: If a download fails.
+        ConfigError: If a download has the wrong hash or the data directory is not writable.
     """
-    folder = resolve_data_dir(data_dir)
-    if all(file.find_in(folder) for file in files):
+    directory = resolve_data_dir(data_dir)
+    if all(file.find_in(directory) for file in files):
         return
 
     from filelock import FileLock
 
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        with FileLock(folder / ".download.lock"):
+        directory.mkdir(parents=True, exist_ok=True)
+        with FileLock(directory / ".download.lock"):
             for file in files:
-                if not file.find_in(folder):
-                    _download(file, folder)
+                if not file.find_in(directory):
+                    _download(file, directory)
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from error
+        raise ConfigError(f"{directory} cannot be written: {error.strerror or error}") from error
 
 
-def _download(file: DataFile, folder: Path) -> None:
+def _download(file: DataFile, directory: Path) -> None:
     import pooch
     from requests import ConnectionError, RequestException
 
@@ -84,38 +101,38 @@ def _download(file: DataFile, folder: Path) -> None:
     is_archive = file.url.endswith((".zip", ".tar.gz"))
     name = file.url.rpartition("/")[2] if is_archive else file.path
     source = pooch.create(
-        folder, "", registry={name: file.known_hash}, urls={name: file.url}, retry_if_failed=MAX_DOWNLOAD_RETRIES
+        directory, "", registry={name: file.known_hash}, urls={name: file.url}, retry_if_failed=MAX_DOWNLOAD_RETRIES
     )
     downloader = pooch.HTTPDownloader(progressbar=sys.stderr.isatty(), chunk_size=1 << 18, timeout=DOWNLOAD_TIMEOUT_S)
-    with tempfile.TemporaryDirectory(dir=folder) as stage:
+    with tempfile.TemporaryDirectory(dir=directory) as staging_dir:
         unpack = pooch.Unzip if name.endswith(".zip") else pooch.Untar
         try:
-            source.fetch(name, unpack(extract_dir=Path(stage).name) if is_archive else None, downloader)
+            source.fetch(name, unpack(extract_dir=Path(staging_dir).name) if is_archive else None, downloader)
         except RequestException as error:
             reason = f"no connection to {urlsplit(file.url).netloc}" if isinstance(error, ConnectionError) else error
-            raise DataMissingError(f"{file.url} cannot be fetched ({reason}); put it at {folder / name}") from error
+            raise DataMissingError(f"{file.url} cannot be fetched ({reason}); put it at {directory / name}") from error
         except ValueError as error:
             raise ConfigError(f"{file.url} is not the expected file: {error}") from error
         if is_archive:
-            (Path(stage) / file.path).replace(folder / file.path)
-            (folder / name).unlink()
+            (Path(staging_dir) / file.path).replace(directory / file.path)
+            (directory / name).unlink()
 
 
 def corrupt_file_error(path: Path, reason: object) -> ConfigError:
-    """The error for a file with wrong contents."""
+    """Return the error for a data file with invalid contents."""
     return ConfigError(f"{path}: {reason}; remove it and fetch it again, for example with --download")
 
 
 def read_bytes(path: Path) -> bytes:
-    """The whole file.
+    """Return the contents of a data file.
 
     Raises:
-        DataMissingError: it is not there.
-        ConfigError: it cannot be read.
+        DataMissingError: If the file does not exist.
+        ConfigError: If the file cannot be read.
     """
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise DataMissingError(f"{path} is missing; put it there, or remove its folder and use --download") from None
+        raise DataMissingError(f"{path} is missing; put it there, or remove its directory and use --download") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from error

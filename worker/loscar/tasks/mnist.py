@@ -50,7 +50,7 @@ class Mnist(Task):
 
 
 def read_idx(path: Path) -> Tensor:
-    """The uint8 tensor in an idx file, decompressed when its name ends in .gz. Raises ConfigError for other files."""
+    """Read the uint8 tensor in an IDX file, which may be gzipped. Raises ConfigError if the file is malformed."""
     data = read_bytes(path)
     try:
         values = np.frombuffer(gzip.decompress(data) if path.suffix == ".gz" else data, np.uint8)

@@ -1,7 +1,7 @@
 """The networks of the built-in tasks.
 
-All initial values come from torch's global CPU generator, in a fixed order, so a seed decides them.
-No two modules share a parameter: the synchronised coordinates are one run of distinct tensors.
+Initial values come from PyTorch's global CPU generator in a fixed order, so a seed determines them. No weights are
+tied.
 """
 
 from __future__ import annotations
@@ -15,7 +15,16 @@ from torch.nn import functional
 
 
 def mlp(sizes: Sequence[int]) -> nn.Sequential:
-    """Fully connected layers with ReLU between them: (b, sizes[0]) float32 -> (b, sizes[-1])."""
+    """Create a multilayer perceptron with ReLU activations.
+
+    Args:
+        sizes: The layer widths. The network maps float32 (b, sizes[0]) to (b, sizes[-1]).
+
+    Example:
+        >>> from loscar.tasks.models import mlp
+        >>> mlp((4, 16, 2))(torch.zeros(8, 4)).shape
+        torch.Size([8, 2])
+    """
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise(sizes):
         layers += [nn.Linear(inputs, outputs), nn.ReLU()]
@@ -27,7 +36,7 @@ def _conv3x3(inputs: int, outputs: int, stride: int) -> nn.Conv2d:
 
 
 class _Subsample(nn.Module):
-    """The shortcut without parameters: every stride-th pixel, new channels filled with zeros."""
+    """A parameter-free shortcut that keeps every `stride`-th pixel and fills the new channels with zeros."""
 
     def __init__(self, stride: int, new_channels: int) -> None:
         super().__init__()
@@ -41,10 +50,9 @@ class _Subsample(nn.Module):
 
 
 class BasicBlock(nn.Module):
-    """Two 3 x 3 convolutions with batch normalisation beside a shortcut: (b, inputs, h, w) ->
-    (b, outputs, h / stride, w / stride).
+    """A residual block of two 3 x 3 convolutions: (b, inputs, h, w) -> (b, outputs, h / stride, w / stride).
 
-    project: where shapes differ, a learned 1 x 1 convolution; else subsampling, which has no parameters.
+    If the shape changes, the shortcut is a learned 1 x 1 convolution with `project`, and subsampling without it.
     """
 
     def __init__(self, inputs: int, outputs: int, stride: int, *, project: bool) -> None:
@@ -70,10 +78,19 @@ class BasicBlock(nn.Module):
 
 
 class ResNet(nn.Module):
-    """Residual network for small colour images: (b, 3, h, w) float32 -> (b, classes).
+    """A residual network (He et al., arXiv 1512.03385) that maps float32 images (b, 3, h, w) to logits (b, classes).
 
-    widths: channels per stage; blocks: blocks per stage; every stage but the first halves the resolution.
-    stem_stride: stride of the first convolution (2 brings 64 x 64 images down to the cost of 32 x 32 ones).
+    Args:
+        classes: Number of classes.
+        widths: Number of channels in each stage. Every stage after the first halves the resolution.
+        blocks: Number of residual blocks per stage.
+        project: Whether shortcuts that change the shape are 1 x 1 convolutions instead of parameter-free subsampling.
+        stem_stride: Stride of the first convolution. With 2, a 64 x 64 image costs as much as a 32 x 32 image with 1.
+
+    Example:
+        >>> from loscar.tasks.models import ResNet
+        >>> ResNet(10, (8, 16), blocks=1, project=True)(torch.zeros(2, 3, 32, 32)).shape
+        torch.Size([2, 10])
     """
 
     def __init__(
@@ -102,19 +119,41 @@ class ResNet(nn.Module):
 
 
 def resnet20(classes: int) -> ResNet:
-    """ResNet-20 for 32 x 32 images: 269,722 parameters with 10 classes."""
+    """Create a ResNet-20 for 32 x 32 images with `classes` outputs.
+
+    Example:
+        >>> from loscar.tasks.models import resnet20
+        >>> sum(p.numel() for p in resnet20(10).parameters())
+        269722
+    """
     return ResNet(classes, (16, 32, 64), 3, project=False)
 
 
 def resnet18(classes: int, *, stem_stride: int = 1) -> ResNet:
-    """ResNet-18 with a 3 x 3 stem and no pooling after it: 11,173,962 parameters with 10 classes."""
+    """Create a ResNet-18 with `classes` outputs, a 3 x 3 first convolution of stride `stem_stride`, and no max pooling.
+
+    Example:
+        >>> from loscar.tasks.models import resnet18
+        >>> sum(p.numel() for p in resnet18(10).parameters())
+        11173962
+    """
     return ResNet(classes, (64, 128, 256, 512), 2, project=True, stem_stride=stem_stride)
 
 
 class Gpt(nn.Module):
-    """A small decoder-only transformer: int64 tokens (b, t), t <= context -> logits (b, t, vocabulary).
+    """A small decoder-only transformer without dropout that maps int64 tokens (b, t) to logits (b, t, vocabulary).
 
-    No dropout: its draws would differ between workers and add nothing on a text this small in few steps.
+    Args:
+        vocabulary: Number of distinct tokens.
+        context: The maximum sequence length t.
+        width: The embedding dimension, a multiple of `heads`.
+        layers: Number of transformer blocks.
+        heads: Number of attention heads.
+
+    Example:
+        >>> from loscar.tasks.models import Gpt
+        >>> Gpt(65, context=16, width=32, layers=1, heads=2)(torch.zeros(2, 16, dtype=torch.int64)).shape
+        torch.Size([2, 16, 65])
     """
 
     def __init__(self, vocabulary: int, *, context: int, width: int, layers: int, heads: int) -> None:
@@ -138,9 +177,9 @@ class Gpt(nn.Module):
                 nn.init.zeros_(parameter)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        time = tokens.shape[1]
-        x = self.tokens(tokens) + self.positions.weight[:time]
-        mask = nn.Transformer.generate_square_subsequent_mask(time, device=x.device, dtype=x.dtype)
+        length = tokens.shape[1]
+        x = self.tokens(tokens) + self.positions.weight[:length]
+        mask = nn.Transformer.generate_square_subsequent_mask(length, device=x.device, dtype=x.dtype)
         for block in self.blocks:
             x = block(x, mask, is_causal=True)
         return cast(Tensor, self.head(self.norm(x)))

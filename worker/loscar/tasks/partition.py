@@ -1,9 +1,8 @@
-"""Divides the training set among the workers, and makes batches of a worker's share.
+"""Divides a training set among the workers, and iterates over one worker's partition in batches.
 
-`partition` gives each worker its share of the training set; `Batches` iterates over a share endlessly. Both depend only
-on their arguments, so workers get disjoint shares without communication, and a run can be repeated. They use NumPy's
-`Generator`, whose streams may change between NumPy releases: with different releases in one run, shares may overlap,
-which does little harm.
+Both are deterministic, so workers get disjoint partitions without communication, and a run can be reproduced. The
+streams of NumPy's `Generator` may change between releases. If workers use different releases, their partitions may
+overlap, which does little harm.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ from torch import Tensor
 from loscar.tasks.base import ArrayDataset, Batch
 from loscar_core.errors import ConfigError
 
-# Practically equal proportions; the sampler overflows above it.
-_LARGEST_ALPHA = 1e12
+# Larger values overflow the sampler, and the proportions are practically equal already.
+_MAX_ALPHA = 1e12
 # Separates the random streams that come from one seed.
 _STREAM_PARTITION, _STREAM_ORDER, _STREAM_AUGMENT = range(3)
 
@@ -28,17 +27,22 @@ _STREAM_PARTITION, _STREAM_ORDER, _STREAM_AUGMENT = range(3)
 def partition(
     labels: NDArray[np.generic], spec: str, num_partitions: int | None, slot: int, seed: int
 ) -> NDArray[np.int64]:
-    """The samples of worker `slot` of `workers`: ascending int64 indices; see `shares`.
+    """Return the indices of one worker's samples, as ascending int64.
 
     Args:
-        num_partitions: None gives every worker all samples.
+        labels: One label per sample, shape (n,).
+        spec: "iid", "dirichlet:ALPHA" or "by-label", as described in `split_indices`.
+        num_partitions: Number of partitions, or None to give every worker all samples.
+        slot: The worker's slot, which selects the partition.
+        seed: A nonnegative seed that is the same on all workers.
 
-    Raises ConfigError for values out of range.
+    Raises:
+        ConfigError: If `spec` is invalid, `slot` is out of range, or there are fewer samples than partitions.
     """
-    _parse(spec)
+    _parse_alpha(spec)
     if slot < 0 or (num_partitions is not None and slot >= num_partitions):
-        of = "" if num_partitions is None else f" of {num_partitions} workers"
-        raise ConfigError(f"partition: there is no slot {slot}{of}; slots count from 0")
+        suffix = "" if num_partitions is None else f" of {num_partitions} workers"
+        raise ConfigError(f"partition: there is no slot {slot}{suffix}; slots count from 0")
     if num_partitions is None:
         return np.arange(len(labels), dtype=np.int64)
     if len(labels) < num_partitions:
@@ -47,35 +51,36 @@ def partition(
 
 
 def split_indices(labels: NDArray[np.generic], spec: str, num_partitions: int, seed: int) -> list[NDArray[np.int64]]:
-    """The samples of each worker: ascending int64 indices.
+    """Split the sample indices into partitions, each an ascending int64 array.
 
-    The shares are disjoint, cover all samples, and none is empty. If there are more workers than samples, each gets one
-    sample, and several get the same.
+    The partitions are nonempty, disjoint and cover all samples. If there are more partitions than samples, each gets
+    one sample and samples are repeated.
 
     Args:
-        labels: (n,), one per sample, of any dtype with an order.
-        spec: how the samples are divided.
-            "iid": at random; sizes differ by at most one.
-            "dirichlet:ALPHA": each class in random proportions from a symmetric Dirichlet distribution; the smaller
-            ALPHA > 0, the more unequal in classes and in sizes. An empty share takes one sample from the largest.
-            "by-label": sorted by label and cut into contiguous pieces; sizes differ by at most one.
-        seed: at least 0, the same for all workers of a run.
+        labels: One label per sample, shape (n,), of any sortable dtype.
+        spec: How to divide the samples. "iid" divides them at random, and "by-label" cuts them into contiguous ranges
+            after sorting by label; in both cases sizes differ by at most one. "dirichlet:ALPHA" divides each class in
+            proportions from a symmetric Dirichlet distribution, where a smaller ALPHA > 0 gives more skew.
+        num_partitions: Number of partitions.
+        seed: A nonnegative seed that is the same on all workers.
 
-    Raises ConfigError for an unknown `spec`.
+    Raises:
+        ConfigError: If `spec` is invalid.
     """
-    alpha, parts = _parse(spec), min(num_partitions, len(labels))
+    alpha = _parse_alpha(spec)
+    num_distinct = min(num_partitions, len(labels))
     rng = np.random.default_rng([_STREAM_PARTITION, seed])
     if alpha is not None:
-        found = _dirichlet(labels, alpha, parts, rng)
+        partitions = _dirichlet(labels, alpha, num_distinct, rng)
     else:
         order = rng.permutation(len(labels)) if spec == "iid" else np.argsort(labels, kind="stable")
-        found = np.array_split(order.astype(np.int64, copy=False), parts)
-    found = [np.sort(share) for share in found]
-    return [found[slot % parts] for slot in range(num_partitions)]
+        partitions = np.array_split(order.astype(np.int64, copy=False), num_distinct)
+    partitions = [np.sort(indices) for indices in partitions]
+    return [partitions[slot % num_distinct] for slot in range(num_partitions)]
 
 
-def _parse(spec: str) -> float | None:
-    """ALPHA of a Dirichlet specification; None for the others."""
+def _parse_alpha(spec: str) -> float | None:
+    """Validate `spec`, and return ALPHA for "dirichlet:ALPHA" or None for the other kinds."""
     if spec in ("iid", "by-label"):
         return None
     kind, _, text = spec.partition(":")
@@ -89,37 +94,41 @@ def _parse(spec: str) -> float | None:
 
 
 def _dirichlet(
-    labels: NDArray[np.generic], alpha: float, workers: int, rng: np.random.Generator
+    labels: NDArray[np.generic], alpha: float, num_partitions: int, rng: np.random.Generator
 ) -> list[NDArray[np.int64]]:
-    pieces: list[list[NDArray[np.int64]]] = [[] for _ in range(workers)]
+    """Divide each class in Dirichlet-distributed proportions. An empty partition takes a sample from the largest."""
+    chunks: list[list[NDArray[np.int64]]] = [[] for _ in range(num_partitions)]
     for label in np.unique(labels):
         members = rng.permutation(np.flatnonzero(labels == label).astype(np.int64))
-        proportions = rng.dirichlet(np.full(workers, min(alpha, _LARGEST_ALPHA)))
+        proportions = rng.dirichlet(np.full(num_partitions, min(alpha, _MAX_ALPHA)))
         if not np.isclose(proportions.sum(), 1.0):
-            # A tiny alpha underflows to zeros or NaN. In the limit one worker gets the whole class.
-            proportions = np.eye(workers)[rng.integers(workers)]
+            # A tiny alpha underflows to zeros or NaN. In the limit one worker gets the entire class.
+            proportions = np.eye(num_partitions)[rng.integers(num_partitions)]
         cuts = np.rint(np.cumsum(proportions)[:-1] * len(members)).astype(np.int64)
-        for worker, piece in enumerate(np.split(members, cuts)):
-            pieces[worker].append(piece)
-    shares = [np.concatenate(found) for found in pieces]
-    for worker in range(workers):
-        if len(shares[worker]) == 0:
-            largest = max(range(workers), key=lambda w: len(shares[w]))
-            shares[worker], shares[largest] = shares[largest][-1:], shares[largest][:-1]
-    return shares
+        for worker, chunk in enumerate(np.split(members, cuts)):
+            chunks[worker].append(chunk)
+    partitions = [np.concatenate(worker_chunks) for worker_chunks in chunks]
+    for worker in range(num_partitions):
+        if len(partitions[worker]) == 0:
+            largest = max(range(num_partitions), key=lambda w: len(partitions[w]))
+            partitions[worker], partitions[largest] = partitions[largest][-1:], partitions[largest][:-1]
+    return partitions
 
 
 class BatchIterator(Iterator[Batch]):
-    """An endless iterator over one worker's batches; `next(batches)` gives (inputs, targets) on the CPU.
+    """An endless iterator over (inputs, targets) batches of one worker's partition, on the CPU.
 
-    Each pass over the data visits every sample of the share once, in a new random order; its last batch may be smaller.
-
-    Order and augmentation depend only on (seed, slot, incarnation, epoch, position), so these numbers are the whole
-    state: a restored iterator continues with the same batches.
+    Each epoch visits every sample once, in a new random order, and its last batch may be smaller. Order and
+    augmentation depend only on (seed, slot, incarnation, epoch, position), so a restored iterator continues with the
+    same batches.
 
     Args:
-        indices: int64, the share; at least one sample.
-        incarnation: gives a worker that takes over a slot later another order than its predecessor's.
+        dataset: The training set.
+        indices: The partition: a nonempty int64 array of sample indices.
+        batch_size: Number of samples in a batch.
+        seed: The seed for order and augmentation.
+        slot: The worker's slot.
+        incarnation: A number that gives a worker a different order than the previous owner of its slot.
     """
 
     def __init__(
@@ -143,18 +152,18 @@ class BatchIterator(Iterator[Batch]):
         self._epoch, self._position = epoch, position
         key = [*list(self._identity.values())[:3], epoch]
         order = np.random.default_rng([_STREAM_ORDER, *key]).permutation(self._indices)
-        # One tensor for the epoch, of which each step takes a slice: a step of a small model lasts 100 microseconds.
+        # Convert once per epoch, because a small model's step takes only 100 microseconds.
         self._order: Tensor = torch.from_numpy(order)
         self._augment_seed = int(np.random.SeedSequence([_STREAM_AUGMENT, *key]).generate_state(1)[0])
 
     @property
     def full_batch_indices(self) -> Tensor | None:
-        """The share, if each pass over it is a single batch."""
+        """The partition's indices if they fit into one batch, else None."""
         return torch.from_numpy(self._indices) if len(self._indices) <= self.batch_size else None
 
     @property
     def batch_size_key(self) -> tuple[int, int, int]:
-        """Iterators with the same one give batches of the same sizes from here on."""
+        """A key that is equal for iterators whose future batches have the same sizes."""
         return len(self._indices), self.batch_size, self._position
 
     def __next__(self) -> Batch:
@@ -165,7 +174,7 @@ class BatchIterator(Iterator[Batch]):
         return self.dataset.take(indices, self._generator)
 
     def next_indices(self) -> Tensor:
-        """Go on by one batch; returns its samples' indices, int64."""
+        """Advance by one batch, and return the int64 indices of its samples."""
         if self._position >= len(self._order):
             self._start_epoch(self._epoch + 1, 0)
         start = self._position
@@ -173,11 +182,11 @@ class BatchIterator(Iterator[Batch]):
         return self._order[start : self._position]
 
     def state_dict(self) -> dict[str, int]:
-        """The state to resume from, as integers: the iterator's identity and its position."""
+        """Return the iterator's seed, slot, incarnation, partition size, epoch and position."""
         return {**self._identity, "epoch": self._epoch, "position": self._position}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Continue from a saved state. Raises ConfigError if it is another worker's."""
+        """Resume from a saved state. Raises ConfigError if its seed, slot, incarnation or partition size differs."""
         if not state.items() >= self._identity.items():
-            raise ConfigError(f"the state of the batches {dict(state)} is not of {self._identity}")
+            raise ConfigError(f"the saved batch state {dict(state)} does not match {self._identity}")
         self._start_epoch(state["epoch"], state["position"])

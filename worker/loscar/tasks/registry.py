@@ -1,4 +1,4 @@
-"""Makes a `Task` from the text after `--task`: a built-in name, or `package.module:factory` for your own."""
+"""Creates a `Task` from a `--task` value: a built-in name or `package.module:factory`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,13 @@ BUILT_IN_TASKS = {
 
 
 def task_names() -> tuple[str, ...]:
-    """The built-in tasks' names in alphabetical order."""
+    """Return the names of the built-in tasks in alphabetical order.
+
+    Example:
+        >>> from loscar.tasks import task_names
+        >>> "digits" in task_names()
+        True
+    """
     return tuple(BUILT_IN_TASKS)
 
 
@@ -35,30 +41,39 @@ def load_task(
     batch_size: int | None = None,
     lr: float | None = None,
 ) -> Task:
-    """Make the task that `spec` names, with its data in memory.
+    """Create a task and load its data into memory.
 
     Args:
-        spec: a built-in name, or "package.module:factory" with a callable that returns a `Task`; modules in the
-            working directory are found first. The factory is called with this function's other arguments, as far
-            as it accepts them.
-        data_dir: the folder of all data sets; None means $LOSCAR_DATA_DIR, else ./.data.
-        download: fetch missing `files` of the task first.
-        batch_size, lr: override the task's own.
+        spec: A built-in name, or "package.module:factory" for a callable that returns a `Task`. The working directory
+            is searched first. The factory receives those of the other arguments that it accepts.
+        data_dir: The directory of all datasets. None means $LOSCAR_DATA_DIR, or ./.data if that is not set.
+        download: Whether to download the task's missing files first.
+        batch_size: Number of samples per step, or None for the task's default.
+        lr: The learning rate, or None for the task's default.
+
+    Returns:
+        The configured task.
 
     Raises:
-        UnknownTaskError: there is no such task, or it cannot be made.
-        DataMissingError: a file is missing.
-        ConfigError: a file is malformed, or a hyper-parameter out of range.
+        UnknownTaskError: If the task does not exist or its factory fails.
+        DataMissingError: If a data file is missing.
+        ConfigError: If a data file is malformed or a hyperparameter is out of range.
+
+    Example:
+        >>> from loscar.tasks import load_task
+        >>> task = load_task("digits", batch_size=32)
+        >>> len(task.train), task.batch_size
+        (1500, 32)
     """
-    folder = None if data_dir is None else Path(data_dir)
+    directory = None if data_dir is None else Path(data_dir)
     if download:
-        download_task(spec, folder)
-    factory = _factory(spec)
-    offered = {"data_dir": folder, "download": download, "batch_size": batch_size, "lr": lr}
+        download_task(spec, directory)
+    factory = _resolve_factory(spec)
+    arguments = {"data_dir": directory, "download": download, "batch_size": batch_size, "lr": lr}
     try:
         accepted = inspect.signature(factory).parameters
-        takes_any = any(p.kind is p.VAR_KEYWORD for p in accepted.values())
-        task = factory(**{key: value for key, value in offered.items() if takes_any or key in accepted})
+        has_kwargs = any(p.kind is p.VAR_KEYWORD for p in accepted.values())
+        task = factory(**{key: value for key, value in arguments.items() if has_kwargs or key in accepted})
     except LoscarError:
         raise
     except Exception as error:
@@ -70,28 +85,42 @@ def load_task(
 
 
 def download_task(spec: str, data_dir: Path | None = None) -> None:
-    """Fetch the missing files of a task. Raises the same errors as `load_task`."""
-    download_missing(getattr(_factory(spec), "files", ()), data_dir)
+    """Download and verify those of a task's data files that are missing.
+
+    Args:
+        spec: A built-in name, or "package.module:factory" for a `Task` subclass with a `files` attribute.
+        data_dir: The directory of all datasets. None means $LOSCAR_DATA_DIR, or ./.data if that is not set.
+
+    Raises:
+        UnknownTaskError: If the task does not exist.
+        DataMissingError: If a download fails.
+        ConfigError: If a download has the wrong hash or the directory is not writable.
+
+    Example:
+        >>> from loscar.tasks import download_task
+        >>> download_task("digits")  # This task is bundled, so nothing is missing.
+    """
+    download_missing(getattr(_resolve_factory(spec), "files", ()), data_dir)
 
 
-def _factory(spec: str) -> Callable[..., object]:
-    """The factory that `spec` names. Raises UnknownTaskError if there is none."""
+def _resolve_factory(spec: str) -> Callable[..., object]:
+    """Import the factory that `spec` names. Raises UnknownTaskError if there is none."""
     if ":" not in spec and spec not in BUILT_IN_TASKS:
-        close = difflib.get_close_matches(spec, BUILT_IN_TASKS, n=1)
-        hint = f"; did you mean {close[0]}?" if close else ""
+        similar = difflib.get_close_matches(spec, BUILT_IN_TASKS, n=1)
+        hint = f"; did you mean {similar[0]}?" if similar else ""
         raise UnknownTaskError(
             f"there is no task {spec!r}: the built-in ones are {', '.join(BUILT_IN_TASKS)}, "
             f"your own are package.module:factory{hint}"
         )
     try:
-        found = import_object(BUILT_IN_TASKS.get(spec, spec))
+        factory = import_object(BUILT_IN_TASKS.get(spec, spec))
     except ConfigError:
         raise UnknownTaskError(f"task {spec!r} is not of the form package.module:factory") from None
     except Exception as error:
         raise UnknownTaskError(f"task {spec} cannot be imported: {_one_line(error)}") from error
-    if not callable(found):
+    if not callable(factory):
         raise UnknownTaskError(f"task {spec} is not callable")
-    return found
+    return factory
 
 
 def _one_line(error: Exception) -> str:

@@ -27,11 +27,11 @@ IMAGE_SIZE = 64
 
 
 class TinyImageNet(Task):
-    """ResNet-18 on 64 x 64 images of the classes listed in wnids.txt; inputs float32 (3, 64, 64), targets int64.
+    """ResNet-18 on the 64 x 64 images of Tiny ImageNet. Inputs are float32 (3, 64, 64), and targets are int64.
 
-    A class's number is its line in wnids.txt; the validation set serves as test data. The decoded pixels are kept in
-    the data set's folder as `loscar-*.npy` if it is writable, and memory-mapped, so that the workers of a machine share
-    one copy. Training images get an 8-pixel border, are cropped at random, and mirrored with probability 1/2.
+    Classes are numbered by their line in wnids.txt, and the validation set serves as the test set. Decoded pixels are
+    cached as `loscar-*.npy` in the dataset's directory if it is writable. The cache is memory-mapped, so the workers on
+    one machine share it. Training images are padded by 8 pixels, randomly cropped and randomly mirrored.
     """
 
     files = (
@@ -47,25 +47,25 @@ class TinyImageNet(Task):
 
     def __init__(self, data_dir: Path | None = None) -> None:
         root = self.files[0].find(data_dir)
-        numbers = {wnid: i for i, wnid in enumerate(read_bytes(root / "wnids.txt").decode().split())}
-        self.num_classes = len(numbers)
+        class_indices = {wnid: i for i, wnid in enumerate(read_bytes(root / "wnids.txt").decode().split())}
+        self.num_classes = len(class_indices)
         train = []
-        for wnid, number in numbers.items():
-            # Sorted, since partitions go by position and a folder's order differs between machines.
-            found = sorted((root / "train" / wnid / "images").glob("*.JPEG"))
-            if not found:
+        for wnid, label in class_indices.items():
+            # Sort, because partitions use indices and directory order differs between machines.
+            paths = sorted((root / "train" / wnid / "images").glob("*.JPEG"))
+            if not paths:
                 raise DataMissingError(f"there are no images in {root / 'train' / wnid / 'images'}")
-            train += [(path, number) for path in found]
+            train += [(path, label) for path in paths]
         annotations = root / "val" / "val_annotations.txt"
         try:
             lines = [line.split("\t") for line in read_bytes(annotations).decode().splitlines()]
-            test = [(root / "val" / "images" / name, numbers[wnid]) for name, wnid, *_ in lines]
+            test = [(root / "val" / "images" / name, class_indices[wnid]) for name, wnid, *_ in lines]
         except (KeyError, ValueError) as error:
             raise corrupt_file_error(annotations, f"its classes are not those of wnids.txt ({error})") from error
         super().__init__(
             "tiny-imagenet",
-            _dataset(root, "train", train, ImageTransform(MEAN, STD, pad=8, flip=True)),
-            _dataset(root, "val", test, ImageTransform(MEAN, STD)),
+            _make_dataset(root, "train", train, ImageTransform(MEAN, STD, pad=8, flip=True)),
+            _make_dataset(root, "val", test, ImageTransform(MEAN, STD)),
             batch_size=64,
             lr=0.05,
         )
@@ -74,35 +74,35 @@ class TinyImageNet(Task):
         return resnet18(self.num_classes, stem_stride=2)
 
 
-def _dataset(root: Path, split: str, images: list[tuple[Path, int]], transform: ImageTransform) -> ArrayDataset:
-    pixels = _pixels(root, split, [path for path, _ in images])
+def _make_dataset(root: Path, split: str, images: list[tuple[Path, int]], transform: ImageTransform) -> ArrayDataset:
+    pixels = _load_pixels(root, split, [path for path, _ in images])
     return ArrayDataset(
         torch.from_numpy(pixels),
-        torch.tensor([number for _, number in images]),
+        torch.tensor([label for _, label in images]),
         transform,
         has_random_transform=transform.is_random,
     )
 
 
-def _pixels(root: Path, split: str, paths: list[Path]) -> NDArray[np.uint8]:
-    """The images' pixels, uint8 (n, 3, 64, 64): from the file that an earlier call saved, or decoded now."""
+def _load_pixels(root: Path, split: str, paths: list[Path]) -> NDArray[np.uint8]:
+    """Return the images as uint8 of shape (n, 3, 64, 64), from the cache file or by decoding and caching them."""
     try:
         sizes = [(path.name, path.stat().st_size) for path in paths]
     except FileNotFoundError as error:
         raise DataMissingError(f"{error.filename} is missing") from None
-    kept = root / f"loscar-{split}-{zlib.crc32(repr(sizes).encode()):08x}.npy"
+    cache_path = root / f"loscar-{split}-{zlib.crc32(repr(sizes).encode()):08x}.npy"
     with contextlib.suppress(OSError, ValueError, EOFError):
         # Copy on write: torch needs a writable array, and the file must not change.
-        return np.asarray(np.load(kept, mmap_mode="c"))
+        return np.asarray(np.load(cache_path, mmap_mode="c"))
     pixels = decode_images(paths)
-    part = kept.with_suffix(f".{os.getpid()}.part")  # other workers may do the same
-    with contextlib.suppress(OSError), open_atomic(kept, temp_path=part) as file:  # or the folder is not writable
+    temp_path = cache_path.with_suffix(f".{os.getpid()}.part")  # Other workers may be writing too.
+    with contextlib.suppress(OSError), open_atomic(cache_path, temp_path=temp_path) as file:  # Caching is optional.
         np.save(file, pixels)
     return pixels
 
 
 def decode_images(paths: list[Path]) -> NDArray[np.uint8]:
-    """Decode JPEG files of 64 x 64 pixels, grey ones too, into uint8 (n, 3, 64, 64). Raises ConfigError for others."""
+    """Decode 64 x 64 color or grayscale JPEG files to uint8 (n, 3, 64, 64). Raises ConfigError for other files."""
     from PIL import Image
 
     pixels = np.empty((len(paths), 3, IMAGE_SIZE, IMAGE_SIZE), np.uint8)

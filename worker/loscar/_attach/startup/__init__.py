@@ -1,1 +1,1 @@
-"""A folder for PYTHONPATH: Python imports its `sitecustomize` at every start."""
+"""A directory to put on PYTHONPATH, so that Python imports its `sitecustomize` module at startup."""

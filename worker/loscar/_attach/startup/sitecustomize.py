@@ -1,5 +1,7 @@
-"""Lets what trains in this process join a run, once it has imported torch: so `loscar worker … -- COMMAND` reaches the
-training, also through launchers."""
+"""Attaches this process to a run as soon as it imports torch.
+
+`loscar worker ... -- COMMAND` puts this module on PYTHONPATH, so it also reaches processes that a launcher starts.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +16,27 @@ from typing import NoReturn
 
 
 class TorchImportHook:
-    """Finds torch, as others would, and calls `attach_process` when it has been imported."""
+    """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if name != "torch":
             return None
-        others = (finder for finder in sys.meta_path if finder is not self)  # this one stays: many only ask
-        found = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
-        if found is not None and found.loader is not None:
-            execute = found.loader.exec_module
+        # This finder stays installed, because many libraries call find_spec("torch") without importing it.
+        others = (finder for finder in sys.meta_path if finder is not self)
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
 
-            def then(module: ModuleType) -> None:
+            def execute_and_attach(module: ModuleType) -> None:
                 execute(module)
                 from loscar._attach.process import attach_process
 
                 attach_process()
 
-            found.loader.exec_module = then  # type: ignore[method-assign]
-        return found
+            spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
+        return spec
 
 
 def _exit(status: object = None, /) -> NoReturn:
@@ -44,9 +47,9 @@ def _exit(status: object = None, /) -> NoReturn:
 if sys.version_info < (3, 12):
     sys.exit = _exit
 sys.meta_path.insert(0, TorchImportHook())
-# This module hides the one that a machine may have.
-sys.path[:] = [place for place in sys.path if Path(place or ".").resolve() != Path(__file__).resolve().parent]
-_own = sys.modules.pop(__name__)
+# This module shadows any other sitecustomize module, so import that one too.
+sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
+_this_module = sys.modules.pop(__name__)
 with suppress(ModuleNotFoundError):
     importlib.import_module(__name__)
-sys.modules.setdefault(__name__, _own)
+sys.modules.setdefault(__name__, _this_module)
