@@ -1,1 +1,1 @@
-"""The parameter server: the core's server machine on gRPC. Knows no torch."""
+"""The parameter server: runs the state machine of `loscar_core.server` over gRPC. Does not import PyTorch."""

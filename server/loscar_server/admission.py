@@ -1,4 +1,4 @@
-"""Admission to a server: checks tokens, limits streams and joins, and counts refusals."""
+"""Admission control: authenticates calls, limits streams and joins, and counts rejections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from loscar_server.sockets import PeerAddress, close_connection, list_connection
 
 log = logging.getLogger("loscar.server")
 
-Context = Any  # grpc.aio.ServicerContext, which is not typed
+Context = Any  # grpc.aio.ServicerContext, which has no type stubs.
 M = TypeVar("M", bound=Message)
 Continuation = Callable[[Any], Awaitable[grpc.RpcMethodHandler]]
 
@@ -39,127 +39,134 @@ HEALTH_CHECK_METHOD = "/grpc.health.v1.Health/Check"
 HEALTHY_RESPONSE = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING).SerializeToString()
 MAX_UNAUTHENTICATED_PER_HOST = 16
 MAX_UNAUTHENTICATED_SCANS = 5
-"""Checks that a connection may pass without having made a call with the token."""
+"""A connection is closed once this many consecutive scans have found it without an authenticated call."""
 
 MAX_HEALTH_CHECKS_PER_HOST = 4
-"""Health checks from one address that may be open at a time; each ends at once unless the caller does not read."""
+"""Limit on concurrent health checks per host. A check stays open only if the caller does not read the reply."""
 
 
 def peer_host(context: Context) -> str:
-    """The host of gRPC's peer text, such as ipv4:127.0.0.1:5000 or ipv6:%5B::1%5D:5000."""
+    """Return the caller's host, parsed from a gRPC peer string such as `ipv4:127.0.0.1:5000`."""
     host = unquote(context.peer()).rpartition(":")[0]
     return host.removeprefix("ipv4:").removeprefix("ipv6:").strip("[]")
 
 
 class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
-    """Admits calls, or refuses and counts them.
+    """Authenticates every call and enforces the stream limits.
 
     Args:
-        token: what every call must carry, or the issuer of the tickets, or None.
-        limits: how many streams and joins are admitted.
+        token: Bearer token that calls must present, the issuer of join URLs, or None to admit all calls.
+        limits: Limits on streams and joins.
 
     Attributes:
-        revoked_names: the names of the withdrawn tickets, a few seconds old at most.
+        num_fetches: Number of model downloads in progress.
+        revoked_names: Names of the revoked join URLs, refreshed every few seconds by `monitor_connections`.
     """
 
     def __init__(self, token: str | JoinUrlIssuer | None, limits: StreamLimits) -> None:
         self.limits = limits
         self.rejections = RejectionTable()
         self._token = token
-        self._hosts: Counter[str] = Counter()
-        self._callers: Counter[str] = Counter()
-        self._probes: Counter[str] = Counter()
-        self._known: set[PeerAddress] = set()  # connections that have made a call with the token
+        self._streams_by_host: Counter[str] = Counter()
+        self._probes_by_host: Counter[str] = Counter()
+        self._authenticated: set[PeerAddress] = set()  # Connections that have made an authenticated call.
         self._recent_joins: deque[float] = deque()
         self.num_fetches = 0
         self.revoked_names: frozenset[str] = frozenset()
 
     async def identify_caller(self, context: Context) -> Caller:
-        """Return the address, ticket and permissions of a call that was admitted."""
+        """Return the address, join URL name and permissions of an authenticated call."""
         if not isinstance(self._token, JoinUrlIssuer):
             return Caller(peer_host(context))
-        ticket = self._ticket_of(context)
-        return Caller(peer_host(context), ticket, await asyncio.to_thread(self._token.may_stop, ticket))
+        name = self._join_url_name(context)
+        return Caller(peer_host(context), name, await asyncio.to_thread(self._token.may_stop, name))
 
-    def _ticket_of(self, context: Context) -> str:
-        """Return the name in the token of a call that was admitted with a ticket."""
+    def _join_url_name(self, context: Context) -> str:
+        """Return the name in the token of a call that was authenticated with a join URL."""
         authorization = {str(key): value for key, value in context.invocation_metadata()}["authorization"]
         return str(authorization).removeprefix("Bearer ").partition(".")[0]
 
     def record_rejection(self, address: str, name: str, error: LoscarError) -> None:
-        """Count a refusal and log it, at level info if it is the first of its kind."""
-        first = self.rejections.record(address, name, error, time.monotonic())
-        log.log(logging.INFO if first else logging.DEBUG, "refused %s: %s", f"{address} {name}".rstrip(), error)
+        """Count and log a rejection. Repeats of the same rejection are logged at debug level only."""
+        is_first = self.rejections.record(address, name, error, time.monotonic())
+        log.log(logging.INFO if is_first else logging.DEBUG, "rejected %s: %s", f"{address} {name}".rstrip(), error)
 
     async def reject(self, context: Context, error: LoscarError) -> NoReturn:
-        """End a call with an error's status."""
+        """Record a rejection and abort the call with the error's gRPC status."""
         self.record_rejection(peer_host(context), "", error)
         code, details = to_status(error)
         await context.abort(code, details)
         raise AssertionError("abort returned")
 
     async def monitor_connections(self, port: int) -> None:
-        """End connections that make no call with the token in time; if one host has many, the oldest at once."""
-        looks: Counter[PeerAddress] = Counter()
+        """Periodically close connections to `port` that make no authenticated call, and reload `revoked_names`.
+
+        A connection normally has `hello_timeout_s` to authenticate. If a host has too many unauthenticated connections,
+        its oldest ones are closed sooner. Returns immediately if the server requires no token.
+        """
+        scan_counts: Counter[PeerAddress] = Counter()
         while self._token is not None:
             await asyncio.sleep(self.limits.hello_timeout_s / MAX_UNAUTHENTICATED_SCANS)
             if isinstance(self._token, JoinUrlIssuer):
                 with contextlib.suppress(OSError):
                     self.revoked_names = frozenset(await asyncio.to_thread(self._token.read_revoked_names))
-            known = set(self._known)  # copied first: a later connection may be missing from the list below
-            found = await asyncio.to_thread(list_connections, port)
-            self._known -= known - found.keys()
-            looks = Counter({peer: looks[peer] + 1 for peer in found.keys() - self._known})
-            crowds = Counter(host for host, _ in looks)
-            for peer, count in looks.most_common():
-                if count >= MAX_UNAUTHENTICATED_SCANS or (count > 1 and crowds[peer[0]] > MAX_UNAUTHENTICATED_PER_HOST):
-                    crowds[peer[0]] -= 1
-                    close_connection(found[peer], peer)
-                    self.record_rejection(peer[0], "", AuthenticationError("a connection made no call with the token"))
+            # Copy first, because a connection that authenticates during the scan may be missing from its result.
+            authenticated = set(self._authenticated)
+            connections = await asyncio.to_thread(list_connections, port)
+            self._authenticated -= authenticated - connections.keys()
+            scan_counts = Counter({peer: scan_counts[peer] + 1 for peer in connections.keys() - self._authenticated})
+            host_counts = Counter(host for host, _ in scan_counts)
+            for peer, count in scan_counts.most_common():
+                is_over_host_limit = count > 1 and host_counts[peer[0]] > MAX_UNAUTHENTICATED_PER_HOST
+                if count >= MAX_UNAUTHENTICATED_SCANS or is_over_host_limit:
+                    host_counts[peer[0]] -= 1
+                    close_connection(connections[peer], peer)
+                    self.record_rejection(peer[0], "", AuthenticationError("no authenticated call in time"))
 
-    def _know(self, context: Context) -> None:
-        """Remember that this call's connection has shown the token."""
+    def _mark_authenticated(self, context: Context) -> None:
+        """Record that the call's connection has presented a valid token."""
         if self._token is not None:
-            self._known.add(normalize_peer(peer_host(context), int(context.peer().rpartition(":")[2])))
+            self._authenticated.add(normalize_peer(peer_host(context), int(context.peer().rpartition(":")[2])))
 
     async def intercept_service(self, continuation: Continuation, details: Any) -> grpc.RpcMethodHandler:
         """Check the token of every call, to any service, before its request is received."""
         try:
             await check_token(details.invocation_metadata, self._token)
         except AuthenticationError as error:
-            wrong = error
+            auth_error = error
         else:
             return await continuation(details)
 
-        async def refuse(_: object, context: Context) -> None:
+        async def handle_unauthenticated(_: object, context: Context) -> None:
             try:
                 if details.method == HEALTH_CHECK_METHOD:
-                    await self._answer_probe(context)
+                    await self._reply_to_health_check(context)
                 else:
-                    await self.reject(context, wrong)
-            except grpc.aio.InternalError:  # the caller is gone; gRPC would log a traceback
+                    await self.reject(context, auth_error)
+            except grpc.aio.InternalError:  # The caller has disconnected; gRPC would log a traceback.
                 raise asyncio.CancelledError from None
 
-        # A handler for unary calls would first receive the whole request, however long that takes.
-        return grpc.stream_stream_rpc_method_handler(refuse)
+        # Use a streaming handler, because a unary one would first receive the entire request.
+        return grpc.stream_stream_rpc_method_handler(handle_unauthenticated)
 
-    async def _answer_probe(self, context: Context) -> None:
-        """Answer a health check without a token, as Kubernetes sends it. The request is not read: the answer is always
-        "healthy"."""
+    async def _reply_to_health_check(self, context: Context) -> None:
+        """Reply SERVING to a health check without a token, such as a Kubernetes probe, without reading its request."""
         host = peer_host(context)
-        if self._probes[host] >= MAX_HEALTH_CHECKS_PER_HOST:
-            await self.reject(context, RejectedError(f"{host} has {self._probes[host]} health checks open already"))
-        self._probes[host] += 1
+        if self._probes_by_host[host] >= MAX_HEALTH_CHECKS_PER_HOST:
+            await self.reject(
+                context, RejectedError(f"{host} has {self._probes_by_host[host]} health checks open already")
+            )
+        self._probes_by_host[host] += 1
         try:
             await context.write(HEALTHY_RESPONSE)
         finally:
-            self._probes[host] -= 1
-            if not self._probes[host]:
-                del self._probes[host]
+            self._probes_by_host[host] -= 1
+            if not self._probes_by_host[host]:
+                del self._probes_by_host[host]
 
     async def parse_request(self, message_type: type[M], data: bytes, context: Context) -> M:
-        """Decode a call's request, or refuse the call."""
-        self._know(context)
+        """Decode the request of an authenticated call, and reject the call if the request is malformed."""
+        self._mark_authenticated(context)
         try:
             return message_type.FromString(data)
         except DecodeError as error:
@@ -167,22 +174,22 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     @contextlib.asynccontextmanager
     async def admit_member(self, context: Context) -> AsyncIterator[str]:
-        """Admit a member's stream; yields the caller's address."""
+        """Admit a worker's stream and yield its host, or reject it if the join rate or host limit is exceeded."""
         now = time.monotonic()
         while self._recent_joins and now - self._recent_joins[0] > 1.0:
             self._recent_joins.popleft()
         if len(self._recent_joins) >= self.limits.joins_per_second:
-            await self.reject(context, RejectedError(f"more than {self.limits.joins_per_second} joins a second"))
-        async with self._stream(context) as host:
+            await self.reject(context, RejectedError(f"more than {self.limits.joins_per_second} joins per second"))
+        async with self._admit_stream(context) as host:
             self._recent_joins.append(now)
             yield host
 
     @contextlib.asynccontextmanager
     async def admit_fetch(self, context: Context) -> AsyncIterator[None]:
-        """Admit a stream that fetches the model; their number is limited, since each may hold a copy of it."""
+        """Admit a model download. Concurrent downloads are limited, because each may hold a copy of the model."""
         if self.num_fetches >= self.limits.max_fetches:
-            await self.reject(context, RejectedError(f"the model is being fetched {self.num_fetches} times already"))
-        async with self._stream(context):
+            await self.reject(context, RejectedError(f"{self.num_fetches} model downloads are already in progress"))
+        async with self._admit_stream(context):
             self.num_fetches += 1
             try:
                 yield
@@ -190,42 +197,36 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 self.num_fetches -= 1
 
     @contextlib.asynccontextmanager
-    async def call(self, context: Context) -> AsyncIterator[str]:
-        """Admit a worker's further stream, for an average; these are counted apart from members' streams."""
-        async with self._stream(context, self._callers) as host:
-            yield host
-
-    @contextlib.asynccontextmanager
-    async def _stream(self, context: Context, counts: Counter[str] | None = None) -> AsyncIterator[str]:
-        self._know(context)
-        host, hosts = peer_host(context), self._hosts if counts is None else counts
-        if hosts[host] >= self.limits.streams_per_host:
-            await self.reject(context, RejectedError(f"{host} has {hosts[host]} streams already"))
-        hosts[host] += 1
+    async def _admit_stream(self, context: Context) -> AsyncIterator[str]:
+        self._mark_authenticated(context)
+        host = peer_host(context)
+        if self._streams_by_host[host] >= self.limits.streams_per_host:
+            await self.reject(context, RejectedError(f"{host} has {self._streams_by_host[host]} streams already"))
+        self._streams_by_host[host] += 1
         try:
-            # Sent now: together with the first message it would block the status until that message is written.
+            # Send the metadata now. If it went with the first message, a blocked write would also block the status.
             await context.send_initial_metadata(())
             yield host
         finally:
-            hosts[host] -= 1
-            if not hosts[host]:
-                del hosts[host]
+            self._streams_by_host[host] -= 1
+            if not self._streams_by_host[host]:
+                del self._streams_by_host[host]
 
     async def write_or_reject(self, context: Context, data: bytes) -> None:
-        """Write a message to a stream that is not a member's; refuse a caller that does not read or was revoked."""
-        if self.revoked_names and (ticket := self._ticket_of(context)) in self.revoked_names:
-            await self.reject(context, revoked_error(ticket))
-        writing = asyncio.ensure_future(context.write(data))
+        """Write a message to a download stream. Reject the call if the client stalls or its join URL was revoked."""
+        if self.revoked_names and (name := self._join_url_name(context)) in self.revoked_names:
+            await self.reject(context, revoked_error(name))
+        write_task = asyncio.ensure_future(context.write(data))
         try:
-            await asyncio.wait({writing}, timeout=self.limits.stall_timeout_s)
+            await asyncio.wait({write_task}, timeout=self.limits.stall_timeout_s)
         finally:
-            if not writing.done():
-                writing.cancel()
-        if writing.cancelled() or not writing.done():
+            if not write_task.done():
+                write_task.cancel()
+        if write_task.cancelled() or not write_task.done():
             await self.reject(context, stall_error(self.limits.stall_timeout_s))
-        writing.result()
+        write_task.result()
 
 
 def stall_error(seconds: float) -> RejectedError:
-    """The error that ends a stream whose peer does not read."""
-    return RejectedError(f"nothing that was sent has been read for {seconds:g} s")
+    """Return the error that closes a stream whose peer has read nothing for `seconds`."""
+    return RejectedError(f"the client has read nothing for {seconds:g} s")

@@ -1,27 +1,28 @@
-"""The clock of the server's deadlines."""
+"""The clock that the server's deadlines are measured on."""
 
 from __future__ import annotations
 
 import time
 
 MAX_CLOCK_GAP_S = 3.0
-"""The clock is read at least every second while the process runs."""
+"""A running server reads the clock every second, so a longer gap than this means that it was suspended."""
 
 
 class UptimeClock:
-    """Seconds while this process runs, from `time.monotonic()` at the start.
+    """`time.monotonic()` minus the time during which this process was suspended.
 
-    While its machine is asleep, or moved to another host, the workers' messages wait to be read. If that time counted,
-    all leases and deadlines would be over before the first of them is.
+    While the host sleeps or is being migrated, the workers' messages queue up unread. If that time counted, all leases
+    would expire before the server had read those messages.
     """
 
     def __init__(self) -> None:
-        self._read_s = time.monotonic()
-        self._stood_still_s = 0.0
+        self._last_read_s = time.monotonic()
+        self._suspended_s = 0.0
 
     def __call__(self) -> float:
-        now, before = time.monotonic(), self._read_s
-        self._read_s = now
-        if now - before > MAX_CLOCK_GAP_S:
-            self._stood_still_s += now - before
-        return now - self._stood_still_s
+        now = time.monotonic()
+        gap_s = now - self._last_read_s
+        self._last_read_s = now
+        if gap_s > MAX_CLOCK_GAP_S:
+            self._suspended_s += gap_s
+        return now - self._suspended_s

@@ -46,15 +46,15 @@ MAX_EVENT_LOG_BYTES = 64 << 20
 
 
 class EventLog:
-    """Appends events to a file.
+    """Appends events to a file as JSON lines.
 
     Args:
-        path: the file; made when missing.
-        clock: seconds since 1970.
-        max_bytes: size at which the file is rotated.
+        path: Path of the file, which is created if necessary.
+        clock: Returns the Unix time in seconds.
+        max_bytes: Size at which the file is rotated.
 
     Raises:
-        ConfigError: the file cannot be written.
+        ConfigError: The file cannot be opened for writing.
     """
 
     def __init__(
@@ -67,12 +67,12 @@ class EventLog:
             self._file = open_to_append(path)
         except OSError as error:
             raise ConfigError(f"--event-log {path} cannot be written: {error.strerror or error}") from None
-        self._expendable = BestEffortWrites(f"--event-log {path}")
-        with self._expendable:
+        self._best_effort = BestEffortWrites(f"--event-log {path}")
+        with self._best_effort:
             self._end_torn_line()
 
     def _end_torn_line(self) -> None:
-        """Complete the line that a killed process may have left half written."""
+        """Append a newline if a killed process left an incomplete last line."""
         if os.fstat(self._file.fileno()).st_size:
             with self._path.open("rb") as file:
                 file.seek(-1, os.SEEK_END)
@@ -80,17 +80,17 @@ class EventLog:
                     append_lines(self._file, "\n")
 
     def write(self, event: str, term: int, **values: Any) -> None:
-        """Append one line. If that fails, the server goes on without it."""
+        """Append one event. If the write fails, the event is dropped and the server continues."""
         if self._file.closed:
             return
         line = {"event": event, "time": round(self._clock(), 3), "term": term, **values}
-        with self._expendable:
+        with self._best_effort:
             append_lines(self._file, json.dumps(line, separators=(",", ":")) + "\n")
             if os.fstat(self._file.fileno()).st_size > self._max_bytes:
                 rotate_if_large(self._path, self._max_bytes)
 
     def record(self, effect: fx.ServerEffect, term: int) -> None:
-        """Log an effect, if it is one of the events above."""
+        """Append the event that corresponds to an effect, if there is one."""
         line = effect_to_event(effect)
         if line is not None:
             self.write(term=term, **line)
@@ -100,7 +100,7 @@ class EventLog:
 
 
 def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
-    """An effect's line, without time and term; None if it has none."""
+    """Return the fields of an effect's event, without `time` and `term`, or None if the effect is not logged."""
     match effect:
         case fx.MemberJoined(name, slot, caller):
             return {
@@ -110,34 +110,42 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "address": caller.address,
                 "join_url_name": caller.join_url_name,
             }
-        case fx.MemberLeft(d):
-            return {"event": "gone", "name": d.name, "slot": d.slot, "reason": d.reason.value, "detail": d.detail}
-        case fx.RunStarted(position, members, elapsed_s, remainder, taken_in):
+        case fx.MemberLeft(departure):
+            return {
+                "event": "gone",
+                "name": departure.name,
+                "slot": departure.slot,
+                "reason": departure.reason.value,
+                "detail": departure.detail,
+            }
+        case fx.RunStarted(position, members, elapsed_s, has_residual, async_applied):
             return {
                 "event": "running",
                 "position": [position.term, position.round],
                 "recovered": position.round > 0,
                 "members": members,
                 "elapsed_s": round(elapsed_s, 3),
-                "has_residual": remainder,
-                "async_applied": {incarnation.hex(): number for incarnation, number in taken_in.items()},
+                "has_residual": has_residual,
+                "async_applied": {incarnation.hex(): number for incarnation, number in async_applied.items()},
             }
         case fx.AsyncUpdateApplied(position, plan, weights, incarnation, previous):
-            whose = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
-            return {"event": "async-update", **plan_to_fields(plan), "weights": list(map(asdict, weights)), **whose}
-        case fx.RoundCommitted() as r:
+            origin = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
+            return {"event": "async-update", **plan_to_fields(plan), "weights": list(map(asdict, weights)), **origin}
+        case fx.RoundCommitted() as commit:
             return {
                 "event": "round",
-                **plan_to_fields(r.plan),
-                "n": r.members,
-                "weights": list(map(asdict, r.weights)),
-                "digest": r.digest,
-                "previous": r.previous_digest,
-                "seconds": round(r.duration_s, 6),
-                "buckets": [[(r.roster[slot] or b"").hex() for slot in decode_bitmap(part)] for part in r.bitmaps],
+                **plan_to_fields(commit.plan),
+                "n": commit.members,
+                "weights": list(map(asdict, commit.weights)),
+                "digest": commit.digest,
+                "previous": commit.previous_digest,
+                "seconds": round(commit.duration_s, 6),
+                "buckets": [
+                    [(commit.roster[slot] or b"").hex() for slot in decode_bitmap(bitmap)] for bitmap in commit.bitmaps
+                ],
             }
-        case fx.RunFinished(why):
-            return {"event": "finished", "text": why}
+        case fx.RunFinished(reason):
+            return {"event": "finished", "text": reason}
         case fx.SteppedDown(detail):
             return {"event": "stepped-down", "text": detail}
         case fx.Notice(text):
@@ -147,24 +155,30 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
 
 
 def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
-    """A round's plan as fields of a line: with the run's seed, they tell its coordinates."""
-    kind, selection, values = plan.kind.name.lower(), plan.selection.value, plan.wire_dtype.value
-    return {"round": plan.round, "kind": kind, "selection": selection, "count": plan.count, "wire_dtype": values}
+    """Return a round's plan as event fields. Together with the run's seed, they determine its coordinates."""
+    return {
+        "round": plan.round,
+        "kind": plan.kind.name.lower(),
+        "selection": plan.selection.value,
+        "count": plan.count,
+        "wire_dtype": plan.wire_dtype.value,
+    }
 
 
 def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
-    """The reverse of `plan_to_fields`."""
-    kind, selection, values = line["kind"].upper(), line["selection"], line["wire_dtype"]
-    return RoundPlan(line["round"], RoundKind[kind], SelectionKind(selection), line["count"], WireDtype(values))
+    """Return the plan of a `round` or `async-update` event."""
+    kind = RoundKind[line["kind"].upper()]
+    selection = SelectionKind(line["selection"])
+    return RoundPlan(line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]))
 
 
 def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:
-    """Return the weights of each part of a `round` or `async-update` line."""
+    """Return the weights of each bucket of a `round` or `async-update` event."""
     return msgspec.convert(line["weights"], tuple[BucketWeights, ...])
 
 
 def read_events(path: Path) -> list[dict[str, Any]]:
-    """The events of a file and of its rotated part in order, without half-written lines."""
+    """Return the events of a log and its rotated file, oldest first. Incomplete lines are skipped."""
     events = []
     older = rotated_log_path(path).read_bytes() if rotated_log_path(path).exists() else b""
     for line in (older + path.read_bytes()).decode(errors="replace").splitlines():

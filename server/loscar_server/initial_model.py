@@ -16,20 +16,20 @@ from loscar_core.protocol.layout import Layout, TensorSpec, require_same_layout,
 from loscar_core.protocol.replica import Floats
 from loscar_server.checkpoint import read_checkpoint
 
-_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
+_NUMPY_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
     f"I{8 * size}": f"<i{size}" for size in (1, 2, 4, 8)
 }
-"""NumPy's types for those of safetensors. NumPy has no bfloat16, so the library cannot read such a file for it."""
+"""NumPy dtype for each safetensors dtype. NumPy has no bfloat16, so such tensors are read as raw 16-bit integers."""
 
 
 class InitialModelFile:
-    """A safetensors file with tensors under their names in the model, or a server's checkpoint.
+    """An initial model in a server checkpoint, or in a safetensors file keyed by `state_dict` names.
 
     Args:
-        path: The file, such as one that `loscar fetch` or `safetensors.torch.save_model` has written.
+        path: Path of the file, for example one written by `loscar fetch` or `safetensors.torch.save_model`.
 
     Raises:
-        ConfigError: The file cannot be read, or holds NaN or infinity.
+        ConfigError: The file cannot be read, or contains NaN or infinity.
     """
 
     def __init__(self, path: Path) -> None:
@@ -50,7 +50,11 @@ class InitialModelFile:
             ) from None
         self._entries.pop("__metadata__", None)
         for name, entry in self._entries.items():
-            if not is_checkpoint and entry["dtype"] in _DTYPES and not np.isfinite(self._values(name)).all():
+            if (
+                not is_checkpoint
+                and entry["dtype"] in _NUMPY_DTYPES
+                and not np.isfinite(self._tensor_values(name)).all()
+            ):
                 raise ConfigError(f"--init-from {path}: tensor {name} holds NaN or infinity")
 
     def check(self, layout: Layout) -> None:
@@ -58,40 +62,43 @@ class InitialModelFile:
         if self._checkpoint is not None:
             require_same_layout(self._checkpoint.layout, layout)
             return
-        for segment in layout.parameters:
-            name = unsharded_tensor(segment)[0].name
+        for spec in layout.parameters:
+            name = unsharded_tensor(spec)[0].name
             if name not in self._entries:
                 examples = ", ".join(list(self._entries)[:3])
                 raise ModelMismatchError(f"wrong model: --init-from {self._path} has no {name}; it has {examples}, …")
-        for segment in (*layout.parameters, *layout.buffers):
-            tensor = unsharded_tensor(segment)[0]
+        for spec in (*layout.parameters, *layout.buffers):
+            tensor = unsharded_tensor(spec)[0]
             entry = self._entries.get(tensor.name)
-            if entry is not None and (tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _DTYPES):
+            if entry is not None and (tuple(entry["shape"]) != tensor.shape or entry["dtype"] not in _NUMPY_DTYPES):
                 raise ModelMismatchError(
                     f"wrong model: this worker has {tensor.describe()}, but in --init-from {self._path} it is "
                     f"{entry['dtype']}{entry['shape']}"
                 )
 
     def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
-        """Overwrite flat float32 vectors of a checked layout. Buffers that the file lacks keep their values."""
+        """Copy the file's tensors into the flat float32 vectors `parameters` and `buffers`.
+
+        The layout must have passed `check`. Buffers that the file lacks keep their values.
+        """
         if self._checkpoint is not None:
             parameters[:] = self._checkpoint.replica.vector
             buffers[:] = self._checkpoint.replica.buffers
             return
-        for segments, vector in ((layout.parameters, parameters), (layout.buffers, buffers)):
-            for segment, start in zip(segments, tensor_offsets(segments), strict=False):
-                if unsharded_tensor(segment)[0].name in self._entries:
-                    vector[start : start + segment.size] = self._values_of(segment)
+        for specs, vector in ((layout.parameters, parameters), (layout.buffers, buffers)):
+            for spec, start in zip(specs, tensor_offsets(specs), strict=False):
+                if unsharded_tensor(spec)[0].name in self._entries:
+                    vector[start : start + spec.size] = self._shard_values(spec)
 
-    def _values_of(self, segment: TensorSpec) -> NDArray[Any]:
-        tensor, start, stop = unsharded_tensor(segment)
-        values = self._values(tensor.name)
+    def _shard_values(self, spec: TensorSpec) -> NDArray[Any]:
+        tensor, start, stop = unsharded_tensor(spec)
+        values = self._tensor_values(tensor.name)
         if tensor.dtype in DIGITS_PER_DTYPE:
             return np.stack(split_digits(values.astype(np.int64), DIGITS_PER_DTYPE[tensor.dtype]), axis=1).ravel()
         return values[start:stop]
 
-    def _values(self, name: str) -> NDArray[Any]:
+    def _tensor_values(self, name: str) -> NDArray[Any]:
         entry = self._entries[name]
         start, stop = entry["data_offsets"]
-        values: NDArray[Any] = np.frombuffer(self._data[start:stop], _DTYPES[entry["dtype"]])
+        values: NDArray[Any] = np.frombuffer(self._data[start:stop], _NUMPY_DTYPES[entry["dtype"]])
         return np.left_shift(values, 16, dtype=np.uint32).view(np.float32) if entry["dtype"] == "BF16" else values

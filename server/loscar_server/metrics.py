@@ -1,10 +1,10 @@
-"""A server's metrics for Prometheus: the machine's present state, and counts of events.
+"""Prometheus metrics of a server: gauges for the current state, and counters of events.
 
-A scrape runs on another thread, and reads the machine on the event loop that owns it, so its figures are consistent.
-Every label has a fixed set of values and no series belongs to a single member, so the number of series never changes.
-A single member's figures are in the run's status, and at the worker's own `--metrics`.
+A scrape arrives on another thread but reads the state machine on the event loop that owns it, so its values are
+consistent. Every label has a fixed set of values and there are no per-worker series, so the number of series is
+constant. Per-worker values are available in the run's status and from each worker's own `--metrics` endpoint.
 
-Imported only when `--metrics` is given: prometheus_client belongs to the extra `loscar[metrics]`.
+This module is imported only with `--metrics`, because prometheus_client is part of the extra `loscar[metrics]`.
 """
 
 from __future__ import annotations
@@ -76,16 +76,17 @@ METRIC_NAME_OVERRIDES = {
     "bytes_in": "received_bytes",
     "bytes_out": "sent_bytes",
 }
-"""Metric names of the status fields that do not follow the rule in `_unit`."""
+"""Metric names of the status fields that do not follow the rule in `_metric_name`."""
 
-_RUN, _MEMBER = ({each.name: each.metadata["text"] for each in fields(kind)} for kind in (RunStatus, MemberStatus))
+_RUN_FIELD_HELP = {field.name: field.metadata["text"] for field in fields(RunStatus)}
+_MEMBER_FIELD_HELP = {field.name: field.metadata["text"] for field in fields(MemberStatus)}
 
 SCRAPE_TIMEOUT_S = 5.0
-"""How long the event loop may take to answer a scrape."""
+"""Longest time that a scrape waits for the event loop."""
 
 
 class ServerMetrics(Collector):
-    """The metrics of one server; docs/metrics.md describes each of them."""
+    """Prometheus collector for one server. docs/metrics.md describes each metric."""
 
     def __init__(self) -> None:
         self._service: ParameterService | None = None
@@ -115,104 +116,115 @@ class ServerMetrics(Collector):
         for outcome, reasons in REASONS_BY_OUTCOME.items():
             for reason in reasons:
                 self._contributions.labels(outcome, reason)
-        self._round: RoundAccumulator | None = None  # the open one
-        self._gone: dict[int, tuple[str, str]] = {}  # slot -> outcome and reason, of the round's members that are gone
-        self._missed: dict[int, int] = {}  # stream -> rounds that were closed without it
-        self._refused = ""  # kind of the last refusal
+        self._round: RoundAccumulator | None = None  # The round that is open.
+        self._departed: dict[int, tuple[str, str]] = {}  # Slot -> outcome and reason, for workers that left the round.
+        self._rounds_missed: dict[int, int] = {}  # Peer ID -> number of rounds that the worker has missed.
+        self._last_rejection = ""  # Error label of the last rejection.
 
     def set_service(self, service: ParameterService, loop: asyncio.AbstractEventLoop) -> None:
         """Set the service to report on, and the event loop that owns it."""
         self._service, self._loop = service, loop
 
-    # --- what happens (on the loop) -------------------------------------------------------------------------
+    # --- effects (event loop) -------------------------------------------------------------------------------
 
     def record(self, effect: fx.ServerEffect) -> None:
-        """Count an effect of the machine; has to be called for every effect, in order."""
+        """Update the counters for an effect of the state machine. Must be called for every effect, in order."""
         match effect:
             case fx.Rejected(_, error):
-                self._refused = error_label(type(error).__name__)
-            case fx.MemberLeft(d):
-                # `Refused` comes right before it and says why.
-                self._begun_anew()
-                if self._round is not None and d.slot in self._round.slots:
-                    refused = d.reason is Reason.REJECTED
-                    self._gone[d.slot] = ("rejected", self._refused) if refused else ("missed", d.reason.value)
+                self._last_rejection = error_label(type(error).__name__)
+            case fx.MemberLeft(departure):
+                # If the worker was rejected, the `Rejected` effect with the error came just before.
+                self._detect_round_restart()
+                if self._round is not None and departure.slot in self._round.slots:
+                    if departure.reason is Reason.REJECTED:
+                        self._departed[departure.slot] = ("rejected", self._last_rejection)
+                    else:
+                        self._departed[departure.slot] = ("missed", departure.reason.value)
             case fx.RunStarted():
-                self._opened()
+                self._track_open_round()
             case fx.RoundCommitted():
                 self._rounds.labels(effect.plan.kind.name.lower()).inc()
                 self._round_seconds.observe(effect.duration_s)
                 self._count_contributions(effect)
-                self._opened()
+                self._track_open_round()
             case _:
                 pass
 
-    def _opened(self) -> None:
+    def _track_open_round(self) -> None:
         self._round = None if self._service is None else self._service.machine.open_round
-        self._gone.clear()
+        self._departed.clear()
 
-    def _begun_anew(self) -> None:
-        """A round whose members all leave before they contribute starts again with other members."""
-        now = None if self._service is None else self._service.machine.open_round
-        was = self._round
-        if now is not None and was is not None and now is not was and now.plan.round == was.plan.round:
-            self._opened()
+    def _detect_round_restart(self) -> None:
+        """Reset the per-round state if the open round was restarted because all its workers left."""
+        current = None if self._service is None else self._service.machine.open_round
+        tracked = self._round
+        if current is None or tracked is None:
+            return
+        if current is not tracked and current.plan.round == tracked.plan.round:
+            self._track_open_round()
 
     def _count_contributions(self, committed: fx.RoundCommitted) -> None:
-        """Count one outcome for each of the round's n slots."""
+        """Count one outcome for each worker that the committed round was opened for."""
         members = [] if self._service is None else list(self._service.machine.members.by_peer.values())
-        late = {m.slot for m in members if m.rounds_missed > self._missed.get(m.peer, 0)}
-        self._missed = {m.peer: m.rounds_missed for m in members if m.rounds_missed}
-        whole = set(committed.included)
-        partial = {slot for part in committed.bitmaps for slot in decode_bitmap(part)} - whole
-        for m in members:
-            if m.slot in whole:
-                self._overlap_steps.observe(m.overlap_steps)
-        self._contributions.labels("included", COMPLETE).inc(len(whole))
-        gone = self._gone.keys() - whole - late
-        if len(whole | late) == committed.members:
-            gone = set()  # they left before the round started again
-        for slot in (late | gone) - whole:
-            outcome, reason = ("missed", REASON_LATE) if slot in late else self._gone[slot]
+        late = {member.slot for member in members if member.rounds_missed > self._rounds_missed.get(member.peer, 0)}
+        self._rounds_missed = {member.peer: member.rounds_missed for member in members if member.rounds_missed}
+        complete = set(committed.included)
+        partial = {slot for bitmap in committed.bitmaps for slot in decode_bitmap(bitmap)} - complete
+        for member in members:
+            if member.slot in complete:
+                self._overlap_steps.observe(member.overlap_steps)
+        self._contributions.labels("included", COMPLETE).inc(len(complete))
+        departed = self._departed.keys() - complete - late
+        if len(complete | late) == committed.members:
+            departed = set()  # These workers left before the round was restarted.
+        for slot in (late | departed) - complete:
+            outcome, reason = ("missed", REASON_LATE) if slot in late else self._departed[slot]
             if slot in partial:
-                outcome, reason = "partial", Reason.REJECTED.value if outcome == "rejected" else reason
+                if outcome == "rejected":
+                    reason = Reason.REJECTED.value
+                outcome = "partial"
             self._contributions.labels(outcome, reason).inc()
 
-    # --- scrapes (on a thread of the endpoint's) ------------------------------------------------------------
+    # --- scrapes (HTTP thread) ------------------------------------------------------------------------------
 
     def describe(self) -> Iterable[Metric]:
         return self._families()
 
     def collect(self) -> Iterable[Metric]:
-        """All metrics as of one moment.
+        """Return a consistent snapshot of all metrics.
 
         Raises:
-            TimeoutError: the event loop did not answer.
+            TimeoutError: The event loop did not respond within `SCRAPE_TIMEOUT_S`.
         """
         if self._loop is None:
             return self._families()
-        answer: Future[list[Metric]] = Future()
+        result: Future[list[Metric]] = Future()
 
-        def look() -> None:
+        def collect_on_loop() -> None:
             try:
-                answer.set_result(self._families())
+                result.set_result(self._families())
             except Exception as error:
-                answer.set_exception(error)
+                result.set_exception(error)
 
         try:
-            self._loop.call_soon_threadsafe(look)
-        except RuntimeError:  # the loop has ended, and so does this process
+            self._loop.call_soon_threadsafe(collect_on_loop)
+        except RuntimeError:  # The event loop is closed, so the process is exiting.
             return []
-        return answer.result(SCRAPE_TIMEOUT_S)
+        return result.result(SCRAPE_TIMEOUT_S)
 
     def _families(self) -> list[Metric]:
-        self._begun_anew()
+        self._detect_round_restart()
         counted = (self._rounds, self._round_seconds, self._contributions, self._overlap_steps)
-        found = [family for metric in counted for family in metric.collect()]
+        families = [family for metric in counted for family in metric.collect()]
         status = RunStatus(elapsed_s=0.0) if self._service is None else self._service.current_status()
-        return [*found, *self._about_run(status), *_about_members(status), *_about_others(status)]
+        return [
+            *families,
+            *self._run_metrics(status),
+            *_member_metrics(status),
+            *_departure_and_rejection_metrics(status),
+        ]
 
-    def _about_run(self, status: RunStatus) -> Iterator[Metric]:
+    def _run_metrics(self, status: RunStatus) -> Iterator[Metric]:
         info = {"version": self._version, "protocol_version": str(PROTOCOL_VERSION), "run_id": status.run_id}
         yield InfoMetricFamily("loscar_server", "Version and run ID of this server.", info)
         phases = GaugeMetricFamily(
@@ -222,11 +234,12 @@ class ServerMetrics(Collector):
             phases.add_metric([phase.value], int(status.phase == phase))
         yield phases
         for name, value in numeric_fields(status).items():
-            kind = CounterMetricFamily if name.startswith("bytes_") else GaugeMetricFamily
-            yield kind(f"loscar_server_{METRIC_NAME_OVERRIDES.get(name, _unit(name))}", _RUN[name], max(0, value or 0))
+            family = CounterMetricFamily if name.startswith("bytes_") else GaugeMetricFamily
+            metric_name = METRIC_NAME_OVERRIDES.get(name, _metric_name(name))
+            yield family(f"loscar_server_{metric_name}", _RUN_FIELD_HELP[name], max(0, value or 0))
 
 
-def _unit(name: str) -> str:
+def _metric_name(name: str) -> str:
     """Return the name of a status field with its unit spelled by the Prometheus conventions."""
     if name.startswith("bytes_"):
         return f"{name.removeprefix('bytes_')}_bytes"
@@ -235,22 +248,25 @@ def _unit(name: str) -> str:
     return f"{name}econds" if name.endswith("_s") else name
 
 
-def _about_members(status: RunStatus) -> Iterator[Metric]:
+def _member_metrics(status: RunStatus) -> Iterator[Metric]:
     """Yield the number of workers in each state, and the mean and maximum of each numeric member field."""
     states = GaugeMetricFamily("loscar_server_members", "Number of workers, by state.", labels=["state"])
     for state in (*(state.value for state in MEMBER_STATES), QUARANTINED):
-        states.add_metric([state], sum(m.state == state for m in status.members))
+        states.add_metric([state], sum(member.state == state for member in status.members))
     yield states
     for name in numeric_fields(MemberStatus()):
-        known = [value for m in status.members if (value := getattr(m, name)) is not None]
-        mean, largest = (sum(known) / len(known), max(known)) if known else (math.nan, math.nan)
-        yield GaugeMetricFamily(f"loscar_server_mean_{_unit(name)}", f"Mean over all workers: {_MEMBER[name]}", mean)
+        values = [value for member in status.members if (value := getattr(member, name)) is not None]
+        mean = sum(values) / len(values) if values else math.nan
+        largest = max(values, default=math.nan)
         yield GaugeMetricFamily(
-            f"loscar_server_max_{_unit(name)}", f"Maximum over all workers: {_MEMBER[name]}", largest
+            f"loscar_server_mean_{_metric_name(name)}", f"Mean over all workers: {_MEMBER_FIELD_HELP[name]}", mean
+        )
+        yield GaugeMetricFamily(
+            f"loscar_server_max_{_metric_name(name)}", f"Maximum over all workers: {_MEMBER_FIELD_HELP[name]}", largest
         )
 
 
-def _about_others(status: RunStatus) -> Iterator[Metric]:
+def _departure_and_rejection_metrics(status: RunStatus) -> Iterator[Metric]:
     departures = CounterMetricFamily(
         "loscar_server_departures", "Workers that left the run, by reason.", labels=["reason"]
     )
@@ -260,14 +276,14 @@ def _about_others(status: RunStatus) -> Iterator[Metric]:
     rejections = CounterMetricFamily(
         "loscar_server_rejections", "Rejected streams and calls, by error class.", labels=["kind"]
     )
-    kinds = dict.fromkeys(ERROR_LABELS, 0)
+    counts = dict.fromkeys(ERROR_LABELS, 0)
     for name, count in status.rejection_counts.items():
-        kinds[error_label(name)] += count
-    for name, count in kinds.items():
+        counts[error_label(name)] += count
+    for name, count in counts.items():
         rejections.add_metric([name], count)
     yield rejections
 
 
 def error_label(name: str) -> str:
-    """An error's class as a label."""
+    """Return the label for the name of an error class. Classes without a label count as `LoscarError`."""
     return name if name in ERROR_LABELS else errors.LoscarError.__name__

@@ -1,4 +1,4 @@
-"""A table of refusals by address, name and kind of error; its size is bounded."""
+"""Counts rejected calls and streams for the run's status, in bounded memory."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ MAX_DETAIL_LENGTH = 300
 
 @dataclass(slots=True)
 class Rejection:
-    """One peer's refusals of one kind.
+    """The rejections of one client with one class of error.
 
     Attributes:
-        address: the caller's host; empty in the sums over entries that are no longer listed.
-        name: the worker's name, if it gave one.
-        kind: the error's class.
-        count: how often.
-        detail: the last reason.
-        last_rejected_s: when that was, on the server clock.
+        address: Host of the client; empty in an entry that sums up evicted entries.
+        name: Name of the worker, if it sent one.
+        kind: Name of the error class.
+        count: Number of rejections.
+        detail: Message of the latest error.
+        last_rejected_s: Time of the latest rejection on the server's clock.
     """
 
     address: str
@@ -34,51 +34,51 @@ class Rejection:
 
 
 class RejectionTable:
-    """Refusals by address, name and kind.
+    """Rejection counts by host, worker name and error class.
 
-    Callers choose their names, so only the latest `MAX_ENTRIES` are listed. Older ones are summed by kind, so that the
-    totals stay right.
+    Clients choose their own names, so only the `MAX_ENTRIES` most recent entries are kept. Evicted entries are summed
+    by error class, which keeps the totals correct.
     """
 
     def __init__(self) -> None:
-        self._listed: dict[tuple[str, str, str], Rejection] = {}  # oldest first
-        self._others: dict[str, Rejection] = {}
+        self._recent: dict[tuple[str, str, str], Rejection] = {}  # Ordered from oldest to newest.
+        self._evicted_by_kind: dict[str, Rejection] = {}
 
     def record(self, address: str, name: str, error: LoscarError, now: float) -> bool:
-        """Count a refusal; returns whether it makes a new entry."""
-        key = address, _line(name, MAX_NAME_LENGTH), type(error).__name__
-        entry = self._listed.pop(key, None)
-        first = entry is None
+        """Count a rejection, and return whether it created a new entry."""
+        key = address, _sanitize(name, MAX_NAME_LENGTH), type(error).__name__
+        entry = self._recent.pop(key, None)
+        is_new = entry is None
         if entry is None:
             entry = Rejection(*key)
-        self._listed[key] = entry
-        self._add(entry, 1, _line(str(error), MAX_DETAIL_LENGTH), now)
-        if len(self._listed) > MAX_ENTRIES:
-            oldest = self._listed.pop(next(iter(self._listed)))
-            others = self._others.setdefault(oldest.kind, Rejection("", "", oldest.kind))
-            self._add(others, oldest.count, oldest.detail, oldest.last_rejected_s)
-        return first
+        self._recent[key] = entry
+        self._add(entry, 1, _sanitize(str(error), MAX_DETAIL_LENGTH), now)
+        if len(self._recent) > MAX_ENTRIES:
+            oldest = self._recent.pop(next(iter(self._recent)))
+            total = self._evicted_by_kind.setdefault(oldest.kind, Rejection("", "", oldest.kind))
+            self._add(total, oldest.count, oldest.detail, oldest.last_rejected_s)
+        return is_new
 
     def entries(self) -> list[Rejection]:
-        """The listed ones, latest first, then the sums over the others."""
-        return [*reversed(self._listed.values()), *self._others.values()]
+        """Return the recent entries, newest first, followed by the sums of evicted entries."""
+        return [*reversed(self._recent.values()), *self._evicted_by_kind.values()]
 
     def status(self, now: float) -> list[RejectionStatus]:
-        """The entries as the run's status shows them; `now` is on the server clock."""
+        """Return the entries as they appear in the run's status, with ages relative to the server time `now`."""
         return [
             RejectionStatus(
-                address=r.address,
-                name=r.name,
-                kind=r.kind,
-                count=r.count,
-                detail=r.detail,
-                ago_s=now - r.last_rejected_s,
+                address=entry.address,
+                name=entry.name,
+                kind=entry.kind,
+                count=entry.count,
+                detail=entry.detail,
+                ago_s=now - entry.last_rejected_s,
             )
-            for r in self.entries()
+            for entry in self.entries()
         ]
 
     def count_by_kind(self) -> dict[str, int]:
-        """The number of refusals for each kind of error."""
+        """Return the number of rejections for each error class."""
         totals: dict[str, int] = {}
         for entry in self.entries():
             totals[entry.kind] = totals.get(entry.kind, 0) + entry.count
@@ -91,5 +91,5 @@ class RejectionTable:
         entry.last_rejected_s = at_s
 
 
-def _line(text: str, limit: int) -> str:
-    return "".join(c if c.isprintable() else "?" for c in text[:limit])
+def _sanitize(text: str, max_length: int) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text[:max_length])

@@ -1,7 +1,7 @@
-"""Lists and ends the connections to this server, by the process's open files.
+"""Lists and closes the server's TCP connections through the process's file descriptors.
 
-gRPC for Python can neither list connections nor end one, and limits only their total number. To gRPC, a socket that is
-shut down here looks like one that the peer has closed.
+gRPC for Python can neither list connections nor close a single one; it only limits their total number. To gRPC, a
+socket that is shut down here appears to have been closed by the peer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import socket
 from collections.abc import Iterable, Iterator
 
 PeerAddress = tuple[str, int]
-"""(host address, port) of a connection's other end."""
+"""IP address and port of a connection's remote end."""
 
 MAX_OPEN_FILES = 1 << 16
 RESERVED_FILE_DESCRIPTORS = 128
@@ -21,25 +21,25 @@ RESERVED_FILE_DESCRIPTORS = 128
 
 
 def raise_connection_limit() -> int:
-    """Raise this process's limit of open files as far as allowed; returns how many connections fit into it."""
+    """Raise the limit on open files as far as allowed, and return the number of connections that it permits."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = hard if 0 <= hard < MAX_OPEN_FILES else MAX_OPEN_FILES
-    if 0 <= soft < most:
+    target = hard if 0 <= hard < MAX_OPEN_FILES else MAX_OPEN_FILES
+    if 0 <= soft < target:
         with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
-            soft = most
-    files = soft if 0 <= soft < MAX_OPEN_FILES else MAX_OPEN_FILES
-    return files - min(RESERVED_FILE_DESCRIPTORS, files // 2)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
+            soft = target
+    num_files = soft if 0 <= soft < MAX_OPEN_FILES else MAX_OPEN_FILES
+    return num_files - min(RESERVED_FILE_DESCRIPTORS, num_files // 2)
 
 
 def normalize_peer(host: str, port: int) -> PeerAddress:
-    """A peer as the system reports it: without an interface name, and IPv4 addresses not mapped to IPv6."""
+    """Return a peer's address without an IPv6 zone or an IPv4-mapped prefix, so that addresses can be compared."""
     return host.partition("%")[0].removeprefix("::ffff:"), port
 
 
 @contextlib.contextmanager
-def _socket_of(descriptor: int) -> Iterator[socket.socket]:
-    """A socket object on gRPC's descriptor, which stays open afterwards."""
+def _borrow_socket(descriptor: int) -> Iterator[socket.socket]:
+    """Wrap a descriptor that gRPC owns in a socket object, and leave the descriptor open afterwards."""
     borrowed = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, descriptor)
     try:
         yield borrowed
@@ -48,23 +48,23 @@ def _socket_of(descriptor: int) -> Iterator[socket.socket]:
 
 
 def list_connections(port: int) -> dict[PeerAddress, int]:
-    """The peers that are connected to a port of this process, with their descriptors."""
+    """Return the file descriptor of each peer that is connected to `port` of this process."""
     descriptors: Iterable[str | int]
     try:
         descriptors = os.listdir("/dev/fd")
-    except OSError:  # no free descriptor to list them with
+    except OSError:  # Listing the directory needs a free descriptor.
         descriptors = range(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
-    found = {}
+    connections = {}
     for descriptor in map(int, descriptors):
-        # Most descriptors are something else, and some are closed meanwhile.
-        with contextlib.suppress(OSError, IndexError), _socket_of(descriptor) as connection:
+        # Many descriptors are not connected sockets, and some are closed during the scan.
+        with contextlib.suppress(OSError, IndexError), _borrow_socket(descriptor) as connection:
             if connection.getsockname()[1] == port:
-                found[normalize_peer(*connection.getpeername()[:2])] = descriptor
-    return found
+                connections[normalize_peer(*connection.getpeername()[:2])] = descriptor
+    return connections
 
 
 def close_connection(descriptor: int, peer: PeerAddress) -> None:
-    """End a connection, unless the descriptor has been reused for another one."""
-    with contextlib.suppress(OSError, IndexError), _socket_of(descriptor) as connection:
+    """Shut down the connection to `peer`, unless its descriptor has been reused for another connection."""
+    with contextlib.suppress(OSError, IndexError), _borrow_socket(descriptor) as connection:
         if normalize_peer(*connection.getpeername()[:2]) == peer:
             connection.shutdown(socket.SHUT_RDWR)

@@ -86,7 +86,7 @@ def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Clust
     first, second = cluster.element(0), cluster.element(1)
     for element in (first, second):
         wait_until(times(element, "joined run", 1), "both train")
-    assert wait_until(lambda: "run on at" in cluster.server_log, "the run has started")
+    assert wait_until(lambda: "training at round" in cluster.server_log, "the run has started")
 
     # The time limit is near for an element that has only a worker.
     second.signal(signal.SIGUSR1)
@@ -116,7 +116,7 @@ def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Clust
     first.signal(signal.SIGUSR2)
     assert first.wait() == 0, first.err
     assert second.wait() == 0, second.err
-    assert cluster.server_log.count("ending the run; once more to stop") == 1
+    assert cluster.server_log.count("ending the run; press Ctrl+C again") == 1
     assert (cluster.shared / "finished").exists()
     models = [load_file(cluster.shared / "models" / f"worker-{index}.safetensors") for index in (0, 1)]
     assert models[0]

@@ -95,7 +95,10 @@ SCENARIOS = {
         Step(TRAIN.format("second", "second"), HERE, more="--step-time 10ms", says="joined run"),
         Kill(),
         Step(
-            f"{SAVED} --resume", HERE | SOON | {"--duration 10m": "--rounds 30"}, more="--linger 0s", says="run on at"
+            f"{SAVED} --resume",
+            HERE | SOON | {"--duration 10m": "--rounds 30"},
+            more="--linger 0s",
+            says="training at round",
         ),
         Wait(),
     ),

@@ -12,7 +12,7 @@ from loscar.metrics import WorkerMetrics
 from loscar_cli.log_format import EXTRA_FIELDS, JsonFormatter
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
-from loscar_server.metrics import REASONS_BY_OUTCOME, ServerMetrics, _unit
+from loscar_server.metrics import REASONS_BY_OUTCOME, ServerMetrics, _metric_name
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \|(.*?)\|(.+)\|$", re.MULTILINE)
@@ -47,9 +47,9 @@ def all_families() -> list[Metric]:
 def test_the_page_has_every_metric_and_no_other() -> None:
     """Apart from figures of the status, which have names by a rule."""
     by_rule = {
-        f"loscar_server_{of}{_unit(name)}" for of in ("mean_", "max_") for name in numeric_fields(MemberStatus())
+        f"loscar_server_{of}{_metric_name(name)}" for of in ("mean_", "max_") for name in numeric_fields(MemberStatus())
     }
-    by_rule |= {f"loscar_server_{_unit(name)}" for name in numeric_fields(RunStatus())}
+    by_rule |= {f"loscar_server_{_metric_name(name)}" for name in numeric_fields(RunStatus())}
     described = {name: (kind, tuple(sorted(labels))) for name, (kind, labels) in documented().items()}
     found = exposed(all_families())
     assert described == {name: about for name, about in found.items() if name not in by_rule - described.keys()}

@@ -13,6 +13,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
+from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.identity import make_incarnation
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import RECONNECT_REASONS
@@ -20,7 +21,6 @@ from loscar_core.protocol.replica import Replica, state_checksum
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
-from loscar_server.process import run_id_from_name
 
 PAGE = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
 

@@ -156,7 +156,7 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
         assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
         server.says("a client (ticket anna, address 127.0.0.1) fetches the model")
         assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
-        server.says("the ticket anna may not stop the run")
+        server.says("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
         session.model_syncs[0].communicator.stop_run("a client that does not check")

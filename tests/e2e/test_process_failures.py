@@ -280,7 +280,7 @@ def test_one_more_signal_ends_a_server_and_a_worker_at_once(processes: Processes
         slow.signal(signal.SIGTERM)
         assert slow.wait() == 143
         server.end_run()
-        server.says("ending the run; once more to stop at once")
+        server.says("ending the run; press Ctrl+C again to pause it instead")
         assert server.popen.poll() is None
         server.signal(signal.SIGINT)
         assert server.wait() == 143

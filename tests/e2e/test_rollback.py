@@ -82,7 +82,7 @@ def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: 
         (["--init-from", str(tmp_path / "missing")], "is not a readable safetensors file"),
         (["--init-from", str(broken)], "tensor weight holds NaN"),
         (["--checkpoint-dir", str(tmp_path), "--resume", "12"], "there is no such checkpoint"),
-        (["--checkpoint-dir", str(tmp_path), "--resume", str(broken)], "not a checkpoint of loscar"),
+        (["--checkpoint-dir", str(tmp_path), "--resume", str(broken)], "not a LOSCAR checkpoint"),
     ):
         assert main(["server", "--listen", "127.0.0.1:0", *flags]) == ConfigError.exit_code
         assert message in capsys.readouterr().err

@@ -337,7 +337,7 @@ def test_an_address_for_others_wants_tls_and_a_token(
             start(**security)
         assert not caplog.records
         start(**security, insecure=True)
-        assert f"127.0.0.1 is served without {missing}: anyone who reaches it can join" in caplog.text
+        assert f"127.0.0.1 is served without {missing}: anyone who can connect can join" in caplog.text
         caplog.clear()
     start(token="t", **pair)
     assert not caplog.records

@@ -312,7 +312,7 @@ def test_a_checkpoint_of_another_shard_is_not_resumed_from(processes: Processes,
     assert first.wait() == 0
     wrong = processes.server(*shard_flags(1, 2, *kept, "--resume", workers=1), wait=False)
     assert wrong.wait() == RunMismatchError.exit_code
-    assert "the checkpoint is of shard 0/2, not 1/2" in wrong.err
+    assert "the checkpoint belongs to shard 0/2, not 1/2" in wrong.err
 
 
 def test_the_model_of_all_shards_is_fetched(processes: Processes, tmp_path: Path) -> None:

@@ -120,6 +120,8 @@ def test_a_second_server_on_one_volume_is_refused(stacks: Callable[..., Stack]) 
 
     refused, kept = wait_until(ended, "one of them has ended")
     assert inspect(refused)["State"]["ExitCode"] == 3
-    assert "checkpoints in /var/lib/loscar/checkpoints/loscar: another server uses this folder" in stack.logs(refused)
+    assert "checkpoints in /var/lib/loscar/checkpoints/loscar: another server uses this directory" in stack.logs(
+        refused
+    )
     assert inspect(kept)["State"]["Running"]
     assert "another server uses" not in stack.logs(kept)

@@ -155,6 +155,6 @@ def test_a_server_does_not_end_while_its_model_is_on_the_way(processes: Processe
             first = next(call)
             session.stop_run()
             session.finish()
-        server.says("waiting for those who are fetching the model")
+        server.says("waiting for model downloads to finish")
         assert sum(len(chunk.values) for chunk in (first, *call)) == model.weight.nbytes
     assert server.wait() == 0

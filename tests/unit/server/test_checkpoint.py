@@ -366,7 +366,7 @@ def test_other_files_are_left_alone(tmp_path: Path, two_states: list[SavedState]
 
 
 def test_two_servers_cannot_share_a_folder(tmp_path: Path) -> None:
-    with opened(tmp_path), pytest.raises(ConfigError, match="another server uses this folder"):
+    with opened(tmp_path), pytest.raises(ConfigError, match="another server uses this directory"):
         CheckpointStore(tmp_path)
     with opened(tmp_path):
         pass  # the first one has given it back
@@ -705,19 +705,21 @@ def test_the_end_is_not_held_up_by_another_checkpoint(tmp_path: Path, written: l
     async def scenario() -> None:
         process = running(tmp_path, 3600)
         await process.start()
-        process._worth_saving.set()
-        await asyncio.to_thread(wait_until, lambda: process._saved, "it is written")
+        saver = process._saver
+        assert saver is not None
+        saver._save_requested.set()
+        await asyncio.to_thread(wait_until, lambda: saver.saved_position, "it is written")
         desk = at_desk(process)
         desk.stop("it is enough")
         contribute(desk, 1)
         assert process.service.machine.aggregator is not None
         assert process.service.machine.aggregator.is_final_round
-        last = process._writing
-        for saved_at, writes in (process._saved_at, False), (-math.inf, True):
-            process._saved_at = saved_at
-            process._worth_saving.set()
-            await asyncio.to_thread(wait_until, lambda: not process._worth_saving.is_set(), "it is looked at")
-            assert (process._writing is not last) == writes
+        last = saver._write_task
+        for saved_at, writes in (saver._saved_at_s, False), (-math.inf, True):
+            saver._saved_at_s = saved_at
+            saver._save_requested.set()
+            await asyncio.to_thread(wait_until, lambda: not saver._save_requested.is_set(), "it is looked at")
+            assert (saver._write_task is not last) == writes
         await process.close()
 
     asyncio.run(scenario())
@@ -740,11 +742,11 @@ def test_the_end_of_a_large_model_is_saved_range_by_range(tmp_path: Path, monkey
         await process.start()
         desk = at_desk(process)
         desk.start(1, 2)
-        process.service._carry_out(process.service.machine.request_stop("enough", desk.now))
+        process.service._apply_effects(process.service.machine.request_stop("enough", desk.now))
         while process.service.machine.phase is not Phase.FINISHED:
             for peer in 1, 2:
                 for message in [desk.contribution(part=p.index) for p in process.service.machine.open_round.buckets]:  # type: ignore[union-attr]
-                    process.service._carry_out(process.service.machine.on_message(peer, message, desk.now))
+                    process.service._apply_effects(process.service.machine.on_message(peer, message, desk.now))
         await asyncio.wait_for(process.service.finished.wait(), DEADLINE_S)
         await process.close()
         return state_of(process.service.machine)
@@ -933,17 +935,17 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
     worker = Trainee(first, "w")
     worker.train_until(lambda: len(checkpoints_in(folder)) == 3, "checkpoints are written")
     assert second.wait() == 3
-    assert "another server uses this folder" in second.err
+    assert "another server uses this directory" in second.err
     first.signal(signal.SIGKILL)
     first.wait()
     held = worker.session.engine.anchor.position.round
     anew = processes.server(*FLAGS, *saving, wait=False)
     assert anew.wait() == 3
-    assert "go on with --resume, or name another folder" in anew.err
+    assert "continue it with --resume, or choose another directory" in anew.err
     # Not before the other one has ended: it uses the folder for a moment.
     other_run = processes.server(*FLAGS, *saving, "--resume", "--run-name", "yours", wait=False)
     assert other_run.wait() == 7
-    assert "the checkpoint is of run mine, not yours" in other_run.err
+    assert "the checkpoint belongs to run mine, not yours" in other_run.err
 
     for path in checkpoints_in(folder):
         path.write_bytes(path.read_bytes()[:100])
@@ -992,7 +994,7 @@ def test_a_final_model_is_saved_or_missed(processes: Processes, tmp_path: Path, 
     worker = Trainee(server, "w", features=20_000)
     worker.train_until(lambda: worker.session.finished, "the run ends")
     worker.session.close()
-    server.says("the final model could not be saved: File too large; trying again until this server ends")
+    server.says("the final model could not be saved: File too large; retrying until this server exits")
     if room:
         resource.prlimit(server.pid, resource.RLIMIT_FSIZE, unlimited)
         wait_until(lambda: checkpoints_in(folder), "it is saved")

@@ -106,7 +106,10 @@ def channel_of(server: Server) -> grpc.Channel:
 def test_a_stream_without_a_hello_is_ended(site: Site) -> None:
     before = site.refused("MalformedMessageError")
     with RawStream(site.channel) as stream:
-        assert stream.status() == (grpc.StatusCode.INVALID_ARGUMENT, "MalformedMessageError: no hello within 0.5 s")
+        assert stream.status() == (
+            grpc.StatusCode.INVALID_ARGUMENT,
+            "MalformedMessageError: received no Hello message within 0.5 s",
+        )
     assert site.refused("MalformedMessageError") == before + 1
 
 
@@ -249,7 +252,7 @@ def test_a_member_that_never_reads_is_refused_however_much_it_says(site: Site) -
         code, details = stream.status()
         if code is not grpc.StatusCode.UNAVAILABLE:  # closed as idle before the status could pass
             assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert details == "RejectedError: nothing that was sent has been read for 1 s"
+            assert details == "RejectedError: the client has read nothing for 1 s"
 
 
 def test_who_fetches_the_model_and_does_not_take_it_is_refused(site: Site) -> None:
@@ -263,7 +266,7 @@ def test_who_fetches_the_model_and_does_not_take_it_is_refused(site: Site) -> No
         with pytest.raises(grpc.RpcError) as refused:
             next(fetch(b"", timeout=DEADLINE_S))
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert "RejectedError: the model is being fetched 2 times already" in refused.value.details()
+        assert "RejectedError: 2 model downloads are already in progress" in refused.value.details()
         wait_until(lambda: site.refused("RejectedError") == before + 1 + FETCHES, "they are refused")
         for call in calls:
             with pytest.raises(grpc.RpcError) as ended:
@@ -281,7 +284,7 @@ def test_a_name_cannot_write_lines_of_its_own_into_the_log(site: Site) -> None:
     with RawStream(site.channel) as stream:
         stream.send(engine_of("x\n07:00:00 run finished\x1b[2J", DIMENSION).make_hello())
         assert stream.status()[0] is grpc.StatusCode.INVALID_ARGUMENT
-    site.server.says(r"refused 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
+    site.server.says(r"rejected 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
 
 
 # --- crowds -------------------------------------------------------------------------------------------------
@@ -363,7 +366,7 @@ def test_more_joins_in_a_second_than_allowed_are_refused(monkeypatch: pytest.Mon
         assert not await enter(door, call)
         assert call.aborted == (
             grpc.StatusCode.RESOURCE_EXHAUSTED,
-            "RejectedError: more than 3 joins a second",
+            "RejectedError: more than 3 joins per second",
         )
         now += 0.2
         assert [await enter(door, Call()) for _ in range(4)] == [True] * 3 + [False]

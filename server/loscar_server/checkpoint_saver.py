@@ -1,0 +1,150 @@
+"""Decides when a running server writes checkpoints, and writes them in a background thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server import effects as fx
+from loscar_core.server.machine import ServerMachine
+from loscar_core.server.phases.handler import Phase
+from loscar_server.checkpoint import CheckpointStore
+from loscar_server.state_copy import copy_state
+
+log = logging.getLogger("loscar.server")
+
+
+class CheckpointSaver:
+    """Saves the run's state periodically, after full syncs, and when the server closes.
+
+    At most one checkpoint is written at a time. A failed write is logged and does not stop the run. All methods must be
+    called on the event loop that owns the state machine.
+
+    Args:
+        store: Directory to write to. `close` releases it.
+        machine: State machine whose state is saved.
+        interval_s: Time between periodic checkpoints.
+
+    Attributes:
+        saved_position: Position of the last checkpoint that this saver wrote, or None.
+    """
+
+    def __init__(self, store: CheckpointStore, machine: ServerMachine, interval_s: float) -> None:
+        self._store = store
+        self._machine = machine
+        self._interval_s = interval_s
+        self.saved_position: Position | None = None
+        self._saved_end_reasons = "", ""
+        self._saved_at_s = -math.inf
+        self._save_requested = asyncio.Event()
+        self._write_task: asyncio.Task[None] | None = None
+        self._range_task: asyncio.Task[None] | None = None
+        self._closed = False
+
+    def on_effect(self, effect: fx.ServerEffect) -> None:
+        """Start an early checkpoint, or write a range of the final model, if the effect calls for it."""
+        if self._closed:
+            return
+        if self._end_reasons != self._saved_end_reasons and not self._machine.members.by_peer:
+            self._save_requested.set()  # No worker is left to relay the stop request to the next server.
+        if not isinstance(effect, fx.RoundCommitted):
+            return
+        if effect.plan.kind is RoundKind.FULL_SYNC:
+            next_round = self._machine.open_round
+            is_sync_complete = next_round is None or next_round.plan.kind is not RoundKind.FULL_SYNC
+            # Only a few checkpoints are kept, so they should not follow each other too closely.
+            if is_sync_complete and time.monotonic() >= self._saved_at_s + self._interval_s / 2:
+                self._save_requested.set()
+        elif effect.plan.kind is RoundKind.FINAL:
+            self._write_final_range(effect.plan)
+
+    async def run(self) -> None:
+        """Write checkpoints until canceled. After the run has finished, this retries a final checkpoint that failed."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._save_requested.wait(), self._interval_s)
+            self._save_requested.clear()
+            if not self._should_wait_for_final_checkpoint():
+                await self.save()
+
+    async def save(self) -> None:
+        """Write a checkpoint, unless the state has not changed since the last one."""
+        while self._write_task is not None and not self._write_task.done():
+            await asyncio.wait({self._write_task})  # Awaiting the task directly would forward a cancellation to it.
+        replica = self._machine.replica
+        if replica is None:
+            return
+        if replica.position == self.saved_position and self._end_reasons == self._saved_end_reasons:
+            return
+        self._write_task = asyncio.create_task(self._write(), name="checkpoint")
+        await asyncio.shield(self._write_task)  # The writing thread cannot be interrupted.
+
+    async def close(self) -> None:
+        """Save the current state and release the directory. Further calls do nothing."""
+        if self._closed:
+            return
+        await self.save()
+        if self._range_task is not None:
+            await self._range_task
+        self._store.close()
+        self._closed = True
+
+    @property
+    def _end_reasons(self) -> tuple[str, str]:
+        """The `finish_reason` and `pending_stop_reason` that a checkpoint would have if it were written now."""
+        machine = self._machine
+        if machine.phase is Phase.FINISHED:
+            return machine.stop_reason or "", ""
+        return "", "" if machine.stop_request is None else machine.stop_request.reason
+
+    def _should_wait_for_final_checkpoint(self) -> bool:
+        """Return whether to skip a periodic checkpoint because it would delay the imminent final one."""
+        aggregator = self._machine.aggregator
+        in_final_rounds = aggregator is not None and aggregator.open_round is not None and aggregator.is_final_round
+        saved_recently = time.monotonic() < self._saved_at_s + 2 * self._interval_s
+        return in_final_rounds and saved_recently and bool(self._machine.members.by_peer)
+
+    async def _write(self) -> None:
+        try:
+            state = await copy_state(self._machine, self._store.allocate_copy)
+            if state is None:
+                return  # A recovery has discarded the state in the meantime.
+            if self._range_task is not None:
+                await self._range_task
+            path = await asyncio.to_thread(self._store.write, state)
+        except Exception as error:  # Training without checkpoints is better than stopping the run.
+            reason = error.strerror if isinstance(error, OSError) else repr(error)
+            if self._machine.phase is Phase.FINISHED:
+                log.error("the final model could not be saved: %s; retrying until this server exits", reason)
+            else:
+                log.error("no checkpoint could be written: %s; training continues, and the last one is kept", reason)
+            return
+        self.saved_position = state.replica.position
+        self._saved_at_s = time.monotonic()
+        self._saved_end_reasons = state.finish_reason, state.pending_stop_reason
+        log.debug("wrote checkpoint %s", path)
+
+    def _write_final_range(self, plan: RoundPlan) -> None:
+        """Start writing the range of a large model that a final round has just committed, since it will not change."""
+        machine = self._machine
+        if machine.replica is None or plan.selection is not SelectionKind.RANGE:
+            return
+        if machine.phase is Phase.FINISHED:
+            return  # The final checkpoint already covers this range.
+        vector = machine.replica.vector
+        span = plan.indexer(machine.config.seed, vector.size)
+        assert isinstance(span, slice)
+        previous_task = self._range_task
+
+        async def write_range() -> None:
+            if previous_task is not None:
+                await previous_task
+            await asyncio.to_thread(self._store.write_final_range, vector, span)
+
+        self._range_task = asyncio.create_task(write_range(), name="write final range")

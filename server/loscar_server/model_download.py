@@ -1,0 +1,83 @@
+"""Serves `FetchModel` calls, which stream the global model to a client while training continues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from loscar_core.errors import ModelUnavailableError
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.replica import Replica
+from loscar_core.server import effects as fx
+from loscar_core.server.machine import ServerMachine
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.convert.fields import layout_to_pb, position_to_pb
+from loscar_server.admission import AdmissionInterceptor, Context
+from loscar_server.state_copy import CopyAllocator, copy_state
+
+MODEL_CHUNK_VALUES = 1 << 18
+
+
+class ModelDownloads:
+    """Handler of `FetchModel` calls. Concurrent downloads of the same round use one copy of the model.
+
+    Args:
+        machine: State machine that holds the global model.
+        admission: Limits the number of downloads and rejects clients that stop reading.
+        on_effect: Called with a notice for each download.
+        allocate_copy: Allocates the arrays that the model is copied into.
+    """
+
+    def __init__(
+        self,
+        machine: ServerMachine,
+        admission: AdmissionInterceptor,
+        on_effect: Callable[[fx.ServerEffect], None],
+        allocate_copy: CopyAllocator | None,
+    ) -> None:
+        self._machine = machine
+        self._admission = admission
+        self._on_effect = on_effect
+        self._allocate_copy = allocate_copy
+        self._copy_task: asyncio.Task[Replica | None] | None = None  # Kept only while a download is in progress.
+
+    async def fetch_model(self, data: bytes, context: Context) -> None:
+        """Stream the global model of one committed round to the caller."""
+        await self._admission.parse_request(pb.FetchModelRequest, data, context)
+        try:
+            async with self._admission.admit_fetch(context):
+                caller = await self._admission.identify_caller(context)
+                self._on_effect(fx.Notice(f"a client ({caller}) fetches the model"))
+                await self._send_model(context)
+        finally:
+            if not self._admission.num_fetches:
+                self._copy_task = None
+
+    async def _send_model(self, context: Context) -> None:
+        replica = await self._get_or_copy_replica()
+        layout = self._machine.layout
+        if replica is None or layout is None:
+            await self._admission.reject(context, ModelUnavailableError("this server has no model yet"))
+        size = replica.vector.size + replica.buffers.size
+        for start in range(0, size, MODEL_CHUNK_VALUES):
+            payload = replica.snapshot_values(None, start, min(size, start + MODEL_CHUNK_VALUES)).tobytes()
+            chunk = pb.ModelChunk(total=size, offset=start, values=payload)
+            if start == 0:
+                chunk.layout.CopyFrom(layout_to_pb(layout))
+                chunk.position.CopyFrom(position_to_pb(replica.position))
+            await self._admission.write_or_reject(context, chunk.SerializeToString())
+
+    async def _get_or_copy_replica(self) -> Replica | None:
+        """Return a copy of the server's replica, reusing a copy that is in progress or still up to date."""
+        task = self._copy_task
+        if task is None or (task.done() and _position(task.result()) != _position(self._machine.replica)):
+            task = self._copy_task = asyncio.create_task(self._copy_replica(), name="copy model")
+        return await asyncio.shield(task)
+
+    async def _copy_replica(self) -> Replica | None:
+        state = await copy_state(self._machine, self._allocate_copy)
+        return None if state is None else state.replica
+
+
+def _position(replica: Replica | None) -> Position | None:
+    return None if replica is None else replica.position

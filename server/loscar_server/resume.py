@@ -1,0 +1,105 @@
+"""Chooses the state from which a server starts: a new run, the newest checkpoint, or a rollback."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from loscar_core.errors import ConfigError, ResourceError, RunMismatchError
+from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.config import run_id_from_name
+from loscar_server.checkpoint import CheckpointStore
+from loscar_server.config import ServerOptions
+
+log = logging.getLogger("loscar.server")
+
+
+@dataclass(frozen=True, slots=True)
+class StartState:
+    """The state from which a server process starts.
+
+    Attributes:
+        run_name: Name of the run; empty if it has only an ID.
+        saved: Checkpoint to resume from, or None.
+        is_new_generation: Whether the run was rolled back or extended, so that `saved` replaces the workers' replicas.
+    """
+
+    run_name: str
+    saved: SavedState | None = None
+    is_new_generation: bool = False
+
+
+def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> StartState:
+    """Load the checkpoint that `--resume` selects, and roll back or extend the run if requested.
+
+    Raises:
+        ConfigError: The directory has checkpoints but `--resume` is missing, or no usable checkpoint was found.
+        RunMismatchError: The checkpoint belongs to another run or shard.
+        ResourceError: The checkpoint for a rollback or extension cannot be written.
+    """
+    run_name = options.run_name
+    if store is None:
+        return StartState(run_name or "")
+    num_checkpoints = len(store.list_paths())
+    if not options.resume:
+        if num_checkpoints:
+            raise ConfigError(
+                f"{store.directory} holds checkpoints of a run: continue it with --resume, or choose another directory"
+            )
+        return StartState(run_name or "")
+
+    saved: SavedState | None
+    if isinstance(options.resume, str):
+        saved = store.load_selected(options.resume)
+        if run_name is None:
+            run_name = store.run_name  # A checkpoint of another run must not replace this directory's run.
+    else:
+        saved = store.load_newest()
+    if saved is None:
+        if num_checkpoints and run_name is None:
+            # A new run would have another ID, so it could not recover the state that the old run's workers hold.
+            raise ConfigError(
+                f"none of the {num_checkpoints} checkpoints in {store.directory} is intact: give --run-name to recover "
+                "the run from its workers, or choose another directory to start a new run"
+            )
+        log.warning("no checkpoint to resume from in %s", store.directory)
+        return StartState(run_name or store.run_name or "")  # The run's workers may still hold its state.
+
+    if saved.config.shard != options.config.shard:
+        raise RunMismatchError(f"the checkpoint belongs to shard {saved.config.shard}, not {options.config.shard}")
+    if run_name is not None and saved.run_id != run_id_from_name(run_name):
+        raise RunMismatchError(f"the checkpoint belongs to run {saved.run_name}, not {run_name}").with_hint(
+            "a new run needs its own directory; to continue the existing run, give its --run-name"
+        )
+    restarted = _restart_if_requested(store, saved, options)
+    if restarted is not None:
+        saved = restarted
+    elif saved.finish_reason:
+        log.warning(
+            "the run finished at round %d after %.0f s (%s), so this server only serves its model. To continue "
+            "it, raise --rounds, --duration or --max-steps; to start a new run from it, use --init-from",
+            saved.replica.position.round,
+            saved.elapsed_s,
+            saved.finish_reason,
+        )
+    log.info("resuming run %s from its checkpoint at %s", saved.run_name, saved.replica.position)
+    return StartState(run_name or saved.config.name, saved, is_new_generation=restarted is not None)
+
+
+def _restart_if_requested(store: CheckpointStore, saved: SavedState, options: ServerOptions) -> SavedState | None:
+    """Return `saved` in a new generation if the user asked to roll back or extend the run, and None otherwise."""
+    round_ = saved.replica.position.round
+    if isinstance(options.resume, str):
+        log.warning(
+            "rolling the run back to round %d; after a later restart, use --resume without a checkpoint", round_
+        )
+    elif store.was_newest_deleted:
+        log.warning("rolling the run back to round %d, since the newer checkpoints were deleted", round_)
+    elif saved.is_extended_by(options.config):
+        log.warning("extending the finished run from round %d", round_)
+    else:
+        return None
+    try:
+        return store.restart_from(saved)
+    except OSError as error:
+        raise ResourceError(f"checkpoints in {store.directory}: {error.strerror or error}") from None

@@ -1,0 +1,36 @@
+"""Copies the run's state without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.replica import Floats
+from loscar_core.server.machine import ServerMachine
+from loscar_core.server.phases.handler import Phase
+
+CopyAllocator = Callable[[int], Floats | None]
+"""Returns a float32 array of the given size to copy into, or None to use ordinary memory. Called in a thread."""
+
+
+async def copy_state(machine: ServerMachine, allocate: CopyAllocator | None) -> SavedState | None:
+    """Return a consistent copy of the run's state as of one commit, or None if the server has no state.
+
+    The arrays are copied in steps, and rounds continue between the steps.
+    """
+
+    async def allocate_for(values: Floats | None) -> Floats | None:
+        if machine.phase is Phase.FINISHED:
+            return values  # The state of a finished run never changes, so it needs no copy.
+        if values is None or allocate is None:
+            return None
+        return await asyncio.to_thread(allocate, values.size)
+
+    vector_out = await allocate_for(None if machine.replica is None else machine.replica.vector)
+    residual_out = await allocate_for(machine.residual)
+    state = None
+    for result in machine.iter_saved_state(vector_out, residual_out):
+        state = result
+        await asyncio.sleep(0)
+    return state
