@@ -352,7 +352,7 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
     reply = status_of(second.address)
     assert (reply.phase, reply.term, reply.round) == ("finished", 2, 81)
     assert reply.config["density"] == 0.3
-    assert second.err.count("ignored, since the run keeps its configuration: --density\n") == 1
+    assert second.err.count("ignored, since the run keeps its configuration: --density 0.5 (the run has 0.3)\n") == 1
     assert "ignored" not in first.err
     assert not reply.rejection_counts
     second.signal(signal.SIGTERM)
