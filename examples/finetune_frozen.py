@@ -1,7 +1,7 @@
-"""Fine-tuning: a network that knows the digits 0 to 4 learns 5 to 9; only its new last layer is trained.
+"""Fine-tunes a new last layer on the digits 5 to 9, on top of a frozen network that was trained on 0 to 4.
 
-Only that layer travels. The frozen parameters must have the same values in all workers, so they come from one file:
-`--pretrain` makes it; copy it to all machines.
+Only that layer is averaged. The frozen parameters must be equal on all workers, so they come from one file: create it
+with `--pretrain` and copy it to all machines.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from loscar.tasks import load_task
 
 
 def digits(classes: range) -> tuple[Tensor, Tensor]:
-    """Images and labels of these digits; labels start at 0."""
+    """Return the training images and labels of the given digits, with the labels renumbered from 0."""
     data = load_task("digits").train
-    kept = (data.targets >= classes.start) & (data.targets < classes.stop)
-    return data.inputs[kept], data.targets[kept] - classes.start
+    selected = (data.targets >= classes.start) & (data.targets < classes.stop)
+    return data.inputs[selected], data.targets[selected] - classes.start
 
 
 def network() -> nn.Sequential:
@@ -29,7 +29,7 @@ def network() -> nn.Sequential:
 
 
 def pretrain(file: Path, steps: int) -> None:
-    """Train the whole network on the digits 0 to 4, without a server."""
+    """Train the entire network on the digits 0 to 4, without a server."""
     images, labels = digits(range(5))
     model = network()
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
@@ -48,14 +48,14 @@ def finetune(args: argparse.Namespace) -> None:
     model = network()
     model.load_state_dict(torch.load(args.base, weights_only=True))
     model.requires_grad_(False)
-    model[1] = nn.Linear(128, 5)  # new, and the only part that is trained
+    model[1] = nn.Linear(128, 5)  # The only trainable layer.
     trainable = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.SGD(trainable, lr=0.1, momentum=0.9)
 
     with loscar.join(args.server, model) as session:
-        data = torch.Generator().manual_seed(session.slot)  # each worker its own samples
+        generator = torch.Generator().manual_seed(session.slot)  # Each worker draws different samples.
         while not session.finished:
-            batch = torch.randint(0, len(labels[train]), (32,), generator=data)
+            batch = torch.randint(0, len(labels[train]), (32,), generator=generator)
             loss = nn.functional.cross_entropy(model(images[train][batch]), labels[train][batch])
             loss.backward()
             optimizer.step()
@@ -63,8 +63,8 @@ def finetune(args: argparse.Namespace) -> None:
             session.step(loss=loss)
 
     accuracy = (model(images[test]).argmax(1) == labels[test]).float().mean()
-    share = sum(p.numel() for p in trainable) / sum(p.numel() for p in model.parameters())
-    print(f"{session.name}: the run is over after {session.steps} steps; {share:.1%} of the parameters were trained")
+    fraction = sum(p.numel() for p in trainable) / sum(p.numel() for p in model.parameters())
+    print(f"{session.name}: the run is over after {session.steps} steps; {fraction:.1%} of the parameters were trained")
     print(f"test accuracy {accuracy:.3f}")
     if args.save:
         torch.save(model.state_dict(), args.save)
@@ -74,16 +74,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--server", metavar="HOST:PORT", help="fine-tune as a worker")
     parser.add_argument("--base", required=True, type=Path, metavar="FILE", help="the pretrained network")
-    parser.add_argument("--pretrain", action="store_true", help="make that file instead")
+    parser.add_argument("--pretrain", action="store_true", help="create the --base file and exit")
     parser.add_argument("--save", metavar="FILE", help="write the final model here")
-    parser.add_argument("--short", action="store_true", help="pretrain for a moment only")
+    parser.add_argument("--short", action="store_true", help="pretrain for only a few steps")
     args = parser.parse_args()
     if args.pretrain:
         pretrain(args.base, 50 if args.short else 2000)
     elif args.server:
         finetune(args)
     else:
-        parser.error("either --server or --pretrain is needed")
+        parser.error("either --server or --pretrain is required")
 
 
 if __name__ == "__main__":

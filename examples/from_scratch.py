@@ -1,7 +1,6 @@
-"""A plain training loop as a worker: handwritten digits, DataLoader workers, Adam with a schedule, accumulated and
-clipped gradients.
+"""Trains a digit classifier as a worker, with Adam, a schedule, gradient accumulation and gradient clipping.
 
-The `with` line, `session.step()` and `session.finished` make it a worker. The rest is an ordinary loop.
+Only `loscar.join`, `session.step()` and `session.finished` are needed to make an ordinary loop a worker.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 import loscar
 from loscar.tasks import load_task
 
-ACCUMULATE = 2  # batches for one optimizer step
+ACCUMULATION_STEPS = 2  # Batches per optimizer step.
 
 
 def digits() -> tuple[Dataset[tuple[torch.Tensor, ...]], torch.Tensor, torch.Tensor]:
-    """The training set, and the images and labels of the test set."""
+    """Return the training set, the test images and the test labels."""
     task = load_task("digits")
     return TensorDataset(task.train.inputs, task.train.targets), task.test.inputs, task.test.targets
 
@@ -39,15 +38,15 @@ def main() -> None:
 
     with loscar.join(args.server, model) as session:
         scheduler = loscar.lr_scheduler(optimizer, session)
-        own = Subset(train, range(session.slot, 1500, args.workers))  # this worker's part of the data
-        loader = DataLoader(own, batch_size=32, shuffle=True, drop_last=True, num_workers=1 if args.short else 2)
+        partition = Subset(train, range(session.slot, 1500, args.workers))
+        loader = DataLoader(partition, batch_size=32, shuffle=True, drop_last=True, num_workers=1 if args.short else 2)
         batches = 0
         while not session.finished:
             for images, labels in loader:
                 loss = nn.functional.cross_entropy(model(images), labels)
-                (loss / ACCUMULATE).backward()
+                (loss / ACCUMULATION_STEPS).backward()
                 batches += 1
-                if batches % ACCUMULATE:
+                if batches % ACCUMULATION_STEPS:
                     continue
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
                 optimizer.step()

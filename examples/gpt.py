@@ -1,6 +1,6 @@
-"""A small GPT that learns the characters of a text, and writes some of its own at the end.
+"""Trains a small character-level GPT on a text, and prints a generated sample at the end.
 
-Every worker needs the same text, since its characters are the vocabulary. Any UTF-8 text works, such as Tiny
+Every worker needs the same text, because its characters are the vocabulary. Any UTF-8 text works, such as Tiny
 Shakespeare (1.1 MB).
 """
 
@@ -15,12 +15,12 @@ from torch.nn import functional
 import loscar
 from loscar.tasks.models import Gpt
 
-BATCH = 16
+BATCH_SIZE = 16
 
 
 @torch.no_grad()
 def sample(model: Gpt, tokens: list[int], count: int, temperature: float = 0.8) -> list[int]:
-    """The tokens, followed by `count` sampled ones."""
+    """Return `tokens` followed by `count` tokens sampled from the model."""
     context = model.positions.num_embeddings
     for _ in range(count):
         logits = model(torch.tensor([tokens[-context:]]))[0, -1] / temperature
@@ -31,8 +31,8 @@ def sample(model: Gpt, tokens: list[int], count: int, temperature: float = 0.8) 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--server", required=True, metavar="HOST:PORT")
-    parser.add_argument("--text", required=True, type=Path, metavar="FILE", help="a UTF-8 text, the same everywhere")
-    parser.add_argument("--characters", type=int, default=500, help="number of characters to write at the end")
+    parser.add_argument("--text", required=True, type=Path, metavar="FILE", help="a UTF-8 text, equal on all workers")
+    parser.add_argument("--characters", type=int, default=500, help="number of characters to generate at the end")
     parser.add_argument("--save", metavar="FILE", help="write the final model here")
     parser.add_argument("--short", action="store_true", help="a small model, for a quick try")
     args = parser.parse_args()
@@ -51,11 +51,11 @@ def main() -> None:
     optimizer = torch.optim.AdamW(groups, lr=1e-3, betas=(0.9, 0.99))
 
     with loscar.join(args.server, model) as session:
-        data = torch.Generator().manual_seed(session.slot)  # each worker reads in another order
-        span = torch.arange(context + 1)
+        generator = torch.Generator().manual_seed(session.slot)  # Each worker draws different windows.
+        offsets = torch.arange(context + 1)
         while not session.finished:
-            starts = torch.randint(0, len(codes) - context, (BATCH, 1), generator=data)
-            windows = codes[starts + span]
+            starts = torch.randint(0, len(codes) - context, (BATCH_SIZE, 1), generator=generator)
+            windows = codes[starts + offsets]
             with torch.autocast("cpu", dtype=torch.bfloat16):
                 logits = model(windows[:, :-1])
             loss = functional.cross_entropy(logits.float().flatten(0, 1), windows[:, 1:].flatten())

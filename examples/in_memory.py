@@ -1,8 +1,8 @@
-"""A whole run in memory: the server's state machine, three workers', and nothing between them but a queue of messages.
+"""A complete run in memory: the state machines of a server and three workers, connected only by a message queue.
 
     python examples/in_memory.py
 
-Each worker draws all coordinates towards a number of its own. Together they find the mean, 3.
+Each worker pulls all coordinates toward its own goal. Together they converge to the mean of the goals, 3.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from loscar_core.worker import effects as updates
 from loscar_core.worker.machine import WorkerEngine
 
 LAYOUT = Layout((TensorSpec("x", (20,), "float32"),))
-NONE = np.empty(0, np.float32)  # this model has no statistics
+NO_BUFFERS = np.empty(0, np.float32)
 
 
 class Worker:
     def __init__(self, name: str, goal: float) -> None:
         self.goal, self.x = goal, np.zeros(20, np.float32)
-        self.engine = WorkerEngine(name, name.encode().ljust(16), LAYOUT, self.x.copy(), NONE)
+        self.engine = WorkerEngine(name, name.encode().ljust(16), LAYOUT, self.x.copy(), NO_BUFFERS)
 
-    def hear(self, message: ServerMessage) -> Iterator[WorkerMessage]:
-        """Do what a message asks for; yields the answers."""
+    def on_message(self, message: ServerMessage) -> Iterator[WorkerMessage]:
+        """Pass a server message to the worker's state machine, carry out its effects, and yield the replies."""
         for effect in self.engine.on_message(message):
             match effect:
-                case updates.SendMessage(answer):
-                    yield answer
-                case updates.RoundOpened(indexer=where):
+                case updates.SendMessage(reply):
+                    yield reply
+                case updates.RoundOpened(indexer=indices):
                     for _ in range(10):
                         self.x += 0.05 * (self.goal - self.x)
-                    yield from self.engine.make_contribution(effect, self.x[where], NONE, 10, 0) or ()
-                case updates.AggregateUpdate(indices=where, anchor=old, new_anchor=new, sent=sent):
-                    self.x[slice(None) if where is None else where] += new - old - (0 if sent is None else sent)
+                    yield from self.engine.make_contribution(effect, self.x[indices], NO_BUFFERS, 10, 0) or ()
+                case updates.AggregateUpdate(indices=indices, anchor=old, new_anchor=new, sent=sent):
+                    self.x[slice(None) if indices is None else indices] += new - old - (0 if sent is None else sent)
                 case updates.RunEnded(vector=vector):
                     self.x[:] = vector
 
 
 def run(workers: list[Worker], rounds: int) -> float:
-    """Returns how many seconds it would take if messages arrived every 10 ms."""
+    """Run the protocol to its end, and return the simulated seconds, counting 10 ms per worker message."""
     now = 0.0
     server = ServerMachine(RunConfig(rounds=rounds), ServerLimits(min_workers=len(workers)), b"a run in memory!", now)
     messages = deque((peer, worker.engine.make_hello()) for peer, worker in enumerate(workers))
@@ -56,8 +56,8 @@ def run(workers: list[Worker], rounds: int) -> float:
         now += 0.01
         for effect in server.on_message(peer, message, now) + server.on_drained(peer, now):
             match effect:
-                case effects.Send(peers, answer):
-                    messages += [(to, reply) for to in peers for reply in workers[to].hear(answer)]
+                case effects.Send(peers, outgoing):
+                    messages += [(to, reply) for to in peers for reply in workers[to].on_message(outgoing)]
                 case effects.Close(error=error) if error is not None:
                     raise error
     return now

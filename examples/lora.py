@@ -1,4 +1,4 @@
-"""Fine-tuning with LoRA: Hugging Face's `Trainer` trains the adapters of a language model, and only they travel."""
+"""Fine-tunes a language model with LoRA and Hugging Face's `Trainer`. Only the adapters are averaged."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ CONTEXT = 64
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--server", required=True, metavar="HOST:PORT")
-    parser.add_argument("--text", required=True, type=Path, metavar="FILE", help="the text to learn")
-    parser.add_argument("--model", default="distilbert/distilgpt2", metavar="NAME", help="from the Hugging Face Hub")
-    parser.add_argument("--output", default="lora", metavar="DIR", help="the trainer's checkpoints")
+    parser.add_argument("--text", required=True, type=Path, metavar="FILE", help="the training text")
+    parser.add_argument("--model", default="distilbert/distilgpt2", metavar="NAME", help="a Hugging Face Hub model")
+    parser.add_argument("--output", default="lora", metavar="DIR", help="directory for the trainer's checkpoints")
     parser.add_argument("--save", metavar="FILE", help="write the final adapters here")
-    parser.add_argument("--short", action="store_true", help="a tiny model instead, with random weights")
+    parser.add_argument("--short", action="store_true", help="use a tiny, randomly initialized model")
     args = parser.parse_args()
 
     if args.short:

@@ -1,6 +1,6 @@
-"""The smallest worker: docs/protocol.md in one file, with nothing but gRPC, the protocol's stubs and NumPy.
+"""A minimal worker that implements docs/protocol.md with only gRPC, the generated stubs and NumPy.
 
-It fits 64 weights and a bias, as `torch.nn.Linear(64, 1)` would, so the official worker can join the same run.
+It fits 64 weights and a bias, laid out like `torch.nn.Linear(64, 1)`, so a regular worker can join the same run.
 
     loscar server --listen 127.0.0.1:50051 --min-workers 2 --duration 1m
     python examples/smallest_worker.py 127.0.0.1:50051 first
@@ -21,8 +21,8 @@ import numpy as np
 
 from loscar_proto._generated import parameter_server_pb2 as pb
 
-MOST = 1 << 18  # values in one message, and selected positions in one part
-COME_BACK = {"server-stopped", "stepped-down", "no-quorum", "lease-expired", "stream-closed"}
+MAX_CHUNK_SIZE = 1 << 18  # Limits the values in a message and the coordinates in a bucket.
+RECONNECT_REASONS = {"server-stopped", "stepped-down", "no-quorum", "lease-expired", "stream-closed"}
 TRANSIENT = {"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "UNKNOWN", "RESOURCE_EXHAUSTED"}
 INPUTS = 64
 LAYOUT = pb.Layout(
@@ -33,20 +33,24 @@ LAYOUT = pb.Layout(
 )
 
 
-def part_of(selected: int) -> int:
-    """Positions in one part: a quarter of them, in whole units of 512."""
-    return min(MOST, max(1 << 14, -(-selected // 2048) * 512))
+def ceil_div(a: int, b: int) -> int:
+    return (a + b - 1) // b
+
+
+def bucket_size(selected: int) -> int:
+    """Return the number of coordinates in a bucket: about a quarter of the selected ones, as a multiple of 512."""
+    return min(MAX_CHUNK_SIZE, max(1 << 14, ceil_div(selected, 2048) * 512))
 
 
 def train(x: np.ndarray, steps: int, random: np.random.Generator) -> None:
-    """Local steps, in place: linear regression towards the weights 0, 1, 2, …"""
+    """Take SGD steps in place on a linear regression whose true weights are 0, 1, 2, ..."""
     for _ in range(steps):
         inputs = np.append(random.normal(size=INPUTS), 1).astype(np.float32)
         error = inputs @ (x - np.arange(INPUTS + 1, dtype=np.float32))
         x -= np.float32(0.01) * error * inputs
 
 
-# --- which coordinates a round carries: docs/selection.md ---
+# --- Coordinate selection: docs/selection.md ---
 
 
 def mix64(z: int) -> int:
@@ -62,8 +66,8 @@ def keys(purpose: int, seed: int, number: int) -> list[int]:
     return [mix64((state + (i + 1) * step) % 2**64) for i in range(24)]
 
 
-def scramble(half: np.ndarray, key: int, width: int) -> np.ndarray:
-    t = (half * (key % 2**32 | 1) + (key >> 32)) & 0xFFFFFFFF
+def scramble(values: np.ndarray, key: int, width: int) -> np.ndarray:
+    t = (values * (key % 2**32 | 1) + (key >> 32)) & 0xFFFFFFFF
     t = ((t ^ t >> 16) * 0x7FEB352D) & 0xFFFFFFFF
     t = ((t ^ t >> 15) * 0x846CA68B) & 0xFFFFFFFF
     return t >> (32 - width)
@@ -89,67 +93,75 @@ ALL, RANDOM, SWEEP, RANGE = 5, 1, 2, 8
 
 
 def select(kind: int, seed: int, round_: int, d: int, k: int) -> np.ndarray:
+    """Return the coordinates of a round, given the model size `d` and the requested count `k`."""
     if kind == ALL or d == 1:
         return np.arange(d)
     if kind == RANDOM:
         return np.sort(permute(np.arange(k, dtype=np.uint64), d, keys(RANDOM, seed, round_))).astype(np.int64)
     if kind == SWEEP:
-        length = -(-d // k)
-        runs = np.arange(-(-d // length), dtype=np.uint64)
-        first = scramble(runs, keys(SWEEP, seed, 0)[0], 16) * length >> 16
-        chosen = runs * length + (first + round_ % length) % length
+        length = ceil_div(d, k)
+        groups = np.arange(ceil_div(d, length), dtype=np.uint64)
+        offsets = scramble(groups, keys(SWEEP, seed, 0)[0], 16) * length >> 16
+        chosen = groups * length + (offsets + round_ % length) % length
         return chosen[chosen < d].astype(np.int64)
     if kind == RANGE:
-        length = -(-d // k)
-        turn = (round_ - 1) % length
-        return np.arange(d * turn // length, d * (turn + 1) // length)
+        length = ceil_div(d, k)
+        index = (round_ - 1) % length
+        return np.arange(d * index // length, d * (index + 1) // length)
     raise SystemExit(f"this worker does not know selection {kind}")
 
 
-# --- what a value is on the wire: docs/protocol.md, "Parts and values" ---
+# --- Wire dtypes: docs/protocol.md ---
 
-RUN = {"int8": 512, "int4": 128, "int2": 128}  # values with the same scale
+GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 128}  # Number of values that have a common scale.
 LEVELS = {"int4": np.array([0, *range(-7, 8)], np.float32), "int2": np.array([1, -1, 3.5, -3.5], np.float32)}
 
 
-def encode(values: np.ndarray, kind: str) -> bytes:
-    if kind == "float32":
+def encode(values: np.ndarray, dtype: str) -> bytes:
+    """Encode float32 values in a wire dtype."""
+    if dtype == "float32":
         return values.tobytes()
-    if kind == "bfloat16":
+    if dtype == "bfloat16":
         bits = values.view("<u4")
         return (bits + 0x7FFF + (bits >> 16 & 1) >> 16).astype("<u2").tobytes()
-    if kind not in RUN:
-        raise SystemExit(f"this worker does not know value type {kind}")
+    if dtype not in GROUP_SIZE:
+        raise SystemExit(f"this worker does not know wire dtype {dtype}")
     scales, codes = [], []
-    for run in np.split(values, range(RUN[kind], values.size, RUN[kind])):
-        size = np.abs(run)
-        scale = {"int8": size.max() / 127, "int4": size.max() / 7, "int2": size.mean() * 9 / 16}[kind]
-        scales.append(np.float32(scale).tobytes()[0 if kind == "int8" else 2 :])
-        share = run / max(scale, 1e-30)
-        codes.append((share < 0) + 2 * (np.abs(share) > 2.25) if kind == "int2" else np.rint(share))
-    if kind == "int8":
+    for group in np.split(values, range(GROUP_SIZE[dtype], values.size, GROUP_SIZE[dtype])):
+        magnitudes = np.abs(group)
+        scale = {"int8": magnitudes.max() / 127, "int4": magnitudes.max() / 7, "int2": magnitudes.mean() * 9 / 16}[
+            dtype
+        ]
+        scales.append(np.float32(scale).tobytes()[0 if dtype == "int8" else 2 :])
+        scaled = group / max(scale, 1e-30)
+        codes.append((scaled < 0) + 2 * (np.abs(scaled) > 2.25) if dtype == "int2" else np.rint(scaled))
+    if dtype == "int8":
         return b"".join(scale + code.astype("i1").tobytes() for scale, code in zip(scales, codes, strict=True))
-    count = 2 if kind == "int4" else 4  # values in a byte
-    flat = np.concatenate(codes).astype("u1") + (8 if kind == "int4" else 0)
-    packed = np.resize(np.append(flat, np.zeros(count, "u1")), (-(-flat.size // count), count))
-    return b"".join(scales) + (packed << np.arange(0, 8, 8 // count, "u1")).sum(1, dtype="u1").tobytes()
+    per_byte = 2 if dtype == "int4" else 4
+    flat = np.concatenate(codes).astype("u1") + (8 if dtype == "int4" else 0)
+    packed = np.resize(np.append(flat, np.zeros(per_byte, "u1")), (ceil_div(flat.size, per_byte), per_byte))
+    return b"".join(scales) + (packed << np.arange(0, 8, 8 // per_byte, "u1")).sum(1, dtype="u1").tobytes()
 
 
-def decode(data: bytes, kind: str, most: int) -> np.ndarray:
-    """The values of a message, of which a part has at most so many left."""
-    if kind == "float32":
+def decode(data: bytes, dtype: str, max_count: int) -> np.ndarray:
+    """Decode a message's values to float32. `max_count` is the number of values that remain in the bucket."""
+    if dtype == "float32":
         return np.frombuffer(data, "<f4")
-    if kind == "bfloat16":
+    if dtype == "bfloat16":
         return (np.frombuffer(data, "<u2").astype("<u4") << 16).view("<f4")
-    if kind == "int8":
-        runs = [data[i : i + 516] for i in range(0, len(data), 516)]
-        return np.concatenate([np.frombuffer(r[4:], "i1") * np.frombuffer(r[:4], "<f4") for r in runs])
-    count = 2 if kind == "int4" else 4
-    if len(data) != 2 * -(-most // 128) + -(-most // count):  # not the rest of its part: whole runs
-        most = len(data) // (2 + 128 // count) * 128
-    scales, packed = data[: 2 * -(-most // 128)], np.frombuffer(data, "u1", offset=2 * -(-most // 128))
-    codes = packed[:, None] >> np.arange(0, 8, 8 // count, "u1") & len(LEVELS[kind]) - 1
-    return LEVELS[kind][codes.reshape(-1)[:most]] * np.repeat(decode(scales, "bfloat16", 0), 128)[:most]
+    if dtype == "int8":
+        groups = [data[i : i + 516] for i in range(0, len(data), 516)]
+        return np.concatenate([np.frombuffer(group[4:], "i1") * np.frombuffer(group[:4], "<f4") for group in groups])
+    per_byte = 2 if dtype == "int4" else 4
+    if len(data) != 2 * ceil_div(max_count, 128) + ceil_div(
+        max_count, per_byte
+    ):  # More chunks follow, so all groups are full.
+        max_count = len(data) // (2 + 128 // per_byte) * 128
+    num_groups = ceil_div(max_count, 128)
+    scales = data[: 2 * num_groups]
+    packed = np.frombuffer(data, "u1", offset=2 * num_groups)
+    codes = packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1
+    return LEVELS[dtype][codes.reshape(-1)[:max_count]] * np.repeat(decode(scales, "bfloat16", 0), 128)[:max_count]
 
 
 def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:
@@ -161,27 +173,27 @@ def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:
     return np.frombuffer(np.frombuffer(planes, "u1").reshape(4, -1)[::-1].T.tobytes(), "<f4")
 
 
-# --- one stream: a worker whose stream breaks begins again as a newcomer ---
+# --- One stream. If it breaks, the worker joins again as a new member. ---
 
 
 class Member:
     def __init__(self, name: str, x: np.ndarray) -> None:
         self.x, self.anchor = x, x.copy()
         self.random = np.random.default_rng(zlib.crc32(name.encode()))
-        self.incarnation = os.urandom(16)  # new with every stream, so that nothing is counted twice
+        self.incarnation = os.urandom(16)  # New for each stream, so that nothing is counted twice.
         self.outgoing: queue.SimpleQueue[pb.WorkerMessage | None] = queue.SimpleQueue()
         self.caught_up = self.finished = False
         self.steps = 0
         self.plan: pb.Plan | None = None
         hello = pb.Hello(protocol_version=4, name=name, incarnation=self.incarnation, layout=LAYOUT)
         hello.vector_checksum = zlib.crc32(x.tobytes())
-        self.say(hello=hello)
+        self.send(hello=hello)
 
-    def say(self, **body: object) -> None:
+    def send(self, **body: object) -> None:
         self.outgoing.put(pb.WorkerMessage(**body))
 
     def requests(self) -> Iterator[pb.WorkerMessage]:
-        """What gRPC sends. A heartbeat every 2 s keeps the lease, also while `train` runs."""
+        """Yield the messages for gRPC to send. A heartbeat every 2 s renews the lease, even while `train` runs."""
         while True:
             try:
                 message = self.outgoing.get(timeout=2)
@@ -191,25 +203,25 @@ class Member:
                 return
             yield message
 
-    def hear(self, message: pb.ServerMessage) -> None:
+    def on_message(self, message: pb.ServerMessage) -> None:
         body = message.WhichOneof("body")
-        if hasattr(self, f"on_{body}"):  # heartbeats' replies tell it nothing
+        if hasattr(self, f"on_{body}"):  # Other messages, such as heartbeat replies, are ignored.
             getattr(self, f"on_{body}")(getattr(message, body))
         for following in message.batched:
-            self.hear(following)
+            self.on_message(following)
 
-    def on_welcome(self, m: pb.Welcome) -> None:  # may come twice: the last one counts
+    def on_welcome(self, m: pb.Welcome) -> None:  # May arrive twice; the last one applies.
         self.term, self.slot, self.config, self.roster = m.term, m.slot, m.config, list(m.roster)
 
     def on_roster_change(self, m: pb.RosterChange) -> None:
-        for taken in m.slots:
-            self.roster += [b""] * (taken.slot + 1 - len(self.roster))
-            self.roster[taken.slot] = taken.incarnation
+        for entry in m.slots:
+            self.roster += [b""] * (entry.slot + 1 - len(self.roster))
+            self.roster[entry.slot] = entry.incarnation
 
     def on_snapshot_request(self, m: pb.SnapshotRequest) -> None:  # the initial model
-        for i in range(0, self.x.size, MOST):
-            piece = self.x[i : i + MOST].tobytes()
-            self.say(snapshot_chunk=pb.SnapshotChunk(kind=m.kind, offset=i, total=self.x.size, values=piece))
+        for i in range(0, self.x.size, MAX_CHUNK_SIZE):
+            values = self.x[i : i + MAX_CHUNK_SIZE].tobytes()
+            self.send(snapshot_chunk=pb.SnapshotChunk(kind=m.kind, offset=i, total=self.x.size, values=values))
 
     def on_catch_up(self, m: pb.CatchUp) -> None:
         self.position, self.digest, self.caught_up, self.plan = m.position, m.digest, False, None
@@ -226,26 +238,26 @@ class Member:
 
     def ready(self) -> None:
         self.caught_up = True
-        self.say(ready=pb.Ready(position=self.position))
+        self.send(ready=pb.Ready(position=self.position))
         if self.plan is not None:
             self.contribute()
 
     def on_open_round(self, m: pb.OpenRound) -> None:
-        self.open(m.plan)
+        self.open_round(m.plan)
 
-    def open(self, plan: pb.Plan) -> None:
-        before, self.plan = self.plan, plan
+    def open_round(self, plan: pb.Plan) -> None:
+        previous, self.plan = self.plan, plan
         if plan.kind == pb.ROUND_KIND_END:
-            if before is not None and before.kind == pb.ROUND_KIND_FINAL:
-                self.x[:] = self.anchor  # what the last round has rounded off is lost, for all workers
+            if previous is not None and previous.kind == pb.ROUND_KIND_FINAL:
+                self.x[:] = self.anchor  # All workers drop the last round's rounding error.
             self.finished = True
-            self.say(leave=pb.Leave(reason="finished"))
+            self.send(leave=pb.Leave(reason="finished"))
             self.outgoing.put(None)
             return
-        self.where = select(plan.selection, self.config.seed, plan.round, self.x.size, plan.count)
-        self.average = np.zeros(self.where.size, np.float32)
-        self.included = np.zeros(self.where.size, bool)
-        self.sent = np.zeros(self.where.size, np.float32)
+        self.indices = select(plan.selection, self.config.seed, plan.round, self.x.size, plan.count)
+        self.average = np.zeros(self.indices.size, np.float32)
+        self.included = np.zeros(self.indices.size, bool)
+        self.sent = np.zeros(self.indices.size, np.float32)
         if self.caught_up:
             self.contribute()
 
@@ -254,52 +266,53 @@ class Member:
         if plan.kind != pb.ROUND_KIND_FINAL:
             train(self.x, self.config.local_steps or 10, self.random)
             self.steps += self.config.local_steps or 10
-        # The server weights contributions by these counts. A coordinate has its turn once in size / count rounds.
+        # The server weights contributions by step count. Each coordinate is sent every size / count rounds.
         unsent_steps = min(self.steps, (self.config.local_steps or 10) * self.x.size // plan.count)
-        self.sent = self.x[self.where] - self.anchor[self.where]
+        self.sent = self.x[self.indices] - self.anchor[self.indices]
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
-        size = part_of(self.sent.size)
-        for part, start in enumerate(range(0, self.sent.size, size)):
+        size = bucket_size(self.sent.size)
+        for bucket, start in enumerate(range(0, self.sent.size, size)):
             values = encode(self.sent[start : start + size], plan.wire_dtype)
-            # Only what arrives counts as sent: the rest stays in x - a.
+            # Only the quantized value counts as sent. The error stays in x - anchor.
             self.sent[start : start + size] = decode(values, plan.wire_dtype, min(size, self.sent.size - start))
-            message = pb.Contribution(term=self.term, round=plan.round, bucket=part, values=values, checksum=checksum)
-            if part == 0:
+            message = pb.Contribution(term=self.term, round=plan.round, bucket=bucket, values=values, checksum=checksum)
+            if bucket == 0:
                 message.total_steps, message.update_steps = self.steps, unsent_steps
-            self.say(contribution=message)
+            self.send(contribution=message)
 
     def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:
-        size = part_of(self.sent.size)
-        start, left = m.bucket * size, min(size, self.sent.size - m.bucket * size) - m.offset
-        if m.values:  # empty if the snapshot that is being received will cover this part
-            values = decode(m.values, self.plan.wire_dtype, left)
+        size = bucket_size(self.sent.size)
+        start = m.bucket * size
+        remaining = min(size, self.sent.size - start) - m.offset
+        if m.values:  # empty if the snapshot that is being received will cover this bucket
+            values = decode(m.values, self.plan.wire_dtype, remaining)
             self.average[start + m.offset : start + m.offset + values.size] = values
-        if m.offset == 0:  # a slot's bit is this worker's only while the roster says so
+        if m.offset == 0:  # The slot's bit refers to this worker only if the roster assigns it the slot.
             bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
-            mine = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation
-            self.included[start : start + size] = mine and self.slot < bits.size and bits[self.slot]
+            owns_slot = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation
+            self.included[start : start + size] = owns_slot and self.slot < bits.size and bits[self.slot]
 
     def on_commit(self, m: pb.Commit) -> None:
-        s, old = self.where, self.anchor[self.where]
+        s, old = self.indices, self.anchor[self.indices]
         self.anchor[s] = old + self.average
         if self.caught_up:
             self.digest = zlib.crc32(self.anchor[s].tobytes(), self.digest)
             if self.digest != m.digest:
-                raise SystemExit(f"round {m.round}: the anchor differs from the consensus")
+                raise SystemExit(f"round {m.round}: the anchor differs from the global model")
             progress = self.x[s] - old - np.where(self.included, self.sent, 0)
             self.x[s] = self.anchor[s] + progress
         self.digest = m.digest
         self.position = pb.Position(term=self.term, round=m.round)
         if self.caught_up and not self.included.all():
-            self.say(ready=pb.Ready(position=self.position))
+            self.send(ready=pb.Ready(position=self.position))
         m.plan.round = m.round + 1
-        self.open(m.plan)
+        self.open_round(m.plan)
 
     def on_goodbye(self, m: pb.Goodbye) -> None:
         self.outgoing.put(None)
-        if m.reason not in COME_BACK and not self.finished:
-            raise SystemExit(f"sent away: {m.reason} ({m.detail})")
+        if m.reason not in RECONNECT_REASONS and not self.finished:
+            raise SystemExit(f"rejected by the server: {m.reason} ({m.detail})")
 
 
 def main(address: str, name: str) -> None:
@@ -313,7 +326,7 @@ def main(address: str, name: str) -> None:
         member = Member(name, x)
         try:
             for message in call(member.requests()):
-                member.hear(message)
+                member.on_message(message)
         except grpc.RpcError as error:
             details = error.details() or ""
             if error.code().name not in TRANSIENT and not details.startswith("RoundMismatchError"):

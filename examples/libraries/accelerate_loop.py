@@ -1,4 +1,4 @@
-"""accelerate: the loop of its documentation, with gradients accumulated over four batches."""
+"""Accelerate: a standard training loop that accumulates gradients over four batches."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""fastai: its optimizers are not PyTorch's, so a callback joins."""
+"""fastai: a callback joins the run, because fastai's optimizers are not PyTorch optimizers."""
 
 import sys
 from pathlib import Path
@@ -24,7 +24,7 @@ class Loscar(Callback):
                 raise CancelFitException
 
     def after_fit(self) -> None:
-        with self.session:  # waits for the run's end
+        with self.session:  # Leaving the block waits for the end of the run.
             pass
 
 

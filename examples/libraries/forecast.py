@@ -1,4 +1,4 @@
-"""darts: a forecasting model, which Lightning trains. It has random layers that are not trained: hence the seed."""
+"""Darts: a forecasting model that Lightning trains. The fixed seed makes its untrained layers equal on all workers."""
 
 import sys
 
@@ -24,5 +24,5 @@ model = NBEATSModel(
 model.fit(series)
 
 model.save(f"{sys.argv[1]}/model.pt")
-seen = TimeSeries.from_values(np.ones(12, np.float32))
-print("saved", NBEATSModel.load(f"{sys.argv[1]}/model.pt").predict(4, seen).values().tolist())
+history = TimeSeries.from_values(np.ones(12, np.float32))
+print("saved", NBEATSModel.load(f"{sys.argv[1]}/model.pt").predict(4, history).values().tolist())

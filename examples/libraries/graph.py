@@ -1,4 +1,4 @@
-"""torch-geometric: a graph network classifies the nodes of one graph, which it takes whole at each step."""
+"""PyTorch Geometric: node classification with a graph convolutional network, using the full graph at each step."""
 
 import sys
 

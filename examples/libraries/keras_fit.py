@@ -1,4 +1,4 @@
-"""keras with torch: its optimizers are not PyTorch's, so a callback joins."""
+"""Keras with the PyTorch backend: a callback joins the run, because Keras optimizers are not PyTorch optimizers."""
 
 import os
 import sys
@@ -20,7 +20,7 @@ class Loscar(keras.callbacks.Callback):
         self.model.stop_training = self.session.finished
 
     def on_train_end(self, logs: Any = None) -> None:
-        with self.session:  # waits for the run's end
+        with self.session:  # Leaving the block waits for the end of the run.
             pass
 
 

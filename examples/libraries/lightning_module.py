@@ -1,4 +1,4 @@
-"""Lightning: `Trainer.fit`, without a callback. LOSCAR's own one also saves the run's model in between."""
+"""Lightning: an unchanged `Trainer.fit`. To checkpoint the global model during training, use `LoscarCallback`."""
 
 import sys
 from typing import Any

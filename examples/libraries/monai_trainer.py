@@ -1,4 +1,4 @@
-"""monai: its trainer on tiny images."""
+"""MONAI: a `SupervisedTrainer` that classifies tiny images."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""PEFT: LoRA adapters on a frozen model, which has to be the same on all machines."""
+"""PEFT: LoRA adapters on a frozen base model, which must be equal on all workers."""
 
 import sys
 
@@ -9,7 +9,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 
 def base() -> GPT2LMHeadModel:
-    """Stands for a pretrained one."""
+    """Create a seeded model that stands in for a pretrained one."""
     torch.manual_seed(0)
     return GPT2LMHeadModel(GPT2Config(vocab_size=32, n_positions=16, n_embd=16, n_layer=1, n_head=2))
 

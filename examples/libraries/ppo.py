@@ -1,4 +1,4 @@
-"""stable-baselines3: PPO. It reads no DataLoader, so a callback ends the training when the run is over."""
+"""Stable-Baselines3: PPO reads no `DataLoader`, so a callback stops training when the run finishes."""
 
 import sys
 
@@ -9,14 +9,14 @@ from stable_baselines3.common.callbacks import BaseCallback
 import loscar
 
 
-class UntilOver(BaseCallback):
+class StopWhenFinished(BaseCallback):
     def _on_step(self) -> bool:
         return not run.finished
 
 
 agent = PPO("MlpPolicy", "CartPole-v1", device="cpu", n_steps=256)
 with loscar.attach() as run:
-    agent.learn(10**9, callback=UntilOver())
+    agent.learn(10**9, callback=StopWhenFinished())
 
 agent.save(f"{sys.argv[1]}/agent.zip")
 loaded = PPO.load(f"{sys.argv[1]}/agent.zip", device="cpu")

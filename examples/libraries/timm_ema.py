@@ -1,4 +1,4 @@
-"""timm: an image model and its moving average (EMA), which is this machine's own."""
+"""timm: an image classifier with an exponential moving average of its weights, which stays local to each worker."""
 
 import sys
 

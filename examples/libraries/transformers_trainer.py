@@ -1,4 +1,4 @@
-"""transformers' Trainer, without a callback. LOSCAR's own one also evaluates and saves the run's model in between."""
+"""Transformers: an unchanged `Trainer`. To evaluate and save the global model during training, use `LoscarCallback`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""trl: preferences (DPO). The reference model is frozen and has to be the same on all machines."""
+"""TRL: direct preference optimization (DPO). The frozen reference model must be equal on all workers."""
 
 import sys
 
@@ -10,7 +10,7 @@ from trl import DPOConfig, DPOTrainer
 tokenizer = ByT5Tokenizer()
 torch.manual_seed(0)
 base = GPT2LMHeadModel(GPT2Config(vocab_size=len(tokenizer), n_positions=64, n_embd=16, n_layer=1, n_head=2))
-base.save_pretrained(f"{sys.argv[1]}/base")  # stands for a pretrained one
+base.save_pretrained(f"{sys.argv[1]}/base")  # Stands in for a pretrained model.
 model = AutoModelForCausalLM.from_pretrained(f"{sys.argv[1]}/base")
 pairs = Dataset.from_dict({"prompt": ["how? "] * 16, "chosen": ["well"] * 16, "rejected": ["badly"] * 16})
 arguments = DPOConfig(

@@ -1,4 +1,4 @@
-"""trl: rewards (GRPO). Each machine samples answers of its own."""
+"""TRL: reinforcement learning with GRPO. Each worker samples its own completions."""
 
 import sys
 
@@ -8,8 +8,7 @@ from transformers import AutoModelForCausalLM, ByT5Tokenizer, GPT2Config, GPT2LM
 from trl import GRPOConfig, GRPOTrainer
 
 
-def short(completions: list[str], **_: object) -> list[float]:
-    """The reward."""
+def brevity_reward(completions: list[str], **_: object) -> list[float]:
     return [-float(len(text)) for text in completions]
 
 
@@ -27,7 +26,7 @@ arguments = GRPOConfig(
     use_cpu=True,
     bf16=False,
 )
-trainer = GRPOTrainer(model, short, args=arguments, train_dataset=prompts, processing_class=tokenizer)
+trainer = GRPOTrainer(model, brevity_reward, args=arguments, train_dataset=prompts, processing_class=tokenizer)
 trainer.train()
 
 trainer.save_model(sys.argv[1])

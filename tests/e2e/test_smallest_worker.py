@@ -81,7 +81,7 @@ def test_its_values_are_the_cores(kind: WireDtype) -> None:
 
 def test_it_names_what_it_does_not_know() -> None:
     own = runpy.run_path(str(SCRIPT))
-    with pytest.raises(SystemExit, match="does not know value type float16"):
+    with pytest.raises(SystemExit, match="does not know wire dtype float16"):
         own["encode"](np.ones(3, np.float32), "float16")
     with pytest.raises(SystemExit, match="does not know selection 4"):
         own["select"](4, 42, 1, 9, 2)
