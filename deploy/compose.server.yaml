@@ -11,7 +11,7 @@ services:
         --advertise ${LOSCAR_ADVERTISE:?set it to this machine's address, as the others reach it}
         --credentials-dir /var/lib/loscar/checkpoints
       # For commands in this container, such as the health check.
-      LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/ticket"
+      LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/join-url"
     ports:
       - "${LOSCAR_PUBLISH:-50051}:50051"
 

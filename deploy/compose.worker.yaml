@@ -1,4 +1,4 @@
-# One worker, which joins the run of another machine's server by the ticket in the file `ticket` beside this one;
+# One worker, which joins the run of another machine's server by the ticket in the file `join-url` beside this one;
 # docs/deploy.md describes it. The container's user, 10001, must be able to read that file.
 
 services:
@@ -28,13 +28,13 @@ services:
       --checkpoint-every ${LOSCAR_WORKER_CHECKPOINT_EVERY:-30s}
       ${LOSCAR_WORKER_ARGS:-}
     environment:
-      LOSCAR_JOIN: "@/etc/loscar/ticket"
+      LOSCAR_JOIN: "@/etc/loscar/join-url"
       LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
       LOSCAR_DEVICE: ${LOSCAR_DEVICE:-auto}
       LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
       LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
     volumes:
-      - {type: bind, source: "${LOSCAR_TICKET:-./ticket}", target: /etc/loscar/ticket, read_only: true}
+      - {type: bind, source: "${LOSCAR_JOIN_URL_FILE:-./join-url}", target: /etc/loscar/join-url, read_only: true}
       - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
       - models:/var/lib/loscar/models
       - states:/var/lib/loscar/states

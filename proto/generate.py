@@ -1,7 +1,7 @@
-"""Generate the protobuf stubs of loscar_proto into a folder: `python proto/generate.py FOLDER`.
+"""Generates the protobuf stubs of `loscar_proto`: `python proto/generate.py DIRECTORY`.
 
-Runs with the pinned tools of `make proto`; `make test-all` runs it again and compares. The folder also has the checksum
-of its source, which `make test` compares.
+`make proto` runs this script with pinned tools, and `make test-all` runs it again to compare the result. The output
+also records the checksum of the .proto file, which `make test` verifies.
 """
 
 from __future__ import annotations
@@ -12,25 +12,27 @@ from pathlib import Path
 
 from grpc_tools import protoc
 
-HERE = Path(__file__).resolve().parent
+PROTO_DIR = Path(__file__).resolve().parent
 SOURCE = "loscar/v1/parameter_server.proto"
 
 
-def main(folder: str) -> int:
-    out = Path(folder)
+def main(directory: str) -> int:
+    out = Path(directory)
     out.mkdir(parents=True, exist_ok=True)
-    # Flat output: `_generated/parameter_server_pb2.py`, importable without touching sys.path.
-    root = HERE / "loscar" / "v1"
-    status: int = protoc.main(["protoc", f"-I{HERE}", f"--python_out={out}", f"--pyi_out={out}", str(HERE / SOURCE)])
+    # protoc mirrors the source path; flatten it, so that the stubs can be imported without changing sys.path.
+    root = PROTO_DIR / "loscar" / "v1"
+    status: int = protoc.main(
+        ["protoc", f"-I{PROTO_DIR}", f"--python_out={out}", f"--pyi_out={out}", str(PROTO_DIR / SOURCE)]
+    )
     if status:
         return status
-    for made in (out / root.relative_to(HERE)).glob("parameter_server_pb2*"):
-        made.replace(out / made.name)
-    for folder_ in (out / "loscar" / "v1", out / "loscar"):
-        folder_.rmdir()
-    checksum = hashlib.sha256((HERE / SOURCE).read_bytes()).hexdigest()
-    about = f'"""Generated from proto/{SOURCE}: `make proto`."""\n\nSHA256 = "{checksum}"\n'
-    (out / "__init__.py").write_text(about)
+    for stub in (out / root.relative_to(PROTO_DIR)).glob("parameter_server_pb2*"):
+        stub.replace(out / stub.name)
+    for empty_dir in (out / "loscar" / "v1", out / "loscar"):
+        empty_dir.rmdir()
+    checksum = hashlib.sha256((PROTO_DIR / SOURCE).read_bytes()).hexdigest()
+    init_source = f'"""Generated from proto/{SOURCE}: `make proto`."""\n\nSHA256 = "{checksum}"\n'
+    (out / "__init__.py").write_text(init_source)
     return 0
 
 

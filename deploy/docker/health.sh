@@ -16,7 +16,7 @@ sys.exit(sys.argv[1] not in [member["name"] for member in json.loads(sys.stdin.r
 
 case ${1:-} in
 server)
-    for ticket in /var/lib/loscar/checkpoints/ticket "${HOME:-/tmp}/.local/state/loscar/50051/ticket"; do
+    for ticket in /var/lib/loscar/checkpoints/join-url "${HOME:-/tmp}/.local/state/loscar/50051/join-url"; do
         if [ -z "${LOSCAR_JOIN:-}${LOSCAR_SECURITY:-}" ] && [ -f "$ticket" ]; then
             export LOSCAR_JOIN="@$ticket"
         fi

@@ -1,1 +1,1 @@
-"""The protocol on the wire: generated stubs, their mapping to the core's dataclasses, channels, errors."""
+"""I/O code shared by the server and the worker: protobuf conversion, gRPC, file formats and system calls."""

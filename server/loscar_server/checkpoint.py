@@ -422,4 +422,7 @@ def read_checkpoint(path: Path) -> SavedState:
         raise ConfigError(f"incomplete or corrupt checkpoint: {error}") from None
     if "state" in arrays and checksums != _checksums(arrays):
         raise ConfigError("its checksums are wrong")
-    return replace(decode_server_state(arrays), finish_reason=metadata.get("finish_reason", ""))
+    state = decode_server_state(arrays)
+    if "finish_reason" not in metadata:
+        raise ConfigError("incomplete or corrupt checkpoint: its metadata has no finish_reason")
+    return replace(state, finish_reason=metadata["finish_reason"])

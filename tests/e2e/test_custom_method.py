@@ -18,7 +18,7 @@ def test_a_worker_loads_the_method_that_the_server_names(
     without = processes.loscar(*join, cwd=tmp_path)
     assert without.wait() == 3
     assert "method tiny_method:Still cannot be loaded: ModuleNotFoundError" in without.err
-    assert "every machine of the run needs its file" in without.err
+    assert "the module must be installed, or be in the working directory" in without.err
     worker = processes.loscar(*join, cwd=HARNESS)
     assert worker.wait() == 0, worker.err
     assert server.wait() == 0

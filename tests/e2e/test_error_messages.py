@@ -80,7 +80,7 @@ def test_where_another_program_listens(processes: Processes, tmp_path: Path) -> 
     for command in ("status", "doctor"):
         process = processes.loscar(command, "--server", address)
         assert process.wait() == 4
-        assert f"{address}: what listens there does not speak gRPC: is it another program's port?" in (
+        assert f"{address}: the program on this port does not speak gRPC: is it another program's port?" in (
             process.out + process.err
         )
 
@@ -91,18 +91,18 @@ def test_where_another_program_listens(processes: Processes, tmp_path: Path) -> 
         (
             "errors resolving no.invalid:1: [field:hostname lookup error:address lookup failed for no.invalid:1: "
             "Domain name not found]",
-            "no.invalid:1: the name is not known here (Domain name not found)",
+            "no.invalid:1: the host name cannot be resolved (Domain name not found)",
         ),
         (
             "failed to connect to all addresses; last error: UNKNOWN: ipv6:%5B::1%5D:5: Failed to connect to remote "
             "host: Connection refused",
             "[::1]:5: nothing listens there (Connection refused)",
         ),
-        ("Deadline Exceeded", "no answer in time: a firewall may be in between, or it is another program's port"),
+        ("Deadline Exceeded", "no reply in time: a firewall may block the port, or it is another program's port"),
         (
             "failed to connect to all addresses; last error: UNAVAILABLE: ipv4:127.0.0.1:5: recvmsg:Connection reset "
             "by peer (104)",
-            "127.0.0.1:5: a server that wants TLS, or a client's certificate, hangs up like this (Connection reset)",
+            "127.0.0.1:5: the server closed the connection; it may require TLS or a client certificate (Connection reset)",
         ),
         ("Socket closed", "Socket closed"),
         ("anything else", "anything else"),
@@ -115,7 +115,7 @@ def test_what_grpc_says_is_said_in_other_words(details: str, said: str) -> None:
 
 
 def test_a_url_is_no_address() -> None:
-    with pytest.raises(ConfigError, match=r"expected HOST:PORT alone, without http://\n"):
+    with pytest.raises(ConfigError, match=r"expected HOST:PORT without http://\n"):
         parse_address("http://server:50051", "--server")
 
 
@@ -124,7 +124,7 @@ def test_tls_to_a_server_without_it_names_both_ways_out() -> None:
     details += "SSL_ERROR_SSL: error:100000f7:SSL routines:OPENSSL_internal:WRONG_VERSION_NUMBER: Invalid certificate "
     found = str(from_status(grpc.StatusCode.UNAVAILABLE, details + "verification context: OK"))
     assert found == (
-        "the server does not speak TLS: leave --tls-ca out, or start it with --tls-cert (WRONG_VERSION_NUMBER)"
+        "the server does not speak TLS: omit --tls-ca, or start the server with --tls-cert (WRONG_VERSION_NUMBER)"
     )
 
 

@@ -132,14 +132,14 @@ def test_what_only_records_a_run_never_ends_it(processes: Processes, tmp_path: P
     assert run.wait() == 0, run.err
     assert load_file(out / "model.safetensors")
     assert json.loads((out / "summary.json").read_text())["rounds"] == 60
-    assert f"{metrics} cannot be written: No space left on device; everything else goes on" in run.err
-    said = f"--rounds-log {rounds} cannot be written: File too large; everything else goes on"
+    assert f"{metrics} cannot be written: No space left on device; continuing without it" in run.err
+    said = f"--rounds-log {rounds} cannot be written: File too large; continuing without it"
     assert (out / "logs" / "w0.log").read_text().count(said) == 1
     assert 0 < len(rounds.read_text().splitlines()) < 60
     server = processes.server("--event-log", str(events))
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM
-    assert f"--event-log {events} cannot be written: No space left on device; everything else goes on" in server.err
+    assert f"--event-log {events} cannot be written: No space left on device; continuing without it" in server.err
     assert Path("/dev/full").is_char_device()
 
 

@@ -34,7 +34,7 @@ NOBODY = "127.0.0.1:1"
 Refused = Callable[..., str]
 OWN_HINTS = {
     RUN_DIR_HINT,
-    "give an address of this machine, or 0.0.0.0 for all of them",
+    "give an address of this machine, or 0.0.0.0 for all interfaces",
     "choose another directory with --checkpoint-dir",
 }
 """Of errors whose next step is not their class's."""
@@ -166,7 +166,7 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--listen 127.0.0.1:99999", "--listen '127.0.0.1:99999': expected HOST:PORT"),
         ("--listen ::1:50051", "put an IPv6 host in brackets: [::1]:50051"),
         ("--listen 0.0.0.0:0 --token t", "0.0.0.0 can be reached from outside: give --tls-cert and --tls-key"),
-        ("--listen 0.0.0.0:0 --checkpoint-dir DIR/file", "DIR/file/tickets.pem: File exists"),
+        ("--listen 0.0.0.0:0 --checkpoint-dir DIR/file", "DIR/file/join-urls.pem: File exists"),
         ("--advertise a:b", "--advertise 'a:b': expected HOST:PORT"),
         ("--advertise a --token t", "--advertise is for join URLs, which other security options disable"),
         ("--resume", "--resume needs --checkpoint-dir"),
@@ -179,10 +179,10 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--divergence-factor large", "divergence factor must be a number above 1 or 'off', got 'large'"),
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token=é", "the token must be printable ASCII"),
-        ("--tls-cert DIR/file", "--tls-cert and --tls-key belong together"),
+        ("--tls-cert DIR/file", "--tls-cert and --tls-key must be given together"),
         ("--tls-cert DIR/file --tls-key DIR/nothing", "--tls-key DIR/nothing: No such file"),
-        ("--tls-cert DIR/file --tls-key DIR/file", "are not a certificate and its key"),
-        ("--tls-client-ca DIR/file", "--tls-client-ca needs --tls-cert and --tls-key: without them there is no TLS"),
+        ("--tls-cert DIR/file --tls-key DIR/file", "are not a matching, unencrypted PEM pair"),
+        ("--tls-client-ca DIR/file", "--tls-client-ca requires --tls-cert and --tls-key, which enable TLS"),
     ],
 )
 def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said: str) -> None:
@@ -220,8 +220,8 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
         ("--checkpoint DIR/no/x", "--checkpoint DIR/no/x cannot be written: there is no directory DIR/no"),
         ("--checkpoint DIR/file", "--checkpoint DIR/file is damaged or not a worker's state"),
         ("--tls-ca DIR/no", "--tls-ca DIR/no: No such file"),
-        ("--tls-ca DIR/file", "--tls-ca DIR/file holds no certificate in PEM"),
-        ("--tls-cert DIR/file --tls-key DIR/file", "--tls-cert needs --tls-ca: without it there is no TLS"),
+        ("--tls-ca DIR/file", "--tls-ca DIR/file contains no PEM certificate"),
+        ("--tls-cert DIR/file --tls-key DIR/file", "--tls-cert requires --tls-ca, which enables TLS"),
     ],
 )
 def test_what_a_worker_gets(refused: Refused, tmp_path: Path, options: str, said: str) -> None:
@@ -382,7 +382,7 @@ def test_a_worker_that_is_not_of_the_run(
 
 def test_a_token_and_a_configuration_that_do_not_fit(refused: Refused, processes: Processes) -> None:
     server = processes.server("--token", "right", "--coordinates", "260")
-    assert "this run wants a token" in refused(11, *worker(server))
+    assert "this run requires a token" in refused(11, *worker(server))
     assert "wrong token" in refused(11, *worker(server, "--token", "left"))
     # More coordinates than the model has: nobody can know before somebody brings a model.
     assert refused(3, *worker(server, "--token", "right")) == "260 coordinates a round: the model has only 259"
@@ -400,14 +400,14 @@ def test_certificates_that_do_not_fit(refused: Refused, processes: Processes, tm
     elsewhere = secure.address.replace("127.0.0.1", "localhost")
     stranger = refused(11, *worker(secure, "--server", elsewhere, "--tls-ca", str(other / "ca.pem")))
     assert stranger.startswith(
-        "the server's certificate is not one that --tls-ca or the ticket vouches for (CERTIFICATE_VERIFY"
+        "the server's certificate is not trusted by --tls-ca or the join URL (CERTIFICATE_VERIFY"
     )
     renamed = refused(11, *worker(secure, "--tls-ca", str(mine / "ca.pem")))
     assert renamed.startswith("the server's certificate is for another name or address (Hostname")
     unsecured = refused(11, *worker(plain, "--tls-ca", str(mine / "ca.pem")))
-    assert unsecured.startswith("the server does not speak TLS: leave --tls-ca out, or")
+    assert unsecured.startswith("the server does not speak TLS: omit --tls-ca, or")
     swapped = ["--tls-cert", mine / "server.pem", "--tls-key", other / "server-key.pem"]
-    assert "are not a certificate and its key" in refused(3, "server", "--listen", "127.0.0.1:0", *swapped)
+    assert "are not a matching, unencrypted PEM pair" in refused(3, "server", "--listen", "127.0.0.1:0", *swapped)
 
 
 # --- standard output ----------------------------------------------------------------------------------------

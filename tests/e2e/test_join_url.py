@@ -118,20 +118,20 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
     session = loscar.join(own, torch.nn.Linear(3, 2), name="b")
     assert main(["invite", kept, "--revoke", "Anna"]) == ConfigError.exit_code
-    assert "the names of the valid tickets are 1, anna" in capsys.readouterr().err
+    assert "the names of the valid join URLs are 1, anna" in capsys.readouterr().err
     invite("--revoke", "anna")
-    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn"):
+    with pytest.raises(JoinUrlError, match="join URL anna has been revoked"):
         wait_until(revoked.step, "its worker is disconnected")
     revoked.close()
-    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn") as refused:
+    with pytest.raises(JoinUrlError, match="join URL anna has been revoked") as refused:
         ask(anna)
     assert "loscar invite" in refused.value.hint
-    with pytest.raises(JoinUrlError, match="the ticket late expired on "):
+    with pytest.raises(JoinUrlError, match="join URL late expired on "):
         ask(JoinUrlIssuer(Path(kept)).issue("late", int(time.time()) - 1))
     reached = session.engine.anchor.position.round
     wait_until(lambda: session.step() or session.engine.anchor.position.round > reached + 2, "it trains on")
     assert session.reconnects == 0
-    monkeypatch.setenv("LOSCAR_JOIN", f"@{kept}/ticket")
+    monkeypatch.setenv("LOSCAR_JOIN", f"@{kept}/join-url")
     for command in (["status"], ["fetch", "--output", str(tmp_path / "model.safetensors")], ["stop"]):
         assert main(command) == 0
     session.finish()
@@ -142,7 +142,7 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     again = processes.server(*flags, listen=listen)
     assert json.loads(again.out)["join"] == own
     assert ask(own).term == 2
-    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn"):
+    with pytest.raises(JoinUrlError, match="join URL anna has been revoked"):
         ask(anna)
 
 
@@ -287,7 +287,7 @@ def test_another_server_hears_nothing(
     ticket = ticket_for(right, stranger.address)
     monkeypatch.setenv("LOSCAR_TOKEN", "mine")
     for call in (lambda: ask(ticket), lambda: loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=600)):
-        with pytest.raises(JoinUrlError, match="another certificate than the ticket says: it is"):
+        with pytest.raises(JoinUrlError, match="a certificate that does not match the join URL: it is"):
             call()
     wait_until(lambda: len(stranger.heard) == 2, "both have hung up")
     assert not any(stranger.heard)
@@ -340,7 +340,7 @@ def test_an_average_outlives_a_stranger_in_the_server_s_place(
         with loscar.join(near, torch.nn.Linear(3, 2)) as session, ThreadPoolExecutor(1) as pool:
             lead_to(impostor(identities[1]).address)
             average = pool.submit(session.all_reduce, torch.ones(2))
-            refused = re.compile("another certificate")
+            refused = re.compile("does not match the join URL")
             wait_until(lambda: average.done() or refused.search(caplog.text), "its session has met the stranger")
             lead_to(server.address)
             assert average.result().tolist() == [1, 1]
@@ -371,11 +371,11 @@ def test_doctor_says_what_is_wrong_with_a_ticket(
 
     for ticket, said in (
         (good, f"{server.address} replied in"),
-        (good[:-3], "this is not a whole ticket"),
-        (anna, "the ticket anna has been withdrawn"),
-        (issuer.issue("late", 1), "the ticket late expired on 1970-01-01 00:00 UTC"),
-        (ticket_for(identities[0], server.address), "has another certificate than the ticket says"),
-        (good.replace(server.address, plain.address), "does not speak TLS, so it is another server"),
+        (good[:-3], "the join URL is incomplete"),
+        (anna, "join URL anna has been revoked"),
+        (issuer.issue("late", 1), "join URL late expired on 1970-01-01 00:00 UTC"),
+        (ticket_for(identities[0], server.address), "has a certificate that does not match the join URL"),
+        (good.replace(server.address, plain.address), "does not speak TLS, so it is not the join URL's server"),
         (good.replace(server.address, "127.0.0.1:1"), "127.0.0.1:1: Connection refused"),
         (good.replace("127.0.0.1", "no-such-host.invalid"), "no-such-host.invalid:"),
     ):
@@ -387,7 +387,7 @@ def test_an_address_is_not_given_up_for_a_stranger_at_another_one(
 ) -> None:
     """A private address may be somebody else's in another network, while the server is away for a moment."""
     stranger = impostor(identities[1])
-    with pytest.raises(ConnectError, match=r"another certificate .*; 127.0.0.1:1: Connection refused"):
+    with pytest.raises(ConnectError, match=r"does not match the join URL.*; 127.0.0.1:1: Connection refused"):
         ask(ticket_for(identities[0], f"{stranger.address},127.0.0.1:1"))
 
 
@@ -399,7 +399,7 @@ def test_a_server_that_hangs_up_is_not_called_silent(identities: list[Path]) -> 
                 client.recv(1 << 16)  # unread data would reset the connection
 
         threading.Thread(target=hang_up, daemon=True).start()
-        with pytest.raises(ConnectError, match="it hung up"):
+        with pytest.raises(ConnectError, match="the connection was closed"):
             ask(ticket_for(identities[0], f"127.0.0.1:{listening.getsockname()[1]}"))
 
 

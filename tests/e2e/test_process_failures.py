@@ -100,7 +100,7 @@ def test_a_worker_looks_for_its_server(processes: Processes, deaf: tuple[str, Ca
     assert f"no server at {nowhere} yet (" in lines[0]
     assert lines[0].endswith("): trying for 3 s")
     assert lines[1].startswith(f"loscar: no server at {nowhere} within 3 s: ")
-    assert "a server that wants TLS, or a client's certificate, hangs up like this" in lines[0]
+    assert "the server closed the connection; it may require TLS or a client certificate" in lines[0]
     assert in_vain.out == patient.out == ""
     # Pauses from .25 s on, doubled; gRPC connects a few times for each. Without pauses it would be hundreds.
     assert 2 <= connections() <= 30

@@ -254,7 +254,7 @@ def test_status_of_a_live_server(processes: Processes) -> None:
     assert "running" in plain.out
     without = processes.loscar("status", "--server", server.address)
     assert without.wait() == 11
-    assert "wants a token" in without.err
+    assert "requires a token" in without.err
 
 
 class Terminal:

@@ -220,10 +220,10 @@ def test_who_does_not_fit_is_told_why_in_one_line(processes: Processes, pki: Pat
         ("plain", ClientSecurity()),
     ):
         assert ask(servers[kind].address, security).phase == "waiting"
-    hung_up = "hangs up like this"
+    hung_up = "it may require TLS or a client certificate"
     cases: list[tuple[str, ClientSecurity, type[LoscarError], str]] = [
-        ("good", ClientSecurity(ca=other), AuthenticationError, "is not one that --tls-ca or the ticket vouches for"),
-        ("expired", ClientSecurity(ca=ca), AuthenticationError, "or its authority's, has expired"),
+        ("good", ClientSecurity(ca=other), AuthenticationError, "is not trusted by --tls-ca or the join URL"),
+        ("expired", ClientSecurity(ca=ca), AuthenticationError, "or that of its CA, has expired"),
         ("elsewhere", ClientSecurity(ca=ca), AuthenticationError, "is for another name or address"),
         ("plain", ClientSecurity(ca=ca), AuthenticationError, "the server does not speak TLS"),
         ("good", ClientSecurity(), ConnectError, hung_up),
@@ -249,7 +249,9 @@ def test_a_worker_with_a_bad_certificate_ends_at_once(processes: Processes, pki:
     server = processes.server(*FLAGS, *as_server(pki / "expired"))
     with pytest.raises(AuthenticationError, match="expired"):
         loscar.join(server.address, torch.nn.Linear(3, 2), tls_ca=pki / "good" / "ca.pem", connect_timeout_s=600)
-    with pytest.raises(ConnectError, match=r"no server at .* within 1 s: .* hangs up like this") as forgotten:
+    with pytest.raises(
+        ConnectError, match=r"no server at .* within 1 s: .* it may require TLS or a client certificate"
+    ) as forgotten:
         loscar.join(server.address, torch.nn.Linear(3, 2), connect_timeout_s=1)
     assert "add --tls-ca" in forgotten.value.hint
 
@@ -333,7 +335,7 @@ def test_an_address_for_others_wants_tls_and_a_token(
         ({"token": "t"}, "--tls-cert and --tls-key"),
         (pair, "--token"),
     ):
-        with pytest.raises(ConfigError, match=f"can be reached from outside: give {missing}, or --insecure if"):
+        with pytest.raises(ConfigError, match=f"can be reached from outside: give {missing}, or --insecure to"):
             start(**security)
         assert not caplog.records
         start(**security, insecure=True)
@@ -352,13 +354,13 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     def join(**security: Any) -> None:
         loscar.join(servers, torch.nn.Linear(3, 2), connect_timeout_s=0, **security)
 
-    with pytest.raises(ConfigError, match=r"travel to 127.0.0.1 in plain text: give --tls-ca, or --insecure if that"):
+    with pytest.raises(ConfigError, match=r"sent to 127.0.0.1 in plain text: give --tls-ca, or --insecure to allow"):
         join(token="t")
     for security in ({}, {"token": "t", "insecure": True}, {"token": "t", "tls_ca": pki / "good" / "ca.pem"}):
         with pytest.raises(ConnectError):
             join(**security)
     assert main(["status", "--server", free_address(), "--token", "t"]) == ConfigError.exit_code
-    assert "or --insecure if that is meant" in capsys.readouterr().err
+    assert "or --insecure to allow this" in capsys.readouterr().err
     assert main(["status", "--server", free_address(), "--token", "t", "--insecure"]) == ConnectError.exit_code
 
 

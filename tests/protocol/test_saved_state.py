@@ -143,10 +143,10 @@ def test_arrays_of_another_size_or_kind_are_refused(state: Arrays) -> None:
     with pytest.raises(MalformedMessageError, match="39 values and 0 statistics for a model of 40"):
         decode_server_state(state | {"vector": state["vector"][:-1]})
     with pytest.raises(MalformedMessageError, match="1 statistics for a model of 40 and 0"):
-        decode_server_state(state | {"statistics": np.zeros(1, np.float32)})
+        decode_server_state(state | {"buffers": np.zeros(1, np.float32)})
     with pytest.raises(MalformedMessageError, match="remainder"):
         decode_server_state(state | {"residual": np.zeros(3, np.float32)})
-    with pytest.raises(MalformedMessageError, match="without vector, or with another kind of it"):
+    with pytest.raises(MalformedMessageError, match="lacks the 1-D float32 array 'vector'"):
         decode_server_state(state | {"vector": state["vector"].astype(np.float64)})
 
 
@@ -156,7 +156,7 @@ def test_a_state_of_another_format_is_refused(state: Arrays) -> None:
         MalformedMessageError, match=f"format {FORMAT_VERSION + 1}; this version reads {FORMAT_VERSION}"
     ):
         decode_server_state(state | {"state": np.frombuffer(later, np.uint8)})
-    with pytest.raises(MalformedMessageError, match="no state that this version saved"):
+    with pytest.raises(MalformedMessageError, match="has no 'state' array"):
         decode_server_state({"vector": state["vector"]})
     with pytest.raises(MalformedMessageError, match="damaged"):
         decode_server_state(state | {"state": state["state"][:-1]})
@@ -239,7 +239,7 @@ def test_a_worker_s_state_of_another_model_or_format_is_refused(worker: SimWorke
     other = WorkerEngine("x", b"x" * 16, layout, np.zeros(41, np.float32), np.zeros(0, np.float32))
     with pytest.raises(ModelMismatchError):
         import_worker(other, decode_worker_state(arrays))
-    with pytest.raises(MalformedMessageError, match="no state that this version saved"):
+    with pytest.raises(MalformedMessageError, match="has no 'state' array"):
         decode_worker_state({"anchor": arrays["vector"]})
 
 

@@ -58,7 +58,7 @@ async def fetch(
     layout = concat_shard_layouts([model.layout for _, model in fetched])
     vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
     try:
-        save(output, layout, vector, first.statistics)
+        save(output, layout, vector, first.buffers)
     except OSError as error:
         raise ResourceError(f"--output {output} cannot be written: {error.strerror or error}") from None
     size = model_file_bytes(layout)

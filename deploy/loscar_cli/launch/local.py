@@ -373,7 +373,7 @@ class LocalRun:
         warned = False
         while True:
             try:
-                return save_model(path, model.layout, model.vector, model.statistics)
+                return save_model(path, model.layout, model.vector, model.buffers)
             except OSError as error:
                 reason = f"{path} cannot be written: {error.strerror or error}"
             if self.shutdown.requested or time.monotonic() > deadline:

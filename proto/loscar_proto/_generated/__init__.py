@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "4235e34734e5f68fc6e8cda8fd723047e23b8364256117d9a200fe32b7170ecc"
+SHA256 = "254c1c45f8135328497962df1be8be9f9d419a1cb9c200949e0b37843fd36f07"

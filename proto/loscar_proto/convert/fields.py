@@ -1,4 +1,4 @@
-"""The parts of messages, to and from protobuf, with their limits."""
+"""Converts the field types of protocol messages to and from protobuf, and enforces their size limits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from loscar_proto.convert.reflection import (
     check_duration,
 )
 
-_SELECTIONS = {kind.selector.code: kind for kind in SelectionKind}
+_SELECTIONS_BY_CODE = {kind.selector.code: kind for kind in SelectionKind}
 MAX_BUCKET_MASK_BYTES = 1 << 16
 MAX_TENSORS = 1 << 16
 MAX_TENSOR_NDIM = 64
@@ -42,63 +42,65 @@ MAX_RANGE_ENDPOINTS = 1 << 16
 MAX_TEXT_LENGTH = 500
 
 V = TypeVar("V")
-M = TypeVar("M")
 
 
 def selection_from_pb(number: int) -> SelectionKind:
-    if number not in _SELECTIONS:
+    if number not in _SELECTIONS_BY_CODE:
         raise MalformedMessageError(f"unknown selection {number}")
-    return _SELECTIONS[number]
+    return _SELECTIONS_BY_CODE[number]
 
 
-def enum_to_pb(kind: IntEnum) -> Any:
-    """The enum's number, for fields whose type in the stubs is another enum."""
-    return int(kind)
+def enum_to_pb(member: IntEnum) -> Any:
+    """Return an enum member's number, typed so that it can be assigned to a protobuf enum field."""
+    return int(member)
 
 
 def sanitize_text(text: str) -> str:
-    """One printable line; control characters become `?`."""
-    return "".join(c if c.isprintable() else "?" for c in text[:MAX_TEXT_LENGTH])
-
-
-# --- pieces -------------------------------------------------------------------------------------------------
+    """Truncate untrusted text and replace its unprintable characters, including newlines, with `?`."""
+    return "".join(char if char.isprintable() else "?" for char in text[:MAX_TEXT_LENGTH])
 
 
 def layout_to_pb(layout: Layout) -> pb.Layout:
-    def segments(source: Iterable[TensorSpec]) -> list[pb.TensorSpec]:
+    def convert_specs(specs: Iterable[TensorSpec]) -> list[pb.TensorSpec]:
         return [
             pb.TensorSpec(
-                name=s.name, shape=s.shape, dtype=s.dtype, non_persistent=not s.persistent, fingerprint=s.fingerprint
+                name=spec.name,
+                shape=spec.shape,
+                dtype=spec.dtype,
+                non_persistent=not spec.persistent,
+                fingerprint=spec.fingerprint,
             )
-            for s in source
+            for spec in specs
         ]
 
     return pb.Layout(
-        parameters=segments(layout.parameters),
-        buffers=segments(layout.buffers),
-        frozen=segments(layout.frozen),
+        parameters=convert_specs(layout.parameters),
+        buffers=convert_specs(layout.buffers),
+        frozen=convert_specs(layout.frozen),
         metadata=[pb.MetadataEntry(key=key, value=value) for key, value in layout.metadata],
     )
 
 
 def layout_from_pb(message: pb.Layout) -> Layout:
-    def segments(source: Iterable[pb.TensorSpec]) -> tuple[TensorSpec, ...]:
-        return tuple(_segment(s) for s in source)
+    def convert_specs(specs: Iterable[pb.TensorSpec]) -> tuple[TensorSpec, ...]:
+        return tuple(_tensor_spec_from_pb(spec) for spec in specs)
 
     count = len(message.parameters) + len(message.buffers) + len(message.frozen)
-    check_at_most(count, "a number of tensors:", MAX_TENSORS)
-    check_at_most(len(message.metadata), "a number of metadata entries:", MAX_METADATA_ENTRIES)
+    check_at_most(count, "number of tensors", MAX_TENSORS)
+    check_at_most(len(message.metadata), "number of metadata entries", MAX_METADATA_ENTRIES)
     metadata = tuple((sanitize_text(entry.key), sanitize_text(entry.value)) for entry in message.metadata)
-    return Layout(segments(message.parameters), segments(message.buffers), segments(message.frozen), metadata)
+    return Layout(
+        convert_specs(message.parameters), convert_specs(message.buffers), convert_specs(message.frozen), metadata
+    )
 
 
-def _segment(s: pb.TensorSpec) -> TensorSpec:
-    # Sizes are multiplied out later: unbounded ones would take minutes.
-    check_at_most(len(s.shape), "a number of a tensor's dimensions:", MAX_TENSOR_NDIM)
-    check_at_most(max(len(s.name), len(s.dtype)), "the length of a tensor's name:", MAX_NAME_LENGTH)
-    check_at_most(len(s.fingerprint), "the length of a tensor's sketch:", MAX_TENSOR_NDIM)
-    shape = tuple(check_at_most(size, "a tensor's size", MAX_NUM_PARAMETERS) for size in s.shape)
-    return TensorSpec(s.name, shape, s.dtype, not s.non_persistent, tuple(s.fingerprint))
+def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:
+    # The dimensions are multiplied later, which could take minutes if they were unbounded.
+    check_at_most(len(spec.shape), "number of tensor dimensions", MAX_TENSOR_NDIM)
+    check_at_most(max(len(spec.name), len(spec.dtype)), "length of a tensor name", MAX_NAME_LENGTH)
+    check_at_most(len(spec.fingerprint), "length of a tensor fingerprint", MAX_TENSOR_NDIM)
+    shape = tuple(check_at_most(size, "tensor dimension", MAX_NUM_PARAMETERS) for size in spec.shape)
+    return TensorSpec(spec.name, shape, spec.dtype, not spec.non_persistent, tuple(spec.fingerprint))
 
 
 def position_to_pb(position: Position) -> pb.Position:
@@ -110,14 +112,16 @@ def position_from_pb(message: pb.Position) -> Position:
 
 
 def term_history_to_pb(term_history: TermHistory) -> list[pb.TermStart]:
-    return [pb.TermStart(term=e, first_round=r) for e, r in term_history.term_starts]
+    return [pb.TermStart(term=term, first_round=round_) for term, round_ in term_history.term_starts]
 
 
 def term_history_from_pb(term_starts: Sequence[pb.TermStart]) -> TermHistory:
-    check_at_most(len(term_starts), "a number of terms:", MAX_TERM_STARTS)
-    pairs = tuple((check_at_most(s.term, "term"), check_at_most(s.first_round, "round")) for s in term_starts)
+    check_at_most(len(term_starts), "number of terms", MAX_TERM_STARTS)
+    pairs = tuple(
+        (check_at_most(start.term, "term"), check_at_most(start.first_round, "round")) for start in term_starts
+    )
     if pairs and min(pairs[0]) < 1:
-        raise MalformedMessageError(f"a lineage that begins with term {pairs[0][0]} and round {pairs[0][1]}")
+        raise MalformedMessageError(f"a term history must start at term and round 1 or later, got {pairs[0]}")
     return TermHistory(pairs)
 
 
@@ -133,49 +137,57 @@ def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
 
 def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
     try:
-        kind, wire_dtype = RoundKind(message.kind), WireDtype(message.wire_dtype)
+        kind = RoundKind(message.kind)
+        wire_dtype = WireDtype(message.wire_dtype)
     except ValueError as error:
-        raise MalformedMessageError(f"a round's plan: {error}") from None
+        raise MalformedMessageError(f"invalid round plan: {error}") from None
     return RoundPlan(
         check_at_most(message.round, "round") if round_ is None else round_,
         kind,
         selection_from_pb(message.selection),
-        check_at_most(message.count, "a number of coordinates:", MAX_NUM_PARAMETERS),
+        check_at_most(message.count, "number of coordinates", MAX_NUM_PARAMETERS),
         wire_dtype,
     )
 
 
 def inclusion_to_pb(table: dict[bytes, InclusionEntry]) -> pb.InclusionTable:
-    numbers = {parts: number for number, parts in enumerate(dict.fromkeys(e.buckets for e in table.values()))}
+    entries = table.values()
+    index_by_mask = {mask: index for index, mask in enumerate(dict.fromkeys(entry.buckets for entry in entries))}
+    has_async_rounds = any(entry.async_round for entry in entries)
     return pb.InclusionTable(
         incarnations=b"".join(table),
-        rounds=[entry.round for entry in table.values()],
-        mask_indices=[numbers[entry.buckets] for entry in table.values()] if len(numbers) > 1 else [],
-        masks=[parts.to_bytes((parts.bit_length() + 7) // 8, "little") for parts in numbers],
-        async_rounds=[entry.async_round for entry in table.values()]
-        if any(entry.async_round for entry in table.values())
-        else [],
+        rounds=[entry.round for entry in entries],
+        mask_indices=[index_by_mask[entry.buckets] for entry in entries] if len(index_by_mask) > 1 else [],
+        masks=[mask_to_bytes(mask) for mask in index_by_mask],
+        async_rounds=[entry.async_round for entry in entries] if has_async_rounds else [],
     )
 
 
+def mask_to_bytes(mask: int) -> bytes:
+    """Encode a bitmask of buckets in as few little-endian bytes as possible."""
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
 def inclusion_from_pb(message: pb.InclusionTable) -> dict[bytes, InclusionEntry]:
-    joined, rounds, size = message.incarnations, list(message.rounds), INCARNATION_BYTES
-    mask_of, asides = (list(column) or [0] * len(rounds) for column in (message.mask_indices, message.async_rounds))
-    if len(joined) != size * len(rounds) or {len(mask_of), len(asides)} != {len(rounds)}:
+    packed_ids = message.incarnations
+    size = INCARNATION_BYTES
+    rounds = list(message.rounds)
+    mask_indices = list(message.mask_indices) or [0] * len(rounds)
+    async_rounds = list(message.async_rounds) or [0] * len(rounds)
+    if len(packed_ids) != size * len(rounds) or {len(mask_indices), len(async_rounds)} != {len(rounds)}:
         raise MalformedMessageError("the columns of the inclusion table differ in length")
-    check_at_most(max([*rounds, *asides], default=0), "round")
-    if max(map(len, message.masks), default=0) > MAX_BUCKET_MASK_BYTES or max(mask_of, default=-1) >= len(
-        message.masks
-    ):
+    check_at_most(max([*rounds, *async_rounds], default=0), "round")
+    max_mask_bytes = max(map(len, message.masks), default=0)
+    if max_mask_bytes > MAX_BUCKET_MASK_BYTES or max(mask_indices, default=-1) >= len(message.masks):
         raise MalformedMessageError("an entry of the inclusion table is malformed")
     masks = [int.from_bytes(mask, "little") for mask in message.masks]
-    # Members of one round share an entry: the table is kept for as long as the run lasts.
-    rows = list(zip(rounds, mask_of, asides, strict=True))
+    # Equal rows share one entry object to save memory, because the table is kept for the entire run.
+    rows = list(zip(rounds, mask_indices, async_rounds, strict=True))
     entries = {row: InclusionEntry(row[0], masks[row[1]], row[2]) for row in set(rows)}
-    incarnations = (joined[at : at + size] for at in range(0, len(joined), size))
+    incarnations = (packed_ids[offset : offset + size] for offset in range(0, len(packed_ids), size))
     table = {incarnation: entries[row] for incarnation, row in zip(incarnations, rows, strict=True)}
     if len(table) != len(rounds):
-        raise MalformedMessageError("a member is twice in the inclusion table")
+        raise MalformedMessageError("the inclusion table lists an incarnation twice")
     return table
 
 
@@ -192,7 +204,7 @@ def config_from_pb(message: pb.RunConfig) -> RunConfig:
     try:
         return CONVERTER.from_pb(RunConfig, message)
     except ValueError as error:
-        raise MalformedMessageError(f"the run's configuration: {error}") from None
+        raise MalformedMessageError(f"invalid run configuration: {error}") from None
 
 
 def assignment_to_pb(assignment: DataAssignment) -> pb.DataAssignment:
@@ -209,27 +221,28 @@ def assignment_to_pb(assignment: DataAssignment) -> pb.DataAssignment:
 
 
 def assignment_from_pb(message: pb.DataAssignment) -> DataAssignment:
-    def ranges(numbers: Sequence[int]) -> tuple[SampleRange, ...]:
-        check_at_most(len(numbers), "a number of ranges' ends:", MAX_RANGE_ENDPOINTS)
-        found = tuple(zip(numbers[::2], numbers[1::2], strict=True))
-        if not all(start < stop <= MAX_COUNTER for start, stop in found):
-            raise MalformedMessageError(f"the data set {message.name!r} has a range without numbers, or without an end")
-        return found
+    def read_ranges(numbers: Sequence[int]) -> tuple[SampleRange, ...]:
+        check_at_most(len(numbers), "number of range endpoints", MAX_RANGE_ENDPOINTS)
+        pairs = tuple(zip(numbers[::2], numbers[1::2], strict=True))
+        for start, stop in pairs:
+            if not start < stop <= MAX_COUNTER:
+                raise MalformedMessageError(f"dataset {message.name!r}: invalid sample range [{start}, {stop})")
+        return pairs
 
     return DataAssignment(
         sanitize_text(message.name),
-        check_at_most(message.length, "a data set's length", MAX_DOMAIN),
+        check_at_most(message.length, "dataset length", MAX_DOMAIN),
         message.seed,
         message.is_itemized,
-        check_at_most(message.low_watermark, "a data set's number"),
-        ranges(message.trained),
-        ranges(message.assigned),
-        check_at_most(message.requested, "a number of samples:"),
+        check_at_most(message.low_watermark, "low watermark"),
+        read_ranges(message.trained),
+        read_ranges(message.assigned),
+        check_at_most(message.requested, "number of samples"),
     )
 
 
 def snapshot_chunk_to_pb(chunk: m.SnapshotChunk) -> pb.SnapshotChunk:
-    """Without its values: see `loscar_proto.convert.zero_copy`."""
+    """Convert a snapshot chunk without its values, which `zero_copy.encode_with_values` appends."""
     return pb.SnapshotChunk(
         kind=enum_to_pb(chunk.kind), offset=chunk.offset, total=chunk.total, deflated_size=chunk.deflated_size
     )
@@ -245,28 +258,30 @@ def snapshot_kind_from_pb(number: int) -> m.SnapshotKind:
     try:
         return m.SnapshotKind(number)
     except ValueError:
-        raise MalformedMessageError(f"unknown purpose {number}") from None
+        raise MalformedMessageError(f"unknown snapshot kind {number}") from None
 
 
 def sync_interval_from_pb(ms: int) -> int:
-    return check_at_most(ms, "a pause in ms:", int(1000 * MAX_ELAPSED_S))
+    return check_at_most(ms, "sync interval in ms", int(1000 * MAX_ELAPSED_S))
 
 
-def _committed(entry: pb.CommittedRound) -> HistoryEntry:
+def _history_entry_from_pb(entry: pb.CommittedRound) -> HistoryEntry:
     return HistoryEntry(position_from_pb(entry.position), plan_from_pb(entry.plan), entry.digest)
 
 
-def _elapsed(seconds: float) -> float:
-    """Run time as a server tells it; -1 before it has begun."""
-    return seconds if seconds == -1.0 else check_duration(seconds, "a run time")
+def _check_elapsed(seconds: float) -> float:
+    """Validate a run time reported by the server, where -1 means that the run has not started."""
+    return seconds if seconds == -1.0 else check_duration(seconds, "run time")
 
 
-def _some(most: int, read: Callable[[Any], V], what: str) -> Callable[[Sequence[Any]], tuple[V, ...]]:
-    """Reads a limited number of pieces."""
+def _bounded_list_reader(
+    max_items: int, read: Callable[[Any], V], description: str
+) -> Callable[[Sequence[Any]], tuple[V, ...]]:
+    """Return a function that converts a repeated field with `read`, and rejects more than `max_items` items."""
 
-    def read_all(pieces: Sequence[Any]) -> tuple[V, ...]:
-        check_at_most(len(pieces), f"a number of {what}:", most)
-        return tuple(map(read, pieces))
+    def read_all(items: Sequence[Any]) -> tuple[V, ...]:
+        check_at_most(len(items), f"number of {description}", max_items)
+        return tuple(map(read, items))
 
     return read_all
 
@@ -290,7 +305,7 @@ CONVERTER = DataclassConverter(
         },
         **{name: partial(check_at_most, description=name) for name in ("generation", "generation_round")},
         **{
-            name: partial(check_at_most, description="a number of values:")
+            name: partial(check_at_most, description="number of values")
             for name in ("filled", "resume_offset", "buffers")
         },
         (m.StopRun, "reason"): sanitize_text,
@@ -298,11 +313,11 @@ CONVERTER = DataclassConverter(
         "text": sanitize_text,
         "error": sanitize_text,
         "pause_ms": sync_interval_from_pb,
-        (m.Welcome, "elapsed_s"): _elapsed,
-        (m.OpenRound, "elapsed_s"): _elapsed,
-        "plans": _some(MAX_MISSED_ROUNDS, plan_from_pb, "missed rounds"),
-        "data": _some(MAX_DATA_SETS, assignment_from_pb, "data sets"),
-        "recent_rounds": _some(MAX_RECENT_ROUNDS, _committed, "committed rounds"),
+        (m.Welcome, "elapsed_s"): _check_elapsed,
+        (m.OpenRound, "elapsed_s"): _check_elapsed,
+        "plans": _bounded_list_reader(MAX_MISSED_ROUNDS, plan_from_pb, "missed rounds"),
+        "data": _bounded_list_reader(MAX_DATA_SETS, assignment_from_pb, "datasets"),
+        "recent_rounds": _bounded_list_reader(MAX_RECENT_ROUNDS, _history_entry_from_pb, "committed rounds"),
     },
     message_types={HistoryEntry: pb.CommittedRound},
 )

@@ -1,7 +1,8 @@
-"""Protobuf messages to the core's dataclasses and back.
+"""Encodes and decodes the messages of the `Train` stream.
 
-Decoding is strict: an unknown enum value, an id of the wrong length or a missing body raises MalformedMessageError, so the
-state machines never see it. Each access of a `bytes` field copies it, so every one is read exactly once.
+Decoding is strict: an unknown enum value, an ID of the wrong length or a missing body raises `MalformedMessageError`,
+so the state machines never see such a message. Protobuf copies a `bytes` field on every access, so each is read only
+once.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ M = TypeVar("M")
 
 
 def encode_worker_message(message: m.WorkerMessage) -> bytes:
-    """The bytes of one message of a worker."""
+    """Serialize a worker's message as a `WorkerMessage`."""
     match message:
         case m.Contribution():
             contribution = pb.Contribution(
@@ -56,51 +57,58 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
             )
-            return _bulk(pb.WorkerMessage, "contribution", contribution, message.values)
+            return _encode_zero_copy(pb.WorkerMessage, "contribution", contribution, message.values)
         case m.SnapshotChunk():
-            return _bulk(pb.WorkerMessage, "snapshot_chunk", snapshot_chunk_to_pb(message), message.values)
+            return _encode_zero_copy(pb.WorkerMessage, "snapshot_chunk", snapshot_chunk_to_pb(message), message.values)
         case _:
-            return _by_fields(pb.WorkerMessage, message)
+            return _encode_by_reflection(pb.WorkerMessage, message)
 
 
 def decode_worker_message(data: bytes) -> m.WorkerMessage:
-    """A worker's message from its bytes. Raises MalformedMessageError, or VersionMismatchError for another version's hello."""
-    return _decode(pb.WorkerMessage, data, _FROM_WORKER, _WORKER_VALUES)[0]
+    """Parse a serialized `WorkerMessage`.
+
+    Raises:
+        MalformedMessageError: The message is invalid.
+        VersionMismatchError: The message is a `Hello` of another protocol version.
+    """
+    return _decode(pb.WorkerMessage, data, _WORKER_DECODERS, _WORKER_VALUES_FIELDS)[0]
 
 
-def _contribution(c: pb.Contribution) -> m.Contribution:
+def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
     return m.Contribution(
-        c.term,
-        c.round,
-        c.bucket,
-        c.offset,
-        c.values,
-        c.checksum,
-        c.local_steps,
-        c.overlap_steps,
-        c.indices,
-        c.base,
-        c.total,
-        c.total_steps,
-        c.update_steps,
+        message.term,
+        message.round,
+        message.bucket,
+        message.offset,
+        message.values,
+        message.checksum,
+        message.local_steps,
+        message.overlap_steps,
+        message.indices,
+        message.base,
+        message.total,
+        message.total_steps,
+        message.update_steps,
     )
 
 
-def _hello(h: pb.Hello) -> m.Hello:
-    if h.protocol_version != PROTOCOL_VERSION:
-        # Before anything else is read: other fields may have another meaning.
-        raise VersionMismatchError(f"the worker speaks protocol {h.protocol_version}, this server {PROTOCOL_VERSION}")
-    return CONVERTER.from_pb(m.Hello, h)
+def _hello_from_pb(message: pb.Hello) -> m.Hello:
+    if message.protocol_version != PROTOCOL_VERSION:
+        # Check the version first, because other fields may have a different meaning in another version.
+        raise VersionMismatchError(
+            f"the worker speaks protocol {message.protocol_version}, this server {PROTOCOL_VERSION}"
+        )
+    return CONVERTER.from_pb(m.Hello, message)
 
 
 # --- server to worker ---------------------------------------------------------------------------------------
 
 
 def encode_server_message(message: m.ServerMessage) -> bytes:
-    """The bytes of one message of the server; encoded once for all members."""
+    """Serialize a server's message as a `ServerMessage`."""
     match message:
         case m.AggregateChunk():
-            answer = pb.AggregateChunk(
+            chunk = pb.AggregateChunk(
                 round=message.round,
                 bucket=message.bucket,
                 offset=message.offset,
@@ -109,9 +117,9 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 base=message.base,
                 total=message.total,
             )
-            return _bulk(pb.ServerMessage, "aggregate_chunk", answer, message.values)
+            return _encode_zero_copy(pb.ServerMessage, "aggregate_chunk", chunk, message.values)
         case m.SnapshotChunk():
-            return _bulk(pb.ServerMessage, "snapshot_chunk", snapshot_chunk_to_pb(message), message.values)
+            return _encode_zero_copy(pb.ServerMessage, "snapshot_chunk", snapshot_chunk_to_pb(message), message.values)
         case m.Commit():
             commit = pb.Commit(
                 round=message.round,
@@ -124,137 +132,156 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
             )
             return pb.ServerMessage(commit=commit).SerializeToString()
         case _:
-            return _by_fields(pb.ServerMessage, message)
+            return _encode_by_reflection(pb.ServerMessage, message)
 
 
 def decode_server_message(data: bytes) -> m.ServerMessage:
-    """The server's message from its bytes. Raises MalformedMessageError, also for several."""
+    """Parse a serialized `ServerMessage`. Raises `MalformedMessageError` if it is invalid or is a batch."""
     first, *others = decode_server_messages(data)
     if others:
-        raise MalformedMessageError(f"{1 + len(others)} messages where one was expected")
+        raise MalformedMessageError(f"expected one message, got a batch of {1 + len(others)}")
     return first
 
 
 def decode_server_messages(data: bytes) -> list[m.ServerMessage]:
-    """The server's message from its bytes, and those that are joined to it. Raises MalformedMessageError."""
-    return _decode(pb.ServerMessage, data, _FROM_SERVER, _SERVER_VALUES, _MORE)
+    """Parse a serialized `ServerMessage` and those batched with it. Raises `MalformedMessageError` if invalid."""
+    return _decode(pb.ServerMessage, data, _SERVER_DECODERS, _SERVER_VALUES_FIELDS, _BATCH_FIELD)
 
 
 def batch_server_messages(first: bytes, others: Sequence[bytes]) -> bytes:
-    """Join several encoded messages into one."""
-    return append_repeated_field(first, _MORE, others)
+    """Append the serialized messages `others` to the `batched` field of the serialized message `first`."""
+    return append_repeated_field(first, _BATCH_FIELD, others)
 
 
-def _welcome(w: pb.Welcome) -> m.Welcome:
-    if not (w.heartbeat_s > 0 and w.lease_s > 0):
-        raise MalformedMessageError(f"heartbeats every {w.heartbeat_s:g} s for a lease of {w.lease_s:g} s")
-    if w.term < 1:
-        raise MalformedMessageError("a server in term 0")
-    check_at_most(w.slot, "slot", MAX_SLOT)
-    return CONVERTER.from_pb(m.Welcome, w)
+def _welcome_from_pb(message: pb.Welcome) -> m.Welcome:
+    if not (message.heartbeat_s > 0 and message.lease_s > 0):
+        raise MalformedMessageError(
+            f"heartbeat_s and lease_s must be positive, got {message.heartbeat_s:g} and {message.lease_s:g}"
+        )
+    if message.term < 1:
+        raise MalformedMessageError("the server's term must be at least 1, got 0")
+    check_at_most(message.slot, "slot", MAX_SLOT)
+    return CONVERTER.from_pb(m.Welcome, message)
 
 
-def _answer(a: pb.AggregateChunk) -> m.AggregateChunk:
-    return m.AggregateChunk(a.round, a.bucket, a.offset, a.values, a.included, a.indices, a.base, a.total)
+def _aggregate_chunk_from_pb(message: pb.AggregateChunk) -> m.AggregateChunk:
+    return m.AggregateChunk(
+        message.round,
+        message.bucket,
+        message.offset,
+        message.values,
+        message.included,
+        message.indices,
+        message.base,
+        message.total,
+    )
 
 
-def _commit(c: pb.Commit) -> m.Commit:
+def _commit_from_pb(message: pb.Commit) -> m.Commit:
     return m.Commit(
-        check_at_most(c.round, "round"),
-        check_at_most(c.members, "a number of members:"),
-        c.digest,
-        plan_from_pb(c.plan, c.round + 1),
-        check_at_most(c.elapsed_ms, "a run time in ms:"),
-        sync_interval_from_pb(c.pause_ms),
-        inclusion_from_pb(c.async_applied) if c.HasField("async_applied") else {},
+        check_at_most(message.round, "round"),
+        check_at_most(message.members, "number of members"),
+        message.digest,
+        plan_from_pb(message.plan, message.round + 1),
+        check_at_most(message.elapsed_ms, "run time in ms"),
+        sync_interval_from_pb(message.pause_ms),
+        inclusion_from_pb(message.async_applied) if message.HasField("async_applied") else {},
     )
 
 
 # --- both ways ----------------------------------------------------------------------------------------------
 
 
-def _bodies(kind: Any) -> dict[str, str]:
-    """The names of a message's bodies, by those of their dataclasses."""
-    return {field.message_type.name: field.name for field in kind.DESCRIPTOR.oneofs_by_name["body"].fields}
+def _body_field_names(envelope_type: Any) -> dict[str, str]:
+    """Map the type name of each alternative of an envelope's `body` to its field name."""
+    return {field.message_type.name: field.name for field in envelope_type.DESCRIPTOR.oneofs_by_name["body"].fields}
 
 
-_BODIES = {kind: _bodies(kind) for kind in (pb.WorkerMessage, pb.ServerMessage)}
+_BODY_FIELDS = {
+    envelope_type: _body_field_names(envelope_type) for envelope_type in (pb.WorkerMessage, pb.ServerMessage)
+}
 
 
-def _by_fields(kind: Any, message: Any) -> bytes:
-    """The bytes of a message whose body is mapped by its fields."""
-    body = _BODIES[kind][type(message).__name__]
-    encoded: bytes = kind(**{body: CONVERTER.to_pb(message)}).SerializeToString()
+def _encode_by_reflection(envelope_type: Any, message: Any) -> bytes:
+    """Convert a dataclass with `CONVERTER`, and serialize it as the body of an envelope."""
+    body = _BODY_FIELDS[envelope_type][type(message).__name__]
+    encoded: bytes = envelope_type(**{body: CONVERTER.to_pb(message)}).SerializeToString()
     return encoded
 
 
-def _table(kind: Any, **written_out: Callable[[Any], Any]) -> dict[str, Callable[[Any], Any]]:
-    """How the bodies of a message are read: by their fields, or as it is written out here."""
-    by_fields = {body: partial(CONVERTER.from_pb, getattr(m, name)) for name, body in _BODIES[kind].items()}
-    return by_fields | written_out
+def _make_decoders(envelope_type: Any, **overrides: Callable[[Any], Any]) -> dict[str, Callable[[Any], Any]]:
+    """Return a decoder for each `body` field of an envelope. Fields without an override use `CONVERTER`."""
+    reflective = {
+        body: partial(CONVERTER.from_pb, getattr(m, name)) for name, body in _BODY_FIELDS[envelope_type].items()
+    }
+    return reflective | overrides
 
 
-_FROM_WORKER: dict[str, Callable[[Any], m.WorkerMessage]] = _table(
-    pb.WorkerMessage, contribution=_contribution, snapshot_chunk=snapshot_chunk_from_pb, hello=_hello
+_WORKER_DECODERS: dict[str, Callable[[Any], m.WorkerMessage]] = _make_decoders(
+    pb.WorkerMessage, contribution=_contribution_from_pb, snapshot_chunk=snapshot_chunk_from_pb, hello=_hello_from_pb
 )
-_FROM_SERVER: dict[str, Callable[[Any], m.ServerMessage]] = _table(
-    pb.ServerMessage, aggregate_chunk=_answer, commit=_commit, snapshot_chunk=snapshot_chunk_from_pb, welcome=_welcome
+_SERVER_DECODERS: dict[str, Callable[[Any], m.ServerMessage]] = _make_decoders(
+    pb.ServerMessage,
+    aggregate_chunk=_aggregate_chunk_from_pb,
+    commit=_commit_from_pb,
+    snapshot_chunk=snapshot_chunk_from_pb,
+    welcome=_welcome_from_pb,
 )
 
 
-def _numbers(kind: Any, *bodies: str) -> dict[int, int]:
-    """For bodies with values: the field number of each, and that of its values."""
-    fields = [kind.DESCRIPTOR.fields_by_name[body] for body in bodies]
+def _values_field_numbers(envelope_type: Any, *bodies: str) -> dict[int, int]:
+    """Map the field number of each named body to the number of that body's `values` field."""
+    fields = [envelope_type.DESCRIPTOR.fields_by_name[body] for body in bodies]
     return {field.number: field.message_type.fields_by_name["values"].number for field in fields}
 
 
-_WORKER_VALUES = _numbers(pb.WorkerMessage, "contribution", "snapshot_chunk")
-_SERVER_VALUES = _numbers(pb.ServerMessage, "aggregate_chunk", "snapshot_chunk")
-_MORE: int = pb.ServerMessage.DESCRIPTOR.fields_by_name["batched"].number
+_WORKER_VALUES_FIELDS = _values_field_numbers(pb.WorkerMessage, "contribution", "snapshot_chunk")
+_SERVER_VALUES_FIELDS = _values_field_numbers(pb.ServerMessage, "aggregate_chunk", "snapshot_chunk")
+_BATCH_FIELD: int = pb.ServerMessage.DESCRIPTOR.fields_by_name["batched"].number
 
 
-def _bulk(kind: Any, body: str, message: Any, values: Payload) -> bytes:
-    """A message with values, without protobuf's copies of them."""
-    field = kind.DESCRIPTOR.fields_by_name[body]
+def _encode_zero_copy(envelope_type: Any, body: str, message: Any, values: Payload) -> bytes:
+    """Serialize an envelope with `message` in its field `body`, adding `values` without protobuf's extra copies."""
+    field = envelope_type.DESCRIPTOR.fields_by_name[body]
     return encode_with_values(message, field.number, field.message_type.fields_by_name["values"].number, values)
 
 
 def _decode(
-    kind: Any,
+    envelope_type: Any,
     data: bytes,
-    table: dict[str, Callable[[Any], M]],
-    values_numbers: dict[int, int],
-    more: int | None = None,
+    decoders: dict[str, Callable[[Any], M]],
+    values_fields: dict[int, int],
+    batch_field: int | None = None,
 ) -> list[M]:
-    """A message, and those in its field `more`."""
+    """Parse an envelope and return its body, followed by the bodies batched in the field number `batch_field`."""
     try:
-        found = split_values(data, values_numbers, more)
-        if found is not None:
-            rest, values = found
-            message = kind.FromString(rest)
-            decoded: Any = _body(message, table)
-            if not decoded.values:  # else the field came twice: protobuf takes the last one
-                return [cast(M, replace(decoded, values=values)), *_others(message, table, more)]
-        message = kind.FromString(data)
-        return [_body(message, table), *_others(message, table, more)]
+        split = split_values(data, values_fields, batch_field)
+        if split is not None:
+            rest, values = split
+            message = envelope_type.FromString(rest)
+            decoded: Any = _decode_body(message, decoders)
+            if not decoded.values:  # Otherwise the field occurred twice, and protobuf must pick the last one.
+                return [cast(M, replace(decoded, values=values)), *_decode_batched(message, decoders, batch_field)]
+        message = envelope_type.FromString(data)
+        return [_decode_body(message, decoders), *_decode_batched(message, decoders, batch_field)]
     except DecodeError as error:
         raise MalformedMessageError(f"not a protocol message: {error}") from None
     except ProtocolError:
         raise
     except (LoscarError, ValueError, OverflowError) as error:
-        raise MalformedMessageError(f"a malformed message: {error}") from None
+        raise MalformedMessageError(f"malformed message: {error}") from None
 
 
-def _others(message: Any, table: dict[str, Callable[[Any], M]], more: int | None) -> list[M]:
-    if more is None or not message.batched:
+def _decode_batched(message: Any, decoders: dict[str, Callable[[Any], M]], batch_field: int | None) -> list[M]:
+    if batch_field is None or not message.batched:
         return []
     if any(other.batched for other in message.batched):
-        raise MalformedMessageError("messages within a message within a message")
-    return [_body(other, table) for other in message.batched]
+        raise MalformedMessageError("batched messages must not be nested")
+    return [_decode_body(other, decoders) for other in message.batched]
 
 
-def _body(message: Any, table: dict[str, Callable[[Any], M]]) -> M:
+def _decode_body(message: Any, decoders: dict[str, Callable[[Any], M]]) -> M:
     body = message.WhichOneof("body")
     if body is None:
-        raise MalformedMessageError("a message without a body")
-    return table[body](getattr(message, body))
+        raise MalformedMessageError("the message has no body")
+    return decoders[body](getattr(message, body))

@@ -1,4 +1,4 @@
-"""A run's status as JSON: the answer to a status call, what `loscar status --json` prints, a line of metrics.jsonl."""
+"""Converts a run's status to and from JSON, for the `Status` call, `loscar status --json` and metrics.jsonl."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.server import status
 from loscar_core.server.status import RunStatus
 
-_PARTS = (RunStatus, status.MemberStatus, status.DepartureStatus, status.RejectionStatus, status.AllReduceStatus)
+_STATUS_TYPES = (RunStatus, status.MemberStatus, status.DepartureStatus, status.RejectionStatus, status.AllReduceStatus)
 
 
 def to_json(run_status: RunStatus) -> str:
-    """One line; numbers that are not finite are null, since JSON does not have them."""
+    """Return the status as one line of JSON. NaN and infinity become null."""
     return msgspec.json.encode(run_status).decode()
 
 
 def from_json(text: str | bytes) -> RunStatus:
-    """Fields that are missing have their defaults, and unknown ones are left out: the server may be of another release.
+    """Parse a status. Missing fields get defaults and unknown fields are ignored, since releases may differ.
 
     Raises:
-        MalformedMessageError: it is no status.
+        MalformedMessageError: The text is not a valid status.
     """
     try:
         return msgspec.json.decode(text, type=RunStatus)
     except msgspec.DecodeError as error:
-        raise MalformedMessageError(f"a status cannot be read: {error}") from None
+        raise MalformedMessageError(f"invalid status JSON: {error}") from None
 
 
 def build_json_schema() -> dict[str, Any]:
-    """A JSON Schema, draft 2020-12, of what `to_json` writes."""
-    found = msgspec.json.schema(RunStatus)
-    for part in _PARTS:
-        described = found["$defs"][part.__name__]
-        described["required"] = list(described["properties"])
-        for each in fields(part):
-            described["properties"][each.name]["description"] = each.metadata["text"]
-    return found
+    """Return the JSON Schema (draft 2020-12) of the output of `to_json`."""
+    schema = msgspec.json.schema(RunStatus)
+    for status_type in _STATUS_TYPES:
+        definition = schema["$defs"][status_type.__name__]
+        definition["required"] = list(definition["properties"])
+        for field in fields(status_type):
+            definition["properties"][field.name]["description"] = field.metadata["text"]
+    return schema

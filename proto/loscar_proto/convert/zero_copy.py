@@ -1,8 +1,8 @@
-"""Reads and writes the values of a message without the copies that protobuf makes.
+"""Encodes and decodes the `values` field of a message without the copies that protobuf makes.
 
-Most bytes of a run are the `values` of contributions, answers and vector chunks. This module cuts them out of an
-encoded message before protobuf parses the rest, and adds them after protobuf has encoded it. The bytes on the wire are
-those of an ordinary protobuf message.
+Most traffic consists of the `values` of contributions, aggregates and snapshots. This module cuts that field out of a
+serialized message before protobuf parses the rest, and appends it after protobuf has serialized the rest. The bytes on
+the wire remain an ordinary protobuf message.
 """
 
 from __future__ import annotations
@@ -12,12 +12,16 @@ from collections.abc import Iterable, Mapping
 from google.protobuf.message import Message
 
 MIN_ZERO_COPY_BYTES = 1 << 17
-"""In smaller messages two copies cost less than the search for the values."""
+"""Below this message size, protobuf's two copies are cheaper than locating the values in Python."""
 
-_LENGTH = 2  # wire type of bytes and messages
+# Protobuf wire types.
+_VARINT = 0
+_FIXED64 = 1
+_LENGTH_DELIMITED = 2
+_FIXED32 = 5
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     encoded = bytearray()
     while number > 0x7F:
         encoded.append(number & 0x7F | 0x80)
@@ -27,61 +31,62 @@ def _varint(number: int) -> bytes:
 
 
 def encode_with_values(body: Message, body_field: int, values_field: int, values: bytes | memoryview) -> bytes:
-    """A message whose field `number` is `body`, with `values` as that one's field `values_field`."""
+    """Serialize an envelope with `body` in field `body_field`, adding `values` as the body's `values_field`."""
     inner = body.SerializeToString()
-    head = b"" if not values else _varint(values_field << 3 | _LENGTH) + _varint(len(values))
-    size = _varint(len(inner) + len(head) + len(values))
-    return b"".join((_varint(body_field << 3 | _LENGTH), size, inner, head, values))
+    header = b"" if not values else _encode_varint(values_field << 3 | _LENGTH_DELIMITED) + _encode_varint(len(values))
+    size = _encode_varint(len(inner) + len(header) + len(values))
+    return b"".join((_encode_varint(body_field << 3 | _LENGTH_DELIMITED), size, inner, header, values))
 
 
 def append_repeated_field(data: bytes, field_number: int, messages: Iterable[bytes]) -> bytes:
-    """A message with others in its repeated field `number`."""
-    tag = _varint(field_number << 3 | _LENGTH)
-    return b"".join((data, *(piece for message in messages for piece in (tag, _varint(len(message)), message))))
+    """Append serialized `messages` to the repeated field `field_number` of the serialized message `data`."""
+    tag = _encode_varint(field_number << 3 | _LENGTH_DELIMITED)
+    return b"".join((data, *(piece for message in messages for piece in (tag, _encode_varint(len(message)), message))))
 
 
 def split_values(
     data: bytes, values_fields: Mapping[int, int], trailing_field: int | None = None
 ) -> tuple[bytes, memoryview] | None:
-    """A message without its values, and these as a view of it.
+    """Split a serialized envelope into the envelope without its body's values, and a view of those values.
 
     Args:
-        values_fields: for those bodies that have values, by the number of the body's field.
-        trailing_field: number of a field that may follow the body.
+        data: Serialized `WorkerMessage` or `ServerMessage`.
+        values_fields: Maps the field number of each body that has values to the number of its `values` field.
+        trailing_field: Number of a repeated field that may follow the body.
 
     Returns:
-        None if protobuf should read the whole message: if it is small, has another body, or has an unusual order of
-        fields.
+        The two pieces, or None if protobuf should parse all of `data`, because it is small, has no values, or has its
+        fields in an unusual order.
     """
     if len(data) < MIN_ZERO_COPY_BYTES:
         return None
     try:
-        data_tag, at = _read(data, 0)
-        values_number = values_fields.get(data_tag >> 3)
-        size, start = _read(data, at)
+        body_tag, offset = _read_varint(data, 0)
+        values_number = values_fields.get(body_tag >> 3)
+        size, start = _read_varint(data, offset)
         end = start + size
-        if data_tag & 7 != _LENGTH or values_number is None or not _only(data, end, trailing_field):
+        if body_tag & 7 != _LENGTH_DELIMITED or values_number is None or not _has_only_field(data, end, trailing_field):
             return None
-        at = start
-        while at < end:
-            before = at
-            tag, at = _read(data, at)
-            kind = tag & 7
-            if kind == 0:
-                _, at = _read(data, at)
-            elif kind == 5:
-                at += 4
-            elif kind == 1:
-                at += 8
-            elif kind == _LENGTH:
-                size, at = _read(data, at)
+        offset = start
+        while offset < end:
+            field_start = offset
+            tag, offset = _read_varint(data, offset)
+            wire_type = tag & 7
+            if wire_type == _VARINT:
+                _, offset = _read_varint(data, offset)
+            elif wire_type == _FIXED32:
+                offset += 4
+            elif wire_type == _FIXED64:
+                offset += 8
+            elif wire_type == _LENGTH_DELIMITED:
+                size, offset = _read_varint(data, offset)
                 if tag >> 3 == values_number:
-                    if at + size > end:
+                    if offset + size > end:
                         return None
-                    rest = data[start:before] + data[at + size : end]
-                    head = _varint(data_tag) + _varint(len(rest))
-                    return head + rest + data[end:], memoryview(data)[at : at + size]
-                at += size
+                    rest = data[start:field_start] + data[offset + size : end]
+                    header = _encode_varint(body_tag) + _encode_varint(len(rest))
+                    return header + rest + data[end:], memoryview(data)[offset : offset + size]
+                offset += size
             else:
                 return None
     except IndexError:
@@ -89,26 +94,26 @@ def split_values(
     return None
 
 
-def _only(data: bytes, at: int, number: int | None) -> bool:
-    """Whether only messages in the field `number` follow."""
-    while at < len(data) and number is not None:
-        tag, at = _read(data, at)
-        size, at = _read(data, at)
-        if tag != number << 3 | _LENGTH:
+def _has_only_field(data: bytes, offset: int, field_number: int | None) -> bool:
+    """Return whether everything from `offset` to the end of `data` belongs to the field `field_number`."""
+    while offset < len(data) and field_number is not None:
+        tag, offset = _read_varint(data, offset)
+        size, offset = _read_varint(data, offset)
+        if tag != field_number << 3 | _LENGTH_DELIMITED:
             return False
-        at += size
-    return at == len(data)
+        offset += size
+    return offset == len(data)
 
 
-def _read(data: bytes, at: int) -> tuple[int, int]:
-    """A varint, and where it ends. Raises IndexError when it does not, within 10 bytes."""
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the varint at `offset` and the offset after it. Raises `IndexError` if it is truncated or too long."""
     number = shift = 0
     while True:
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return number, at
+            return number, offset
         shift += 7
         if shift > 63:
             raise IndexError

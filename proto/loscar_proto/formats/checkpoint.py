@@ -1,7 +1,8 @@
-"""Saved states: named arrays, of which `state` is a protobuf message and the others are what is large.
+"""Converts the saved state of a server or a worker to and from a dictionary of NumPy arrays.
 
-Servers write them to their checkpoints, and sessions hand them to the training loop. Only what is large and what does
-not make sense is checked here; checksums are the file's.
+The array `state` holds a serialized protobuf message, and the other arrays hold the bulk data. A server writes the
+arrays to its checkpoints, and a worker returns them in `Session.state_dict`. This module validates their structure;
+detecting corruption is up to the file that stores them.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from loscar_proto.convert.fields import (
     assignment_to_pb,
     layout_from_pb,
     layout_to_pb,
+    mask_to_bytes,
     plan_from_pb,
     plan_to_pb,
 )
@@ -35,54 +37,65 @@ from loscar_proto.convert.messages import decode_worker_message, encode_worker_m
 from loscar_proto.convert.reflection import check_at_most, check_duration
 
 FORMAT_VERSION = 2
-"""Grows with every change after which saved states mean something else."""
+"""Incremented whenever the meaning of a saved state changes."""
 
 MAX_SAVED_HISTORY_ROUNDS = 64
-"""Committed rounds that a saved state remembers."""
+"""Number of recent committed rounds that a saved state records."""
 
 NamedArrays = Mapping[str, NDArray[Any]]
 M = TypeVar("M", bound=Message)
 
 
 def encode_server_state(saved: SavedState) -> dict[str, NDArray[Any]]:
-    """A server's state: `state` (uint8), `vector`, `statistics` and perhaps `residual`, the remainder; float32, not
-    copied."""
-    arrays: dict[str, NDArray[Any]] = {"vector": saved.replica.vector, "statistics": saved.replica.buffers}
+    """Return a server's state as arrays, without copying the large ones.
+
+    The keys are `state` (uint8), `vector` and `buffers` (float32), and `residual` (float32) if there is an
+    error-feedback residual.
+    """
+    arrays: dict[str, NDArray[Any]] = {"vector": saved.replica.vector, "buffers": saved.replica.buffers}
     if saved.residual is not None:
         arrays["residual"] = saved.residual
-    return arrays | {"state": _bytes(_state_to_pb(saved).SerializeToString())}
+    return arrays | {"state": _to_byte_array(_state_to_pb(saved).SerializeToString())}
 
 
 def decode_server_state(arrays: NamedArrays) -> SavedState:
-    """The state, which keeps the arrays. Raises MalformedMessageError when it makes no sense, or is of another format."""
-    remainder = _floats(arrays, "residual") if "residual" in arrays else None
-    return _state_from_pb(_message(pb.SavedState, arrays), arrays, remainder)
+    """Build a server's state on top of the given arrays, without copying them.
+
+    Raises:
+        MalformedMessageError: The arrays are invalid or have another format version.
+    """
+    residual = _get_floats(arrays, "residual") if "residual" in arrays else None
+    return _state_from_pb(_parse_state_message(pb.SavedState, arrays), arrays, residual)
 
 
 def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
-    """A worker's state, all copied: `state` (uint8), the anchor's `vector` and `statistics` (float32), the messages of
-    each contribution that may still matter (`messages_0`, …; uint8) and sums of forgotten ones (`early_TERM`; float32).
+    """Return a copy of a worker's state as arrays.
+
+    The keys are `state` (uint8), the anchor's `vector` and `buffers` (float32), `messages_N` (uint8) for the serialized
+    messages of each contribution in the log, and `unconfirmed_TERM` (float32) for the sum of the contributions to each
+    unconfirmed term that were dropped from the log.
     """
-    ledger, replica = saved.contribution_log, saved.state.replica
-    arrays: dict[str, NDArray[Any]] = {"vector": replica.vector.copy(), "statistics": replica.buffers.copy()}
+    log = saved.contribution_log
+    replica = saved.state.replica
+    arrays: dict[str, NDArray[Any]] = {"vector": replica.vector.copy(), "buffers": replica.buffers.copy()}
     records = []
-    for number, record in enumerate(ledger.all_records()):
-        messages = [encode_worker_message(m) for m in record.messages]
-        arrays[f"messages_{number}"] = _bytes(*messages)
+    for index, record in enumerate(log.all_records()):
+        messages = [encode_worker_message(message) for message in record.messages]
+        arrays[f"messages_{index}"] = _to_byte_array(*messages)
         records.append(
             pb.SavedContribution(
                 plan=plan_to_pb(record.plan),
                 message_sizes=[len(message) for message in messages],
-                subtracted_mask=_mask(record.subtracted_mask),
+                subtracted_mask=mask_to_bytes(record.subtracted_mask),
                 decided=record.decided,
                 sent_all_progress=record.sent_all_progress,
                 terms=sorted(record.terms),
-                outcomes={term: _mask(parts) for term, parts in record.outcomes.items()},
+                outcomes={term: mask_to_bytes(mask) for term, mask in record.outcomes.items()},
                 async_applied=record.async_applied,
             )
         )
-    for term, early in ledger.unconfirmed_sums.items():
-        arrays[f"early_{term}"] = early.values.copy()
+    for term, unconfirmed in log.unconfirmed_sums.items():
+        arrays[f"unconfirmed_{term}"] = unconfirmed.values.copy()
     message = pb.SavedWorker(
         format=FORMAT_VERSION,
         run=_state_to_pb(saved.state),
@@ -90,50 +103,60 @@ def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
         secret=saved.secret,
         slot=saved.slot,
         contributions=records,
-        sent=ledger.sent,
-        included=ledger.included,
-        deferred=ledger.deferred,
+        sent=log.sent,
+        included=log.included,
+        deferred=log.deferred,
         unconfirmed_sums=[
-            pb.SavedUnconfirmedSum(term=t, term_start_s=e.term_start_s, first_round=e.first_round, count=e.count)
-            for t, e in ledger.unconfirmed_sums.items()
+            pb.SavedUnconfirmedSum(
+                term=term,
+                term_start_s=unconfirmed.term_start_s,
+                first_round=unconfirmed.first_round,
+                count=unconfirmed.count,
+            )
+            for term, unconfirmed in log.unconfirmed_sums.items()
         ],
         term_start_s=saved.term_start_s,
         bytes_up=saved.bytes_up,
         bytes_down=saved.bytes_down,
     )
-    return arrays | {"state": _bytes(message.SerializeToString(deterministic=True))}
+    return arrays | {"state": _to_byte_array(message.SerializeToString(deterministic=True))}
 
 
 def decode_worker_state(arrays: NamedArrays, sizes: Sizes = Sizes()) -> SavedWorker:
-    """The worker's state; it shares nothing with the arrays.
+    """Build a worker's state from copies of the given arrays.
 
     Args:
-        sizes: those of the engine that had it.
+        arrays: Result of `encode_worker_state`.
+        sizes: Bucket and message sizes of the worker that saved the state.
 
     Raises:
-        ProtocolError, ConfigError: it makes no sense, or is of another format.
+        ProtocolError: The arrays are invalid or have another format version.
+        ConfigError: The saved run configuration is invalid.
     """
-    message = _message(pb.SavedWorker, arrays)
+    message = _parse_state_message(pb.SavedWorker, arrays)
     copies = {name: array.copy() for name, array in arrays.items() if not name.startswith("messages_")}
     state = _state_from_pb(message.run, copies, None)
-    ledger = ContributionLog(sent=message.sent, included=message.included, deferred=message.deferred)
-    for number, contribution in enumerate(message.contributions):
-        record = _record(contribution, _array(arrays, f"messages_{number}", np.uint8).tobytes(), state, sizes)
-        if record.plan.round in ledger.records:  # superseded ones come first
-            ledger.superseded.append(ledger.records[record.plan.round])
-        ledger.records[record.plan.round] = record
-    for e in message.unconfirmed_sums:
-        began_s, values = check_duration(e.term_start_s, "a run time"), _floats(copies, f"early_{e.term}")
-        ledger.unconfirmed_sums[e.term] = UnconfirmedSum(
-            began_s, check_at_most(e.first_round, "round"), values, e.count
+    log = ContributionLog(sent=message.sent, included=message.included, deferred=message.deferred)
+    for index, contribution in enumerate(message.contributions):
+        record = _record_from_pb(
+            contribution, _get_array(arrays, f"messages_{index}", np.uint8).tobytes(), state, sizes
+        )
+        if record.plan.round in log.records:  # A superseded record is saved before its replacement.
+            log.superseded.append(log.records[record.plan.round])
+        log.records[record.plan.round] = record
+    for unconfirmed in message.unconfirmed_sums:
+        term_start_s = check_duration(unconfirmed.term_start_s, "run time")
+        values = _get_floats(copies, f"unconfirmed_{unconfirmed.term}")
+        log.unconfirmed_sums[unconfirmed.term] = UnconfirmedSum(
+            term_start_s, check_at_most(unconfirmed.first_round, "round"), values, unconfirmed.count
         )
     return SavedWorker(
         state,
         message.name,
         message.secret,
         message.slot,
-        ledger,
-        check_duration(message.term_start_s, "a run time"),
+        log,
+        check_duration(message.term_start_s, "run time"),
         message.bytes_up,
         message.bytes_down,
     )
@@ -153,17 +176,17 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
     )
 
 
-def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, remainder: Floats | None) -> SavedState:
-    offer = CONVERTER.from_pb(SnapshotHeader, message.state)
-    replica = Replica.from_snapshot(offer, _floats(arrays, "vector"), _floats(arrays, "statistics"))
+def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats | None) -> SavedState:
+    header = CONVERTER.from_pb(SnapshotHeader, message.state)
+    replica = Replica.from_snapshot(header, _get_floats(arrays, "vector"), _get_floats(arrays, "buffers"))
     return SavedState(
         run_id=message.run_id,
         term=check_at_most(message.term, "term"),
-        config=offer.config,
+        config=header.config,
         layout=layout_from_pb(message.layout),
         replica=replica,
-        residual=remainder,
-        elapsed_s=offer.elapsed_s,
+        residual=residual,
+        elapsed_s=header.elapsed_s,
         residual_lost_round=check_at_most(message.residual_lost_round, "round"),
         data=tuple(map(assignment_from_pb, message.data)),
         pending_stop_reason=message.pending_stop_reason,
@@ -171,53 +194,53 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, remainder: Float
     )
 
 
-def _record(saved: pb.SavedContribution, data: bytes, state: SavedState, sizes: Sizes) -> ContributionRecord:
-    """A contribution, whose values and coordinates are read from what was sent."""
-    messages, start = [], 0
+def _record_from_pb(saved: pb.SavedContribution, data: bytes, state: SavedState, sizes: Sizes) -> ContributionRecord:
+    """Rebuild the record of a contribution from its metadata and `data`, the messages that were sent for it."""
+    messages = []
+    start = 0
     for size in saved.message_sizes:
         message = decode_worker_message(data[start : start + size])
         if not isinstance(message, Contribution):
-            raise MalformedMessageError("a saved contribution with a message of another kind")
+            raise MalformedMessageError("a saved contribution contains a message that is not a Contribution")
         messages.append(message)
         start += size
     replica = state.replica
-    dimension, statistics = replica.vector.size, replica.buffers.size
-    round_ = make_worker_round(plan_from_pb(saved.plan), state.config.seed, dimension, statistics, sizes)
+    num_parameters = replica.vector.size
+    buffer_size = replica.buffers.size
+    round_ = make_worker_round(plan_from_pb(saved.plan), state.config.seed, num_parameters, buffer_size, sizes)
     record = round_.restore_record(messages)
     record.subtracted_mask = int.from_bytes(saved.subtracted_mask, "little")
-    record.decided, record.sent_all_progress, record.terms = saved.decided, saved.sent_all_progress, set(saved.terms)
+    record.decided = saved.decided
+    record.sent_all_progress = saved.sent_all_progress
+    record.terms = set(saved.terms)
     record.async_applied = check_at_most(saved.async_applied, "round")
-    record.outcomes = {term: int.from_bytes(parts, "little") for term, parts in saved.outcomes.items()}
+    record.outcomes = {term: int.from_bytes(mask, "little") for term, mask in saved.outcomes.items()}
     return record
 
 
-def _message(kind: type[M], arrays: NamedArrays) -> M:
+def _parse_state_message(message_type: type[M], arrays: NamedArrays) -> M:
     if "state" not in arrays:
-        raise MalformedMessageError(f"no state that this version saved: it reads format {FORMAT_VERSION}")
+        raise MalformedMessageError(f"the saved state has no 'state' array; this version reads format {FORMAT_VERSION}")
     try:
-        message = kind.FromString(_array(arrays, "state", np.uint8).tobytes())
+        message = message_type.FromString(_get_array(arrays, "state", np.uint8).tobytes())
     except DecodeError as error:
-        raise MalformedMessageError(f"a saved state that is damaged: {error}") from None
-    found: int = message.format  # type: ignore[attr-defined]
-    if found != FORMAT_VERSION:
-        raise MalformedMessageError(f"a saved state of format {found}; this version reads {FORMAT_VERSION}")
+        raise MalformedMessageError(f"the saved state is damaged: {error}") from None
+    version: int = message.format  # type: ignore[attr-defined]
+    if version != FORMAT_VERSION:
+        raise MalformedMessageError(f"the saved state has format {version}; this version reads {FORMAT_VERSION}")
     return message
 
 
-def _floats(arrays: NamedArrays, name: str) -> Floats:
-    return _array(arrays, name, np.float32)
+def _get_floats(arrays: NamedArrays, name: str) -> Floats:
+    return _get_array(arrays, name, np.float32)
 
 
-def _array(arrays: NamedArrays, name: str, dtype: type[Any]) -> NDArray[Any]:
+def _get_array(arrays: NamedArrays, name: str, dtype: type[Any]) -> NDArray[Any]:
     array = arrays.get(name)
     if array is None or array.dtype != dtype or array.ndim != 1:
-        raise MalformedMessageError(f"a saved state without {name}, or with another kind of it")
+        raise MalformedMessageError(f"the saved state lacks the 1-D {np.dtype(dtype)} array {name!r}")
     return array
 
 
-def _bytes(*pieces: bytes) -> NDArray[np.uint8]:
-    return np.frombuffer(bytearray().join(pieces), np.uint8)  # torch wants memory that may be written to
-
-
-def _mask(parts: int) -> bytes:
-    return parts.to_bytes((parts.bit_length() + 7) // 8, "little")
+def _to_byte_array(*chunks: bytes) -> NDArray[np.uint8]:
+    return np.frombuffer(bytearray().join(chunks), np.uint8)  # PyTorch requires writable memory.

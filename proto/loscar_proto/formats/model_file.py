@@ -1,7 +1,7 @@
-"""The saved model: a safetensors file with the trained tensors under their module's names, all float32.
+"""Writes a trained model as a safetensors file, keyed by the names of the module's `state_dict`.
 
-It has the parameters and the buffers that `state_dict` has, but for very large ones. Build the module again for the
-rest: a file fits any module with the same names and shapes.
+The file contains the synchronized parameters and persistent buffers. Floating-point tensors are stored as float32.
+Frozen tensors are not included, so load the file into a module that already has them.
 """
 
 from __future__ import annotations
@@ -22,28 +22,30 @@ from loscar_core.protocol.layout import Layout, TensorSpec, tensor_offsets
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_proto.system.atomic_files import open_atomic
 
-_FINAL_OF = "final_of"
-_HALVES = {kind.value: kind for kind in (WireDtype.BFLOAT16, WireDtype.FLOAT16)}
-_PIECE = 1 << 20
-"""Values that are rounded and written at a time."""
+_END_MARKER_KEY = "end_marker"
+_HALF_PRECISION_DTYPES = {wire_dtype.value: wire_dtype for wire_dtype in (WireDtype.BFLOAT16, WireDtype.FLOAT16)}
+_CHUNK_VALUES = 1 << 20
+"""Number of values that are converted and written at a time, to bound memory use."""
 
 
 def encode_safetensors_header(
     tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: Mapping[str, str], min_bytes: int = 0
 ) -> bytes:
-    """The part of a safetensors file before its values. The library's own writer would copy them all, and block every
-    thread of the process meanwhile.
+    """Return the header of a safetensors file, after which the caller writes the raw tensor data.
+
+    The library's own writer is avoided, because it copies all tensors and blocks every other thread while it does.
 
     Args:
-        tensors: name, NumPy's dtype and shape of each, in the order of their values.
-        min_bytes: its smallest length in bytes.
+        tensors: Name, NumPy dtype and shape of each tensor, in the order in which they will be written.
+        metadata: Key-value pairs to store in the header.
+        min_bytes: The header is padded to at least this length.
     """
     header: dict[str, object] = {"__metadata__": metadata}
     start = 0
     for name, dtype, shape in tensors:
-        kind = np.dtype(dtype)
-        code = "BOOL" if dtype == "bool" else f"{kind.kind.upper()}{8 * kind.itemsize}"
-        stop = start + kind.itemsize * math.prod(shape)
+        numpy_dtype = np.dtype(dtype)
+        code = "BOOL" if dtype == "bool" else f"{numpy_dtype.kind.upper()}{8 * numpy_dtype.itemsize}"
+        stop = start + numpy_dtype.itemsize * math.prod(shape)
         header[name] = {"dtype": code, "shape": shape, "data_offsets": [start, stop]}
         start = stop
     text = json.dumps(header, separators=(",", ":")).encode()
@@ -52,59 +54,75 @@ def encode_safetensors_header(
 
 
 def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, end_marker: str = "") -> None:
-    """Write the model completely or not at all. Equal models give equal files.
+    """Write a model atomically. Equal models produce identical files.
 
     Args:
-        vector: the parameters in logical order.
-        end_marker: the `RunConfig.end_marker` of the run that has ended with this model, in hexadecimal digits.
+        path: File to write.
+        layout: Names, shapes and dtypes of the tensors.
+        vector: Flat float32 parameters in the layout's order.
+        buffers: Flat float32 buffers in the layout's order.
+        end_marker: For a final model, the run's `RunConfig.end_marker` in hexadecimal; otherwise empty.
     """
-    # The widest types first, so that all values are aligned.
-    saved = sorted(_saved(layout, vector, buffers), key=lambda s: (-np.dtype(_dtype(s[0])).itemsize, s[0].name))
-    metadata = {"format": "pt"} | (
-        {_FINAL_OF: end_marker} if end_marker else {}
-    )  # `from_pretrained` refuses other formats
+    # Write the widest dtypes first, so that every tensor is aligned.
+    tensors = sorted(
+        _persistent_tensors(layout, vector, buffers),
+        key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
+    )
+    metadata = {"format": "pt"}  # Hugging Face's `from_pretrained` rejects other formats.
+    if end_marker:
+        metadata[_END_MARKER_KEY] = end_marker
     with open_atomic(path) as file:
-        file.write(encode_safetensors_header(((s.name, _dtype(s), s.shape) for s, _ in saved), metadata))
-        for s, values in saved:
-            pieces = [values] if s.dtype in DIGITS_PER_DTYPE else np.split(values, range(_PIECE, values.size, _PIECE))
-            file.writelines(as_bytes(_stored(s, piece)) for piece in pieces)
+        file.write(
+            encode_safetensors_header(((spec.name, _file_dtype(spec), spec.shape) for spec, _ in tensors), metadata)
+        )
+        for spec, values in tensors:
+            chunks = (
+                [values]
+                if spec.dtype in DIGITS_PER_DTYPE
+                else np.split(values, range(_CHUNK_VALUES, values.size, _CHUNK_VALUES))
+            )
+            file.writelines(as_bytes(_to_file_values(spec, chunk)) for chunk in chunks)
 
 
 def model_file_bytes(layout: Layout) -> int:
-    """The size of the saved model's tensors."""
-    segments = (*layout.parameters, *layout.buffers)
-    return sum(np.dtype(_dtype(s)).itemsize * math.prod(s.shape) for s in segments if s.persistent)
+    """Return the size in bytes of the tensor data that `save_model` writes for this layout."""
+    specs = (*layout.parameters, *layout.buffers)
+    return sum(np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs if spec.persistent)
 
 
 def read_end_marker(path: Path) -> str:
-    """The run that has ended with the model in this file, as for `save_model`; empty if there is none."""
+    """Return the `end_marker` that a model was saved with, or an empty string if it has none or is unreadable."""
     try:
         with safe_open(path, framework="numpy") as file:
-            return str((file.metadata() or {}).get(_FINAL_OF, ""))
+            return str((file.metadata() or {}).get(_END_MARKER_KEY, ""))
     except (OSError, SafetensorError):
         return ""
 
 
 def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
-    """The saved model's tensors with their names, as for `save_model`; some are views of the arguments."""
-    return ((s.name, _stored(s, values).reshape(s.shape)) for s, values in _saved(layout, vector, buffers))
+    """Yield the name and values of each tensor that `save_model` would write. Some are views of the arguments."""
+    return (
+        (spec.name, _to_file_values(spec, values).reshape(spec.shape))
+        for spec, values in _persistent_tensors(layout, vector, buffers)
+    )
 
 
-def _saved(layout: Layout, vector: Floats, statistics: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
-    for segments, values in ((layout.parameters, vector), (layout.buffers, statistics)):
-        for s, start in zip(segments, tensor_offsets(segments), strict=False):
-            if s.persistent:
-                yield s, values[start : start + s.size]
+def _persistent_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
+    for specs, values in ((layout.parameters, vector), (layout.buffers, buffers)):
+        for spec, start in zip(specs, tensor_offsets(specs), strict=False):
+            if spec.persistent:
+                yield spec, values[start : start + spec.size]
 
 
-def _dtype(segment: TensorSpec) -> str:
-    return segment.dtype if segment.dtype in (*DIGITS_PER_DTYPE, "bool") else "float32"
+def _file_dtype(spec: TensorSpec) -> str:
+    return spec.dtype if spec.dtype in (*DIGITS_PER_DTYPE, "bool") else "float32"
 
 
-def _stored(segment: TensorSpec, values: Floats) -> NDArray[Any]:
-    """A tensor's values as the file has them."""
-    if segment.dtype in DIGITS_PER_DTYPE:
-        return join_digits(values, DIGITS_PER_DTYPE[segment.dtype]).astype(segment.dtype)
-    if (kind := _HALVES.get(segment.dtype)) is not None:  # the server's values are more precise than the workers' model
-        return decode(encode(values, kind), kind, values.size)
-    return values.astype(_dtype(segment), copy=False)
+def _to_file_values(spec: TensorSpec, values: Floats) -> NDArray[Any]:
+    """Convert a tensor's flat float32 values to the dtype and precision in which they are saved."""
+    if spec.dtype in DIGITS_PER_DTYPE:
+        return join_digits(values, DIGITS_PER_DTYPE[spec.dtype]).astype(spec.dtype)
+    if (wire_dtype := _HALF_PRECISION_DTYPES.get(spec.dtype)) is not None:
+        # The server keeps float32 values; round them to the precision of the workers' model.
+        return decode(encode(values, wire_dtype), wire_dtype, values.size)
+    return values.astype(_file_dtype(spec), copy=False)

@@ -21,51 +21,65 @@ DEFAULT_SERVER = "127.0.0.1:50051"
 
 
 def parse_address(text: str, option: str) -> tuple[str, int]:
-    """Host and port of HOST:PORT or [IPV6]:PORT; `option` names the source in the ConfigError otherwise."""
+    """Parse HOST:PORT or [IPV6]:PORT into a host and a port.
+
+    Args:
+        text: Address to parse.
+        option: Name of the option that supplied the address, for error messages.
+
+    Raises:
+        ConfigError: The address is malformed.
+    """
     if "://" in text:
-        raise ConfigError(f"{option} {text!r}: expected HOST:PORT alone, without {text.partition('://')[0].strip()}://")
+        raise ConfigError(f"{option} {text!r}: expected HOST:PORT without {text.partition('://')[0].strip()}://")
     if "," in text or ";" in text:
-        raise ConfigError(f"{option} {text!r}: one HOST:PORT at a time here")
+        raise ConfigError(f"{option} {text!r}: expected a single HOST:PORT")
     host, colon, port_text = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
         raise ConfigError(f"{option} {text!r}: put an IPv6 host in brackets: [{host}]:{port_text}")
-    if not (colon and host and port_text.isascii() and port_text.isdigit() and int(port_text) <= 65535):
+    is_valid_port = port_text.isascii() and port_text.isdigit() and int(port_text) <= 65535
+    if not (colon and host and is_valid_port):
         raise ConfigError(f"{option} {text!r}: expected HOST:PORT with a port up to 65535, such as 127.0.0.1:50051")
     try:
-        host.encode("idna")  # as the system's look-up does
+        host.encode("idna")  # The resolver applies the same encoding.
     except UnicodeError:
-        raise ConfigError(f"{option} {text!r}: {host} cannot be a host's name") from None
+        raise ConfigError(f"{option} {text!r}: {host} is not a valid host name") from None
     return host, int(port_text)
 
 
 def parse_servers(servers: str | Sequence[str] | None, option: str = "server") -> tuple[tuple[str, ...], ...]:
-    """For each shard its servers, which are tried in turn: HOST:PORT or a `JoinUrl`.
+    """Parse a server list into one tuple per shard, holding that shard's servers in the order in which to try them.
+
+    Semicolons separate shards, and commas separate the servers of one shard. A server is HOST:PORT or a join URL.
 
     Args:
-        servers: None stands for the environment's LOSCAR_JOIN, else for `DEFAULT_SERVER`; @FILE has a ticket in a file.
+        servers: Server list, or `@FILE` to read a join URL from a file. None selects the environment variable
+            `LOSCAR_JOIN`, or `DEFAULT_SERVER` if it is not set.
+        option: Name of the option that supplied the list, for error messages.
 
     Raises:
-        ConfigError: there is no address, or a malformed one.
+        ConfigError: The list is empty or contains a malformed address.
     """
     if servers is None:
-        servers, option = os.environ.get("LOSCAR_JOIN") or DEFAULT_SERVER, "LOSCAR_JOIN"
+        servers = os.environ.get("LOSCAR_JOIN") or DEFAULT_SERVER
+        option = "LOSCAR_JOIN"
     if not isinstance(servers, str) and not servers:
         raise ConfigError("no server given")
     text = servers if isinstance(servers, str) else ",".join(servers)
     if text.startswith("@"):
         text = read_join_url(Path(text[1:]))
-    # A comma before a single slash stands between the addresses of one ticket.
+    # A comma that is followed by a lone slash separates the addresses within one join URL, not two servers.
     shards = [re.split(r",(?![^/]*/(?!/))", shard) for shard in text.split(";")]
     return tuple(tuple(_parse_server(server.strip(), option) for server in shard) for shard in shards)
 
 
 def parse_server(server: str | None, option: str) -> str:
-    """The same for a command that asks a single server."""
+    """Parse a server list like `parse_servers`, and return its only server. Raises `ConfigError` if it has several."""
     shards = parse_servers(server, option)
     if len(shards) > 1 or len(shards[0]) > 1:
-        raise ConfigError(f"{option}: one server at a time here")
+        raise ConfigError(f"{option}: expected a single server")
     return shards[0][0]
 
 
@@ -74,58 +88,59 @@ def _parse_server(text: str, option: str) -> str:
         parse_address(text, option)
         return text
     try:
-        ticket = JoinUrl.parse(text)
+        url = JoinUrl.parse(text)
     except ConfigError as error:
         raise ConfigError(f"{option}: {error}") from None
-    for address in ticket.split(","):
+    for address in url.split(","):
         parse_address(address, option)
-    return ticket
+    return url
 
 
 def format_address(host: str, port: int) -> str:
-    """HOST:PORT, with brackets around an IPv6 host."""
+    """Return HOST:PORT, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def check_port_free(host: str, port: int) -> None:
-    """Raises PortInUseError with the reason, which gRPC only logs, if nothing can listen there."""
-    found, errors = [], []
+    """Raise `PortInUseError` if the address cannot be bound. gRPC itself only logs the reason."""
+    candidates = []
+    errors = []
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
         errors.append(error)
-    for family, kind, protocol, _, address in found:
+    for family, socket_type, protocol, _, address in candidates:
         try:
-            with socket.socket(family, kind, protocol) as probe:
-                # As gRPC does: connections of an ended server do not keep its port.
+            with socket.socket(family, socket_type, protocol) as probe:
+                # Like gRPC, ignore lingering connections of a server that has exited.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(address)
         except OSError as error:
             errors.append(error)
-    # A name may have an address that this machine does not have, such as an IPv6 one. But none may be taken.
-    taken = [error for error in errors if error.errno == errno.EADDRINUSE]
-    if taken or len(errors) >= max(1, len(found)):
-        raise make_listen_error("", host, port, (taken or errors)[0])
+    # A host name may also resolve to addresses that this machine lacks, such as IPv6 ones, which is harmless.
+    in_use_errors = [error for error in errors if error.errno == errno.EADDRINUSE]
+    if in_use_errors or len(errors) >= max(1, len(candidates)):
+        raise make_listen_error("", host, port, (in_use_errors or errors)[0])
 
 
 def make_listen_error(option: str, host: str, port: int, error: OSError) -> PortInUseError:
-    """The error to raise when nothing can listen there.
+    """Return the error, with a hint, for a failure to listen on an address.
 
-    Args:
-        option: the option with the address, or empty.
+    The message is prefixed with `option`, the name of the option that supplied the address, unless it is empty.
     """
-    said = f"{option}: " if option else ""
-    found = PortInUseError(f"{said}cannot listen on {format_address(host, port)}: {describe_os_error(error)}")
+    prefix = f"{option}: " if option else ""
+    listen_error = PortInUseError(f"{prefix}cannot listen on {format_address(host, port)}: {describe_os_error(error)}")
     match error.errno:
         case errno.EADDRNOTAVAIL:
-            return found.with_hint("give an address of this machine, or 0.0.0.0 for all of them")
+            return listen_error.with_hint("give an address of this machine, or 0.0.0.0 for all interfaces")
         case errno.EACCES:
-            return found.with_hint("ports below 1024 need a privilege: choose a higher one")
-    return found
+            return listen_error.with_hint("ports below 1024 require privileges: choose a higher port")
+    return listen_error
 
 
 def describe_os_error(error: OSError) -> str:
-    # Libraries add words of their own to the system's; names that are not known have numbers below 0.
+    """Return the operating system's plain message for an error."""
+    # Libraries extend the system's message, so look it up again. Resolver errors have negative numbers.
     return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
 
 

@@ -1,4 +1,4 @@
-"""One-off calls to a running server: status, stop, the model."""
+"""A client for the server's administrative calls: `Status`, `Stop` and `FetchModel`."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ CALL_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class FetchedModel:
-    """The consensus of one committed round: parameters, statistics, and their layout."""
+    """The global model as of one committed round, with its parameters and buffers as flat float32 vectors."""
 
     layout: Layout
     position: Position
     vector: Floats
-    statistics: Floats
+    buffers: Floats
 
 
 class Client:
-    """A channel to one server for one-off calls.
+    """Makes administrative calls to one server, connecting on first use.
+
+    Every call raises `ConnectError` if the server is unreachable, and otherwise any error that the server reports.
 
     Args:
-        target: HOST:PORT or a ticket.
-        security: token and certificates.
-
-    Every call raises ConnectError if the server cannot be reached, or the server's own error.
+        target: HOST:PORT or a `JoinUrl`.
+        security: Token and TLS settings.
     """
 
     def __init__(self, target: str, security: ClientSecurity) -> None:
@@ -48,13 +48,13 @@ class Client:
         self._channel: grpc.aio.Channel | None = None
         self._metadata: list[tuple[str, str]] = []
 
-    async def _connected(self) -> grpc.aio.Channel:
+    async def _get_channel(self) -> grpc.aio.Channel:
         if self._channel is None:
             self._channel, self._metadata = await connect(self._target, self._security)
         return self._channel
 
     async def status(self) -> RunStatus:
-        call = (await self._connected()).unary_unary(
+        call = (await self._get_channel()).unary_unary(
             STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString
         )
         try:
@@ -63,19 +63,19 @@ class Client:
             raise from_status(error.code(), error.details()) from None
         return from_json(reply.json)
 
-    async def stop(self, why: str) -> None:
-        """End the run after the open round."""
-        call = (await self._connected()).unary_unary(
+    async def stop(self, reason: str) -> None:
+        """Ask the server to finish the run after the open round."""
+        call = (await self._get_channel()).unary_unary(
             STOP_METHOD, pb.StopRequest.SerializeToString, pb.StopReply.FromString
         )
         try:
-            await call(pb.StopRequest(reason=why), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
+            await call(pb.StopRequest(reason=reason), timeout=CALL_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
             raise from_status(error.code(), error.details()) from None
 
     async def fetch_model(self) -> FetchedModel:
-        """Fetch the consensus. Raises MalformedMessageError if the stream is incomplete."""
-        call = (await self._connected()).unary_stream(
+        """Download the global model. Raises `MalformedMessageError` if the stream is incomplete."""
+        call = (await self._get_channel()).unary_stream(
             FETCH_MODEL_METHOD, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
         )
         layout: Layout | None = None
@@ -89,14 +89,14 @@ class Client:
                     position = Position(chunk.position.term, chunk.position.round)
                     if chunk.total != layout.num_parameters + layout.buffer_size:
                         raise MalformedMessageError(
-                            f"the model has {chunk.total} values where its layout says otherwise"
+                            f"the model has {chunk.total} values, which does not match its layout"
                         )
                     values = np.empty(chunk.total, np.float32)
-                piece = np.frombuffer(chunk.values, "<f4")
-                if chunk.offset != filled or piece.size > values.size - filled:
-                    raise MalformedMessageError(f"a model chunk at {chunk.offset}; {filled} was next")
-                values[filled : filled + piece.size] = piece
-                filled += piece.size
+                chunk_values = np.frombuffer(chunk.values, "<f4")
+                if chunk.offset != filled or chunk_values.size > values.size - filled:
+                    raise MalformedMessageError(f"got a model chunk at offset {chunk.offset}, expected {filled}")
+                values[filled : filled + chunk_values.size] = chunk_values
+                filled += chunk_values.size
         except grpc.RpcError as error:
             raise from_status(error.code(), error.details()) from None
         if layout is None or filled != values.size:

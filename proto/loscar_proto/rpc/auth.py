@@ -19,13 +19,14 @@ from loscar_proto.rpc.join_url import (
 
 @dataclass(frozen=True, slots=True)
 class ClientSecurity:
-    """A client's credentials, and the authority that it trusts. A ticket's server gets nothing of these.
+    """A client's token and TLS settings. They are not used for a join URL, which brings its own.
 
     Attributes:
-        token: the run's token, or None.
-        ca: PEM of the authority that signed the server's certificate; None for no TLS.
-        certificate, key: the client's own, for mutual TLS.
-        insecure: allow the token to travel to another machine without TLS.
+        token: Bearer token of the run, or None.
+        ca: PEM file of the CA that signed the server's certificate, or None to connect without TLS.
+        certificate: PEM file of the client's certificate, for mutual TLS.
+        key: PEM file of the client's private key, for mutual TLS.
+        insecure: Whether the token may be sent to another machine without TLS.
     """
 
     token: str | None = None
@@ -36,20 +37,21 @@ class ClientSecurity:
 
     def __post_init__(self) -> None:
         if (self.certificate is None) != (self.key is None):
-            raise ConfigError("--tls-cert and --tls-key belong together: give both or neither")
+            raise ConfigError("--tls-cert and --tls-key must be given together")
         if self.certificate is not None and self.ca is None:
-            raise ConfigError("--tls-cert needs --tls-ca: without it there is no TLS")
+            raise ConfigError("--tls-cert requires --tls-ca, which enables TLS")
 
 
 @dataclass(frozen=True, slots=True)
 class ServerSecurity:
-    """A server's credentials, and what it demands of clients.
+    """A server's token and TLS settings.
 
     Attributes:
-        token: the run's token, or the issuer of its tickets, or None.
-        certificate, key: PEM; None for no TLS.
-        client_ca: PEM of the authority that signs clients' certificates, for mutual TLS.
-        insecure: allow a public address without TLS and token.
+        token: Bearer token that clients must present, the issuer of the run's join URLs, or None to admit everyone.
+        certificate: PEM file of the server's certificate, or None to serve without TLS.
+        key: PEM file of the server's private key.
+        client_ca: PEM file of the CA that signs client certificates, which enables mutual TLS.
+        insecure: Whether the server may listen on a public address without TLS and a token.
     """
 
     token: str | JoinUrlIssuer | None = None
@@ -60,46 +62,47 @@ class ServerSecurity:
 
     def __post_init__(self) -> None:
         if (self.certificate is None) != (self.key is None):
-            raise ConfigError("--tls-cert and --tls-key belong together: give both or neither")
+            raise ConfigError("--tls-cert and --tls-key must be given together")
         if self.client_ca is not None and self.certificate is None:
-            raise ConfigError("--tls-client-ca needs --tls-cert and --tls-key: without them there is no TLS")
+            raise ConfigError("--tls-client-ca requires --tls-cert and --tls-key, which enable TLS")
 
 
 def check_server_security(host: str, security: ServerSecurity) -> str | None:
-    """Refuse to serve other machines without TLS and a token, unless `insecure` allows it.
+    """Check that a server on a non-loopback address has both TLS and a token.
 
     Returns:
-        What is missing, if `insecure` allows it; else None.
+        The names of the missing options if `security.insecure` permits their absence, or None if nothing is missing.
 
     Raises:
-        ConfigError: something is missing, or no client could send this token.
+        ConfigError: TLS or the token is missing, or the token is not valid header text.
     """
     if isinstance(security.token, str):
         _check_token_text(security.token)
     if is_loopback(host):
         return None
-    missing = " and ".join(
-        name
-        for name, value in (("--tls-cert and --tls-key", security.certificate), ("--token", security.token))
-        if value is None
-    )
+    missing_options = []
+    if security.certificate is None:
+        missing_options.append("--tls-cert and --tls-key")
+    if security.token is None:
+        missing_options.append("--token")
+    missing = " and ".join(missing_options)
     if missing and not security.insecure:
-        raise ConfigError(f"{host} can be reached from outside: give {missing}, or --insecure if that is meant")
+        raise ConfigError(f"{host} can be reached from outside: give {missing}, or --insecure to allow this")
     return missing or None
 
 
 def check_client_security(target: str, security: ClientSecurity) -> None:
-    """Raises ConfigError if the token would travel to another machine in plain text, unless `insecure` allows it."""
+    """Raise `ConfigError` if the token would be sent to another machine unencrypted, unless `insecure` is set."""
     if isinstance(target, JoinUrl):
         return
     host, _ = parse_address(target, "server")
     if security.token and security.ca is None and not security.insecure and not is_loopback(host):
         raise ConfigError(
-            f"the token would travel to {host} in plain text: give --tls-ca, or --insecure if that is meant"
+            f"the token would be sent to {host} in plain text: give --tls-ca, or --insecure to allow this"
         )
 
 
-def _read(path: Path, option: str) -> bytes:
+def _read_file(path: Path, option: str) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
@@ -107,27 +110,31 @@ def _read(path: Path, option: str) -> bytes:
 
 
 def read_key_pair(key: Path, certificate: Path) -> tuple[bytes, bytes]:
-    """A key and its certificate; gRPC would only log that they do not fit."""
-    pair = _read(key, "--tls-key"), _read(certificate, "--tls-cert")
+    """Return the contents of a key file and a certificate file, after checking that they match.
+
+    gRPC would only log a mismatch, so this function raises `ConfigError` instead.
+    """
+    pair = _read_file(key, "--tls-key"), _read_file(certificate, "--tls-cert")
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
     except ssl.SSLError:
-        text = f"--tls-cert {certificate} and --tls-key {key} are not a certificate and its key, in PEM, unencrypted"
+        text = f"--tls-cert {certificate} and --tls-key {key} are not a matching, unencrypted PEM pair"
         raise ConfigError(text) from None
     return pair
 
 
 def read_ca(path: Path, option: str) -> bytes:
-    data = _read(path, option)
+    """Return the contents of a CA file. Raises `ConfigError`, naming `option`, if it holds no PEM certificate."""
+    data = _read_file(path, option)
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cafile=path)
     except ssl.SSLError:
-        raise ConfigError(f"{option} {path} holds no certificate in PEM") from None
+        raise ConfigError(f"{option} {path} contains no PEM certificate") from None
     return data
 
 
 def call_metadata(security: ClientSecurity) -> list[tuple[str, str]]:
-    """What a client sends with every call. Raises ConfigError for a token that cannot travel."""
+    """Return the gRPC metadata that authenticates a call. Raises `ConfigError` if the token is malformed."""
     if not security.token:
         return []
     _check_token_text(security.token)
@@ -135,26 +142,30 @@ def call_metadata(security: ClientSecurity) -> list[tuple[str, str]]:
 
 
 def _check_token_text(token: str) -> None:
-    # HTTP/2 carries such text unchanged. Do not put the token into the message.
+    # HTTP/2 headers preserve only such text. The error message must not reveal the token.
     if not (token.isascii() and token.isprintable() and token == token.strip()):
-        raise ConfigError("the token must be printable ASCII without spaces at its ends")
+        raise ConfigError("the token must be printable ASCII without leading or trailing spaces")
 
 
 async def check_token(metadata: Sequence[Any] | None, token: str | JoinUrlIssuer | None) -> None:
-    """Compare a call's token with the run's, or with what its issuer makes, in constant time.
+    """Verify the bearer token in a call's metadata, in constant time.
+
+    Args:
+        metadata: Key-value pairs of the call.
+        token: Expected token, the issuer of the run's join URLs, or None to accept any call.
 
     Raises:
-        AuthenticationError: it is missing or wrong, or its ticket is no longer good.
+        AuthenticationError: The token is missing or wrong, or its join URL has expired or been revoked.
     """
     if token is None:
         return
-    given = {str(k): v for k, v in (metadata or ())}.get("authorization")
-    if given is None:
-        raise AuthenticationError("this run wants a token")
-    text = given if isinstance(given, str) else given.decode("latin-1")
+    header = {str(key): value for key, value in (metadata or ())}.get("authorization")
+    if header is None:
+        raise AuthenticationError("this run requires a token")
+    text = header if isinstance(header, str) else header.decode("latin-1")
     if isinstance(token, JoinUrlIssuer):
-        right = text.startswith("Bearer ") and await token.verify_token(text.removeprefix("Bearer "))
+        is_valid = text.startswith("Bearer ") and await token.verify_token(text.removeprefix("Bearer "))
     else:
-        right = hmac.compare_digest(text.encode(), f"Bearer {token}".encode())
-    if not right:
+        is_valid = hmac.compare_digest(text.encode(), f"Bearer {token}".encode())
+    if not is_valid:
         raise AuthenticationError("wrong token")

@@ -1,7 +1,8 @@
-"""Channels and servers: options, credentials, addresses and method names.
+"""Opens gRPC channels and server ports, and defines their options and the service's method names.
 
-The values of the options were measured: such a channel survives minutes of silence behind NAT, notices a silent peer
-within half a minute, and reconnects without a long back-off. Keepalive is for NAT only; members have heartbeats.
+The options are based on measurements. With them, a channel survives minutes of silence behind NAT, detects a dead peer
+within half a minute, and reconnects without a long backoff. Keepalive pings serve only to keep NAT mappings open;
+worker liveness relies on the protocol's own heartbeats.
 """
 
 from __future__ import annotations
@@ -35,45 +36,45 @@ FETCH_MODEL_METHOD = f"/{SERVICE_NAME}/FetchModel"
 STOP_METHOD = f"/{SERVICE_NAME}/Stop"
 
 HANDSHAKE_TIMEOUT_S = 10.0
-"""How long a ticket's server may take to show its certificate."""
+"""Timeout of the TLS handshake that fetches the certificate of a join URL's server."""
 
 MAX_MESSAGE_BYTES = 4 << 20
-"""Largest accepted message. Ours have at most 1 MiB of values."""
+"""Size limit of a gRPC message. LOSCAR's own messages contain at most 1 MiB of values."""
 
 GrpcOptions = list[tuple[str, int | str]]
 
 NO_PROXY_OPTION = ("grpc.enable_http_proxy", 0)
-"""See `uses_proxy`."""
+"""Makes gRPC ignore proxy variables. It is set unless `uses_proxy` returns True."""
 
-_BOTH: GrpcOptions = [
+_COMMON_OPTIONS: GrpcOptions = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    # What may be under way from the start, until gRPC has measured the path: on some paths its measurement gets stuck.
+    # Initial flow-control window. gRPC adapts it to the link, but its estimate gets stuck on some links.
     ("grpc.http2.lookahead_bytes", 16 << 20),
 ]
 
 CLIENT_OPTIONS: GrpcOptions = [
-    *_BOTH,
+    *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.initial_reconnect_backoff_ms", 500),
-    # No min_reconnect_backoff_ms: it is the time that a connection attempt has, and far servers need their round trips.
+    # min_reconnect_backoff_ms keeps its default: it is also the connect timeout, which distant servers need.
     ("grpc.max_reconnect_backoff_ms", 10_000),
     ("grpc.enable_retries", 0),
-    # Otherwise all channels of a process to one address share one connection, and one link's back-pressure.
+    # Without this, a process's channels to one address would share a connection and its back-pressure.
     ("grpc.use_local_subchannel_pool", 1),
     NO_PROXY_OPTION,
 ]
 
 SERVER_OPTIONS: GrpcOptions = [
-    *_BOTH,
+    *_COMMON_OPTIONS,
     ("grpc.keepalive_time_ms", 60_000),
     ("grpc.http2.ping_timeout_ms", 20_000),
     ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
-    # A second server on the same port must fail, not share it.
+    # A second server on the same port must fail to bind.
     ("grpc.so_reuseport", 0),
     # A client that connects and then sends nothing holds a socket for at most this time.
     ("grpc.server_handshake_timeout_ms", 20_000),
@@ -83,54 +84,58 @@ SERVER_OPTIONS: GrpcOptions = [
 
 
 ChannelAndMetadata = tuple[grpc.aio.Channel, list[tuple[str, str]]]
-"""A channel to a server, and the metadata of every call."""
+"""A channel to a server, and the metadata to send with every call on it."""
 
 
 async def connect(target: str, security: ClientSecurity) -> ChannelAndMetadata:
-    """A channel to a server, and what to send with every call.
+    """Open a channel to a server, and return it with the metadata that authenticates calls.
 
-    The server of a ticket first has to show its certificate, before anything is sent to it. Then the channel trusts
-    this certificate alone, so that nobody can take the server's place in between.
+    For a join URL, the server's certificate is first fetched and compared with the URL's fingerprint. The channel then
+    trusts only that certificate, so the token is never sent to an impostor.
+
+    Args:
+        target: HOST:PORT or a `JoinUrl`.
+        security: Token and TLS settings; ignored for a join URL.
 
     Raises:
-        ConfigError: unreadable credentials, or a token that others could read.
-        ConnectError: no address of a ticket can be reached.
-        JoinUrlError: there is another server than the ticket's.
+        ConfigError: A credential file is unreadable, or the token would be sent unencrypted.
+        ConnectError: No address of the join URL led to its server, and at least one was unreachable.
+        JoinUrlError: Every address of the join URL leads to a different server.
     """
     if not isinstance(target, JoinUrl):
-        return _channel(target, security), call_metadata(security)
-    address, certificate = await _find(target)
+        return _open_channel(target, security), call_metadata(security)
+    address, certificate = await _find_server(target)
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
     options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME)]
     return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
 
 
-async def _find(ticket: JoinUrl) -> tuple[str, bytes]:
-    """The first address of a ticket at which its server answers, and the server's certificate in DER."""
+async def _find_server(url: JoinUrl) -> tuple[str, bytes]:
+    """Return the URL's first address whose certificate matches the fingerprint, and that certificate in DER."""
     errors: list[ConnectError | JoinUrlError] = []
-    for address in ticket.split(","):
+    for address in url.split(","):
         try:
-            certificate = await _shown_at(address)
-            if compute_fingerprint(certificate) == ticket.fingerprint:
+            certificate = await _fetch_certificate(address)
+            if compute_fingerprint(certificate) == url.fingerprint:
                 return address, certificate
             errors.append(
                 JoinUrlError(
-                    f"{address} has another certificate than the ticket says: it is another server, or somebody is in "
-                    "between; nothing was sent to it"
+                    f"{address} has a certificate that does not match the join URL: it is a different server, or the "
+                    "connection is being intercepted; nothing was sent to it"
                 )
             )
         except (ConnectError, JoinUrlError) as error:
             errors.append(error)
-    # Behind one address there may be a stranger in every network, while the right one is away for a moment.
-    kind = JoinUrlError if all(isinstance(error, JoinUrlError) for error in errors) else ConnectError
-    raise kind("; ".join(map(str, errors)))
+    # A private address can lead to an unrelated server. If any address was merely unreachable, a retry may succeed.
+    error_class = JoinUrlError if all(isinstance(error, JoinUrlError) for error in errors) else ConnectError
+    raise error_class("; ".join(map(str, errors)))
 
 
-async def _shown_at(address: str) -> bytes:
-    """The certificate, in DER, that a server shows in a TLS handshake."""
+async def _fetch_certificate(address: str) -> bytes:
+    """Perform a TLS handshake without verification, and return the server's certificate in DER."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the fingerprint says whether it is the right one
+    context.verify_mode = ssl.CERT_NONE  # The caller verifies the fingerprint instead.
     context.set_alpn_protocols(["h2"])
     host, port = parse_address(address, "server")
     try:
@@ -138,27 +143,27 @@ async def _shown_at(address: str) -> bytes:
             _, writer = await asyncio.open_connection(host, port, ssl=context)
     except ssl.SSLError as error:
         raise JoinUrlError(
-            f"{address} does not speak TLS, so it is another server than the ticket's ({error.reason})"
+            f"{address} does not speak TLS, so it is not the join URL's server ({error.reason})"
         ) from None
     except OSError as error:
-        silent = "no answer in time" if isinstance(error, TimeoutError) else "it hung up"
-        raise ConnectError(f"{address}: {describe_os_error(error) or silent}") from None
+        fallback = "no reply in time" if isinstance(error, TimeoutError) else "the connection was closed"
+        raise ConnectError(f"{address}: {describe_os_error(error) or fallback}") from None
     certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
     return certificate
 
 
 def uses_proxy(target: str) -> bool:
-    """Whether connections to HOST:PORT go through the proxy that `grpc_proxy` names, unless `no_proxy` has the host.
+    """Return whether gRPC may connect to `target` through a proxy, which requires `grpc_proxy` to be set.
 
-    `http_proxy` and `https_proxy`, which gRPC would take too, are set for everything in many networks, and such a proxy
-    leads to websites: not to a neighbour, and never back to this machine.
+    gRPC would also honor `http_proxy` and `https_proxy`. Many networks set those globally for web access, and such a
+    proxy usually cannot reach a machine of the run, so they do not count. Loopback addresses never use a proxy.
     """
-    named = os.environ.get("grpc_proxy")  # noqa: SIM112 - as gRPC spells it
-    return bool(named) and not is_loopback(parse_address(target, "server")[0])
+    proxy = os.environ.get("grpc_proxy")  # noqa: SIM112 - gRPC uses the lowercase name.
+    return bool(proxy) and not is_loopback(parse_address(target, "server")[0])
 
 
-def _channel(target: str, security: ClientSecurity) -> grpc.aio.Channel:
+def _open_channel(target: str, security: ClientSecurity) -> grpc.aio.Channel:
     check_client_security(target, security)
     options = [option for option in CLIENT_OPTIONS if option != NO_PROXY_OPTION or not uses_proxy(target)]
     if security.ca is None:
@@ -171,7 +176,12 @@ def _channel(target: str, security: ClientSecurity) -> grpc.aio.Channel:
 
 
 def add_port(server: grpc.aio.Server, address: str, security: ServerSecurity) -> int:
-    """Bind; returns the port. Raises RuntimeError when it is taken, ConfigError for unreadable credentials."""
+    """Bind a server to `address`, with TLS if it is configured, and return the port.
+
+    Raises:
+        RuntimeError: The address cannot be bound.
+        ConfigError: A credential file is unreadable or invalid.
+    """
     if security.certificate is None or security.key is None:
         port: int = server.add_insecure_port(address)
         return port

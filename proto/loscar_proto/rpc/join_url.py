@@ -1,8 +1,8 @@
-"""Tickets: a server's addresses, its certificate's fingerprint and a token in one text, which lets a client in.
+"""Join URLs: one string with a server's addresses, the fingerprint of its certificate and an access token.
 
     loscar://HOST:PORT[,HOST:PORT…]/FINGERPRINT.TOKEN          TOKEN is NAME.EXPIRES.CODE
 
-docs/protocol.md has the exact form.
+docs/protocol.md specifies the format. Numeric names are reserved for the URLs that a server issues by itself.
 """
 
 from __future__ import annotations
@@ -23,200 +23,213 @@ from loscar_proto.system.atomic_files import append_lines, open_atomic, open_to_
 
 SCHEME = "loscar://"
 CERTIFICATE_HOSTNAME = "loscar"
-"""The name in the certificate that a server makes for itself, since its address may change."""
+"""Host name in a server's self-signed certificate. It is fixed, because the server's address may change."""
 
-_NAME = re.compile(r"[A-Za-z0-9_-]{1,32}")
-_TOKEN = re.compile(rf"({_NAME.pattern})\.(0|[1-9][0-9]{{0,10}})\.[A-Za-z0-9_-]{{22}}")
-_TICKET = re.compile(rf"{SCHEME}(?P<addresses>[^/]+)/(?P<fingerprint>[A-Za-z0-9_-]{{43}})\.(?P<token>{_TOKEN.pattern})")
-_PIECE = re.compile(rf"{SCHEME}|(^|[^/:])/[\w-]+\.|^[\w.-]*\.\d+\.[\w-]{{9,}}$")
+_LOCAL_NAME = "0"
+"""Name of the join URL for the server's own machine. No other URL has it, so revoking others does not affect it."""
+
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,32}")
+_TOKEN_PATTERN = re.compile(rf"({_NAME_PATTERN.pattern})\.(0|[1-9][0-9]{{0,10}})\.[A-Za-z0-9_-]{{22}}")
+_URL_PATTERN = re.compile(
+    rf"{SCHEME}(?P<addresses>[^/]+)/(?P<fingerprint>[A-Za-z0-9_-]{{43}})\.(?P<token>{_TOKEN_PATTERN.pattern})"
+)
+_FRAGMENT_PATTERN = re.compile(rf"{SCHEME}|(^|[^/:])/[\w-]+\.|^[\w.-]*\.\d+\.[\w-]{{9,}}$")
 
 
 class JoinUrl(str):
-    """A ticket in a client. As text it is the server's addresses alone, so that no log and no error has the token.
+    """A parsed join URL. Its string value is only the addresses, so that logs and errors never reveal the token.
 
     Args:
-        addresses: HOST:PORT, several separated by commas; all of the same server.
-        fingerprint: see `compute_fingerprint`.
-        token: what the server wants with every call.
+        addresses: Comma-separated HOST:PORT addresses of one server.
+        fingerprint: Expected result of `compute_fingerprint` for the server's certificate.
+        token: Bearer token to send with every call.
     """
 
     def __new__(cls, addresses: str, fingerprint: str = "", token: str = "") -> JoinUrl:
-        ticket = super().__new__(cls, addresses)
-        ticket.fingerprint, ticket.token = fingerprint, token
-        return ticket
+        url = super().__new__(cls, addresses)
+        url.fingerprint = fingerprint
+        url.token = token
+        return url
 
     fingerprint: str
     token: str
 
     @classmethod
     def parse(cls, text: str) -> JoinUrl:
-        """Raises ConfigError if the text is not a whole ticket."""
-        found = _TICKET.fullmatch(text)
-        if found is None:
-            raise ConfigError(f"this is not a whole ticket: copy it from {SCHEME} to its end, as the server printed it")
-        return cls(found["addresses"], found["fingerprint"], found["token"])
+        """Parse a join URL. Raises `ConfigError` if it is incomplete or malformed."""
+        parsed = _URL_PATTERN.fullmatch(text)
+        if parsed is None:
+            raise ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
+        return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"])
 
 
 def read_join_url(path: Path) -> str:
-    """The first ticket in a file, which may also hold what `loscar invite` prints around it; several stand between ;.
+    """Return the first join URL in a file, or the semicolon-separated URLs of a sharded run.
+
+    Surrounding text, such as the rest of the output of `loscar invite`, is ignored.
 
     Raises:
-        ConfigError: the file cannot be read, or has none.
+        ConfigError: The file cannot be read or contains no join URL.
     """
     try:
-        found = re.search(rf"{SCHEME}[^\s'\"]+", path.read_text(encoding="utf-8"))
+        parsed = re.search(rf"{SCHEME}[^\s'\"]+", path.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not text'}") from None
-    if found is None:
-        raise ConfigError(f"{path}: there is no ticket in this file")
-    return found[0]
+        raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
+    if parsed is None:
+        raise ConfigError(f"{path}: the file contains no join URL")
+    return parsed[0]
 
 
 def is_join_url(text: str) -> bool:
-    """Whether the text is a ticket, or a piece of one with the token, which no message may repeat; no HOST:PORT is."""
-    return _PIECE.search(text) is not None
+    """Return whether `text` looks like a join URL or a fragment with its token, which errors must not quote."""
+    return _FRAGMENT_PATTERN.search(text) is not None
 
 
-def _text(data: bytes) -> str:
+def _base64url(data: bytes) -> str:
     return urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 def compute_fingerprint(certificate: bytes) -> str:
-    """SHA-256 of a certificate in DER, as a ticket has it."""
-    return _text(hashlib.sha256(certificate).digest())
+    """Return the SHA-256 hash of a DER certificate in unpadded URL-safe Base64."""
+    return _base64url(hashlib.sha256(certificate).digest())
 
 
 def sign_token(secret: bytes, name: str, expires_at: int) -> str:
-    """The token with this name that is good until a Unix time in seconds, or for ever with 0."""
-    claim = f"{name}.{expires_at}"
-    return f"{claim}.{_text(hmac.digest(secret, claim.encode(), 'sha256')[:16])}"
+    """Return the token NAME.EXPIRES.CODE, signed with `secret`. `expires_at` is a Unix time, or 0 for never."""
+    payload = f"{name}.{expires_at}"
+    return f"{payload}.{_base64url(hmac.digest(secret, payload.encode(), 'sha256')[:16])}"
 
 
 class JoinUrlIssuer:
-    """Makes the tickets of one server, and checks their tokens.
+    """Issues, verifies and revokes the join URLs of one server.
+
+    All state is in files, so `loscar invite` can issue and revoke URLs while the server is running.
 
     Args:
-        directory: has the files below.
+        directory: Directory with the files that the class constants name.
 
     Attributes:
-        identity_path: the path of the server's certificate and key.
+        identity_path: Path of the PEM file with the server's certificate and key.
 
     Raises:
-        OSError: a file cannot be read.
-        ValueError: it is not a certificate and its key.
+        OSError: The identity file cannot be read.
+        ValueError: The identity file does not contain a certificate followed by its key.
     """
 
-    IDENTITY_FILE = "tickets.pem"
-    """The server's certificate, then its key."""
-    ADDRESSES_FILE = "tickets.addresses"
-    """Where others reach the server, as in a ticket."""
-    LOCAL_URL_FILE = "ticket"
-    """A ticket for this machine itself, where the server may not be reached at the others' address."""
-    REVOKED_FILE = "tickets.withdrawn"
-    """Names of the tickets that open nothing any more, one a line."""
-    ISSUED_FILE = "tickets.issued"
-    """The issued names, one a line, followed by `stop` if they may stop the run. A name's last line counts."""
+    IDENTITY_FILE = "join-urls.pem"
+    """The server's certificate, followed by its private key."""
+    ADDRESSES_FILE = "join-urls.addresses"
+    """Comma-separated addresses at which other machines reach the server."""
+    LOCAL_URL_FILE = "join-url"
+    """A join URL for the server's own machine, from which the public addresses may be unreachable."""
+    REVOKED_FILE = "join-urls.revoked"
+    """Names of the revoked join URLs, one per line."""
+    ISSUED_FILE = "join-urls.issued"
+    """Issued names, one per line, followed by `stop` if they may stop the run. A name's last line takes effect."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory
+        self._directory = directory
         self.identity_path = directory / self.IDENTITY_FILE
-        certificate, begin, key = self.identity_path.read_text(encoding="ascii").partition(
-            "-----BEGIN PRIVATE KEY-----"
-        )
+        pem = self.identity_path.read_text(encoding="ascii")
+        certificate, key_header, key = pem.partition("-----BEGIN PRIVATE KEY-----")
         self._fingerprint = compute_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
-        self._secret = hashlib.sha256((begin + key).encode()).digest()
+        self._secret = hashlib.sha256((key_header + key).encode()).digest()
 
     def issue(self, name: str | None = None, expires_at: int = 0, *, may_stop: bool = False) -> str:
-        """A whole ticket.
+        """Return a complete join URL.
 
         Args:
-            name: None stands for the server's own ticket, which is the same until it is withdrawn.
-            expires_at: see `sign_token`.
-            may_stop: whether the tickets of this name may stop the run, as the server's own always may.
+            name: Name by which the URL can be revoked. None selects the server's default URL, which stays the same
+                until it is revoked.
+            expires_at: Unix time at which the URL expires, or 0 for never.
+            may_stop: Whether all URLs with this name may stop the run. The server's default URL always may.
 
         Raises:
-            ConfigError: there cannot be a ticket of this name.
+            ConfigError: The name is malformed, reserved or revoked.
         """
-        withdrawn = self.read_revoked_names()
+        revoked = self.read_revoked_names()
         if name is None:
-            name = self._own_name()
+            name = self._default_name()
         elif name.isdigit():
-            raise ConfigError(f"{name} is a name of the server's own tickets: take one with a letter")
-        if name in withdrawn:
-            raise ConfigError(f"the tickets named {name} are withdrawn: take another name")
-        token = sign_token(self._secret, _checked(name), expires_at)
-        if not name.isdigit() and self._issued().get(name) != may_stop:
-            with open_to_append(self._folder / self.ISSUED_FILE) as file:
+            raise ConfigError(f"the name {name} is reserved for the server's own join URLs: include a letter")
+        if name in revoked:
+            raise ConfigError(f"join URL {name} has been revoked: choose another name")
+        token = sign_token(self._secret, _check_name(name), expires_at)
+        if not name.isdigit() and self._read_issued().get(name) != may_stop:
+            with open_to_append(self._directory / self.ISSUED_FILE) as file:
                 append_lines(file, f"{name} stop\n" if may_stop else f"{name}\n")
-        return f"{SCHEME}{(self._folder / self.ADDRESSES_FILE).read_text(encoding='utf-8')}/{self._fingerprint}.{token}"
+        addresses = (self._directory / self.ADDRESSES_FILE).read_text(encoding="utf-8")
+        return f"{SCHEME}{addresses}/{self._fingerprint}.{token}"
 
     def set_addresses(self, addresses: str, local_address: str) -> None:
-        """Make further tickets for these addresses, HOST:PORT[,HOST:PORT…], and `OWN` for the address `here`."""
-        write_atomic(self._folder / self.ADDRESSES_FILE, addresses)
-        with open_atomic(
-            self._folder / self.LOCAL_URL_FILE, mode=0o600
-        ) as file:  # another name than that of any other ticket
-            file.write(f"{SCHEME}{local_address}/{self._fingerprint}.{sign_token(self._secret, '0', 0)}\n".encode())
+        """Record the server's addresses for future join URLs, and write the join URL for local clients.
 
-    def _own_name(self) -> str:
-        withdrawn = self.read_revoked_names()
-        return next(str(number) for number in itertools.count(1) if str(number) not in withdrawn)
+        Args:
+            addresses: HOST:PORT[,HOST:PORT…] at which other machines reach the server.
+            local_address: HOST:PORT at which this machine reaches the server.
+        """
+        write_atomic(self._directory / self.ADDRESSES_FILE, addresses)
+        token = sign_token(self._secret, _LOCAL_NAME, 0)
+        with open_atomic(self._directory / self.LOCAL_URL_FILE, mode=0o600) as file:
+            file.write(f"{SCHEME}{local_address}/{self._fingerprint}.{token}\n".encode())
 
-    def _issued(self) -> dict[str, bool]:
-        """Return whether each named ticket may stop the run."""
-        file = self._folder / self.ISSUED_FILE
+    def _default_name(self) -> str:
+        revoked = self.read_revoked_names()
+        return next(str(number) for number in itertools.count(1) if str(number) not in revoked)
+
+    def _read_issued(self) -> dict[str, bool]:
+        """Return, for each issued name, whether it may stop the run."""
+        file = self._directory / self.ISSUED_FILE
         lines = file.read_text(encoding="ascii").splitlines() if file.exists() else []
         return {name: permission == "stop" for name, _, permission in (line.partition(" ") for line in lines)}
 
     def may_stop(self, name: str) -> bool:
-        """Return whether the tickets of this name may stop the run. Reads a file."""
-        return name.isdigit() or self._issued().get(name, False)
+        """Return whether the join URLs with this name may stop the run. Blocks on reading a file."""
+        return name.isdigit() or self._read_issued().get(name, False)
 
     def read_revoked_names(self) -> list[str]:
-        """The names of all tickets that were withdrawn."""
-        file = self._folder / self.REVOKED_FILE
+        """Return the names of all revoked join URLs."""
+        file = self._directory / self.REVOKED_FILE
         return file.read_text(encoding="ascii").split() if file.exists() else []
 
     def revoke(self, name: str) -> None:
-        """Invalidate the tickets of this name. A running server disconnects their workers within seconds.
+        """Revoke all join URLs with this name. A running server disconnects their workers within seconds.
 
         Raises:
-            ConfigError: no ticket of this name was issued here.
+            ConfigError: No join URL with this name was issued.
         """
-        withdrawn = self.read_revoked_names()
-        valid = [known for known in (self._own_name(), *self._issued()) if known not in withdrawn]
-        if _checked(name) not in (*valid, *withdrawn, "0"):
-            raise ConfigError(f"no ticket named {name} was issued in {self._folder}; nothing was withdrawn").with_hint(
-                f"the names of the valid tickets are {', '.join(valid)}"
-            )
-        with open_to_append(self._folder / self.REVOKED_FILE) as file:
+        revoked = self.read_revoked_names()
+        valid = [known for known in (self._default_name(), *self._read_issued()) if known not in revoked]
+        if _check_name(name) not in (*valid, *revoked, _LOCAL_NAME):
+            error = ConfigError(f"no join URL named {name} was issued in {self._directory}; nothing was revoked")
+            raise error.with_hint(f"the names of the valid join URLs are {', '.join(valid)}")
+        with open_to_append(self._directory / self.REVOKED_FILE) as file:
             append_lines(file, f"{name}\n")
 
     async def verify_token(self, token: str) -> bool:
-        """Whether this server has made the token.
+        """Return whether this server signed the token.
 
         Raises:
-            JoinUrlError: it has, but the ticket has expired or was withdrawn.
+            JoinUrlError: The signature is valid, but the join URL has expired or been revoked.
         """
-        found = _TOKEN.fullmatch(token)
-        if found is None or not hmac.compare_digest(token, sign_token(self._secret, found[1], int(found[2]))):
+        parsed = _TOKEN_PATTERN.fullmatch(token)
+        if parsed is None or not hmac.compare_digest(token, sign_token(self._secret, parsed[1], int(parsed[2]))):
             return False
-        name, expires = found[1], int(found[2])
-        if name in await asyncio.to_thread(self.read_revoked_names):  # the disk may hang, and the run must not
+        name = parsed[1]
+        expires = int(parsed[2])
+        if name in await asyncio.to_thread(self.read_revoked_names):  # A stuck disk must not block the event loop.
             raise revoked_error(name)
         if 0 < expires <= time.time():
-            raise JoinUrlError(
-                f"the ticket {name} expired on {datetime.fromtimestamp(expires, UTC):%Y-%m-%d %H:%M} UTC"
-            )
+            raise JoinUrlError(f"join URL {name} expired on {datetime.fromtimestamp(expires, UTC):%Y-%m-%d %H:%M} UTC")
         return True
 
 
 def revoked_error(name: str) -> JoinUrlRevokedError:
-    """Return the error for a call or stream whose ticket was withdrawn."""
-    return JoinUrlRevokedError(f"the ticket {name} has been withdrawn")
+    """Return the error for a call or stream whose join URL has been revoked."""
+    return JoinUrlRevokedError(f"join URL {name} has been revoked")
 
 
-def _checked(name: str) -> str:
-    if not _NAME.fullmatch(name):
-        raise ConfigError(f"{name!r} names no ticket: up to 32 letters, digits, dashes and underscores do")
+def _check_name(name: str) -> str:
+    if not _NAME_PATTERN.fullmatch(name):
+        raise ConfigError(f"a join URL's name must be 1 to 32 letters, digits, dashes or underscores, got {name!r}")
     return name

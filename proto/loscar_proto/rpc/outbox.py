@@ -1,8 +1,8 @@
-"""The messages that one side of a stream still has to send: a queue with a writer.
+"""The send queue of one end of a gRPC stream.
 
-One task writes and another one reads: gRPC's asyncio allows only one write at a time, and two sides that only write
-would block each other. Heartbeats and their replies overtake data, so that a long message does not look like a dead
-link.
+A dedicated task writes while another reads, because gRPC's asyncio API allows only one write at a time, and two peers
+that both write without reading would deadlock. Heartbeats and their replies skip ahead of queued data, so that a long
+transfer is not mistaken for a dead connection.
 """
 
 from __future__ import annotations
@@ -18,27 +18,29 @@ from loscar_core.errors import LoscarError
 MIN_MESSAGE_BYTES = 16 << 10
 MAX_MESSAGE_BYTES = 1 << 20
 MAX_MESSAGE_DURATION_S = 0.25
-"""Longest time of a message at the measured rate, so that a heartbeat does not wait longer."""
+"""Target upper bound on the time to send one message, and thus on how long a heartbeat waits behind it."""
 
 MAX_URGENT_MESSAGES = 64
-"""Most heartbeats, or replies to them, in the queue; older ones are dropped."""
+"""Maximum number of queued heartbeats or heartbeat replies. The oldest is dropped first."""
 
 MAX_BATCHED_MESSAGE_BYTES = 4 << 10
 MAX_BATCH_BYTES = 128 << 10
-"""The server joins messages up to SMALL_BYTES to the one before, up to JOINED_BYTES in all: the copy costs less than
-another message."""
+"""The server appends messages of up to `MAX_BATCHED_MESSAGE_BYTES` to the preceding one, up to this total size. Copying
+them is cheaper than sending them separately.
+"""
 
 COMPRESS_BELOW_BYTES_PER_S = 60e6
-"""Bytes per second: packing takes a third of a core then."""
+"""Snapshots are compressed on connections slower than this. At this rate, compression uses a third of a CPU core."""
 
 _RATE_WINDOW_S = 0.05
 _RATE_WEIGHT = 0.3
 
 
 class RateMeter:
-    """Measures the rate at which the network takes messages.
+    """Estimates the throughput of a stream from the time that its writes take.
 
-    A short burst only fills buffers. So only the time that writes had to wait counts.
+    A short burst only fills socket buffers, so the moving average is updated only after writes have blocked for a
+    minimum total time.
     """
 
     def __init__(self) -> None:
@@ -47,33 +49,34 @@ class RateMeter:
         self._seconds = 0.0
 
     def record(self, size: int, seconds: float) -> None:
-        """Note how long a message of `size` bytes took."""
+        """Record that writing `size` bytes took `seconds`."""
         self._bytes += size
         self._seconds += seconds
         if self._seconds >= _RATE_WINDOW_S:
             rate = self._bytes / self._seconds
-            old = self.bytes_per_s
-            self.bytes_per_s = rate if old is None else old + _RATE_WEIGHT * (rate - old)
-            self._bytes, self._seconds = 0, 0.0
+            previous = self.bytes_per_s
+            self.bytes_per_s = rate if previous is None else previous + _RATE_WEIGHT * (rate - previous)
+            self._bytes = 0
+            self._seconds = 0.0
 
     @property
     def is_slow(self) -> bool:
-        """Whether a message of a model is worth packing, which takes a processor's time."""
+        """Whether the connection is slow enough that compressing snapshots is worth the CPU time."""
         return self.bytes_per_s is not None and self.bytes_per_s < COMPRESS_BELOW_BYTES_PER_S
 
     def max_message_bytes(self, default: int) -> int:
-        """Largest useful message; `default` as long as no rate is known."""
+        """Return the message size that suits the measured throughput, or `default` if there is no measurement yet."""
         if self.bytes_per_s is None:
             return default
         return max(MIN_MESSAGE_BYTES, min(MAX_MESSAGE_BYTES, int(self.bytes_per_s * MAX_MESSAGE_DURATION_S)))
 
 
 class LazyMessage:
-    """A message that is encoded when it is sent, to save memory until then.
+    """A queued message that is encoded only when it is sent, to save memory.
 
     Args:
-        size: approximate number of bytes.
-        encode: returns the bytes.
+        size: Approximate encoded size in bytes.
+        encode: Returns the encoded message.
     """
 
     __slots__ = ("_size", "encode")
@@ -87,16 +90,16 @@ class LazyMessage:
 
 
 class Outbox:
-    """The queue of one stream.
+    """Queue of the encoded messages that one stream has yet to send.
 
-    Its users bound it: the server stops answering a member whose outbox has not been empty for some rounds, and a
-    worker has at most one contribution under way.
+    The queue is bounded by its users: the server stops sending aggregates to a worker whose outbox has not drained for
+    several rounds, and a worker has at most one contribution in flight.
 
     Args:
-        clock: returns seconds.
+        clock: Returns a monotonic time in seconds.
 
     Attributes:
-        batch_messages: joins several messages into one; None on a worker, which sends each message separately.
+        batch_messages: Combines a message and its small successors into one. None, as on a worker, disables batching.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -105,20 +108,21 @@ class Outbox:
         self._data: deque[tuple[int | None, bytes | LazyMessage]] = deque()
         self._wake = asyncio.Event()
         self.queued_bytes = 0
-        self._writing = 0  # of them, in the message that is being written
+        self._writing_bytes = 0  # Portion of `queued_bytes` that the write in progress covers.
         self.write_started_s: float | None = None
-        """When the write that is under way began."""
+        """Start time of the write in progress, or None."""
         self.rate_meter = RateMeter()
         self.closing = False
         self.error: LoscarError | None = None
         self.batch_messages: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
 
     def put(self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None) -> None:
-        """Queue a message.
+        """Queue a message. Does nothing if the outbox is closing.
 
         Args:
-            urgent: send it before all messages that are not urgent.
-            round_: its round, see `discard`.
+            payload: Message to send.
+            urgent: Whether to send it ahead of all messages that are not urgent.
+            round_: Round that the message belongs to, so that `discard_through_round` can drop it.
         """
         if self.closing:
             return
@@ -132,15 +136,14 @@ class Outbox:
         self._wake.set()
 
     def discard_through_round(self, round_: int) -> None:
-        """Drop queued messages up to this round, which is over: on a slow link they would delay the next one."""
+        """Drop the queued messages of all rounds up to `round_`, so that they do not delay the next round."""
         kept = deque(item for item in self._data if item[0] is None or item[0] > round_)
-        dropped = len(self._data) - len(kept)
-        if dropped:
-            self.queued_bytes -= sum(len(p) for r, p in self._data if r is not None and r <= round_)
+        if len(kept) < len(self._data):
+            self.queued_bytes -= sum(len(payload) for tag, payload in self._data if tag is not None and tag <= round_)
             self._data = kept
 
     def close(self, error: LoscarError | None) -> None:
-        """Accept no more messages. Without an error the queued ones are still sent."""
+        """Stop accepting messages. Queued messages are dropped if `error` is given, and still sent otherwise."""
         if self.closing:
             return
         self.closing = True
@@ -151,20 +154,20 @@ class Outbox:
             self.queued_bytes = 0
         self._wake.set()
 
-    def _next(self) -> bytes:
+    def _next_payload(self) -> bytes:
         queued = self._pop()
-        self._writing = len(queued)
+        self._writing_bytes = len(queued)
         payload = queued if isinstance(queued, bytes) else queued.encode()
         if self.batch_messages is None:
             return payload
-        others = []
+        batch = []
         while self._data and isinstance(small := self._data[0][1], bytes) and len(small) <= MAX_BATCHED_MESSAGE_BYTES:
-            if self._writing + len(small) > MAX_BATCH_BYTES:
+            if self._writing_bytes + len(small) > MAX_BATCH_BYTES:
                 break
-            others.append(small)
+            batch.append(small)
             self._data.popleft()
-            self._writing += len(small)
-        return self.batch_messages(payload, tuple(others)) if others else payload
+            self._writing_bytes += len(small)
+        return self.batch_messages(payload, tuple(batch)) if batch else payload
 
     def _pop(self) -> bytes | LazyMessage:
         if self._urgent:
@@ -177,23 +180,23 @@ class Outbox:
         on_written: Callable[[int], None],
         on_drained: Callable[[], None],
     ) -> None:
-        """Write until the outbox is closed and empty.
+        """Send queued messages until the outbox is closed and empty.
 
         Args:
-            write: hands one message to gRPC; awaiting it is the back-pressure.
-            on_written: called with the size of each message after it was written.
-            on_drained: called whenever the outbox becomes empty.
+            write: Passes one message to gRPC, and blocks under back-pressure.
+            on_written: Called with the size in bytes of each written message.
+            on_drained: Called whenever the queue becomes empty, unless the outbox is closing.
         """
         while True:
             if self._urgent or self._data:
-                payload = self._next()
+                payload = self._next_payload()
                 started = self.write_started_s = self._clock()
                 await write(payload)
                 self.write_started_s = None
                 self.rate_meter.record(len(payload), self._clock() - started)
-                self.queued_bytes -= self._writing
+                self.queued_bytes -= self._writing_bytes
                 on_written(len(payload))
-                del payload  # else it stays in memory until the next message
+                del payload  # Otherwise it would stay in memory until the next message.
                 if not self._urgent and not self._data and not self.closing:
                     on_drained()
             elif self.closing:

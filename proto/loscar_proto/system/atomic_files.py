@@ -1,4 +1,4 @@
-"""Writes files so that a full disk leaves no half of one: nobody could use it, and it would keep the disk full."""
+"""Atomic file writes, so that a crash or a full disk does not leave a partial file in place."""
 
 from __future__ import annotations
 
@@ -21,26 +21,28 @@ log = logging.getLogger("loscar")
 def open_atomic(
     path: Path, *, mode: int = 0o666, temp_path: Path | None = None, keep_existing: bool = False
 ) -> Iterator[BinaryIO]:
-    """Open a file that becomes `path` once the block has ended and the disk has all of it. If anything fails before
-    that, it is removed, and what was at `path` is untouched. A device, such as /dev/null, is written to as it is.
+    """Open a temporary file for writing, and sync it and rename it to `path` when the block exits.
+
+    On any failure the temporary file is removed and `path` is left untouched. A device such as /dev/null is written to
+    directly.
 
     Args:
-        mode: permissions, before the user's umask.
-        temp_path: where it is until then, on the same disk; PATH.part if only one process writes there at a time.
-        keep_existing: whether to keep what is there already.
+        path: Final path of the file.
+        mode: Permissions before the umask is applied.
+        temp_path: Temporary path on the same file system. The default, PATH.part, is safe for one writer at a time.
+        keep_existing: Whether to keep the contents of an existing temporary file instead of truncating it.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: The file cannot be written.
     """
     if path.exists() and not path.is_file() and not path.is_dir():
         with path.open("wb", buffering=0) as device:
             yield cast(BinaryIO, device)
         return
     temp_path = temp_path or path.with_name(path.name + ".part")
+    flags = os.O_WRONLY | os.O_CREAT | (0 if keep_existing else os.O_TRUNC)
     try:
-        with open(
-            os.open(temp_path, os.O_WRONLY | os.O_CREAT | (0 if keep_existing else os.O_TRUNC), mode), "wb"
-        ) as file:
+        with open(os.open(temp_path, flags, mode), "wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
@@ -52,60 +54,65 @@ def open_atomic(
 
 
 def write_atomic(path: Path, content: bytes | str) -> None:
-    """Write a file completely or not at all; text as UTF-8. Raises OSError."""
+    """Write a file atomically, encoding text as UTF-8. Raises `OSError` on failure."""
     with open_atomic(path) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
 def write_json(path: Path, value: object) -> None:
-    """The same with a value as indented JSON."""
+    """Write a value to a file as indented JSON, atomically."""
     write_atomic(path, json.dumps(value, indent=2) + "\n")
 
 
 def open_to_append(path: Path) -> FileIO:
-    """Open a file for `append`; it is made when missing. Raises OSError."""
+    """Open a file for `append_lines`, creating it if necessary. Raises `OSError` on failure."""
     return FileIO(path, "ab")
 
 
 def append_lines(file: FileIO, lines: str) -> None:
-    """Append lines completely or not at all, so that those after them are whole.
+    """Append text to a file, and undo a partial write so that no incomplete line remains.
 
     Args:
-        file: from `open_to_append`; no other process writes to it meanwhile.
+        file: Result of `open_to_append`. No other process may write to the file at the same time.
+        lines: Complete lines, including their newlines.
 
     Raises:
-        OSError: they cannot be written.
+        OSError: The lines cannot be written.
     """
-    size, left = os.fstat(file.fileno()).st_size, memoryview(lines.encode())
+    original_size = os.fstat(file.fileno()).st_size
+    remaining = memoryview(lines.encode())
     try:
-        while left:
-            left = left[file.write(left) :]  # a disk that gets full takes a part of them, without an error
+        while remaining:
+            remaining = remaining[file.write(remaining) :]  # On a nearly full disk, a write can be short.
     except BaseException:
         with contextlib.suppress(OSError):
-            file.truncate(size)
+            file.truncate(original_size)
         raise
 
 
 class BestEffortWrites:
-    """Writes that nothing waits for: in `with expendable:` a disk's errors are logged, the first one only, and the
-    process goes on without what was to be written.
+    """A reusable context manager that suppresses disk errors from nonessential writes, and logs only the first.
 
     Args:
-        description: what is written, as the log names it.
+        description: Name of the file or data, for the log message.
     """
 
     def __init__(self, description: str) -> None:
-        self._what = description
+        self._description = description
         self._failed = False
 
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> bool:
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
+    ) -> bool:
         if not isinstance(error, (OSError, ResourceError)):
             return False
         if not self._failed:
-            said = f"{self._what} cannot be written: {error.strerror}" if isinstance(error, OSError) else error
-            log.error("%s; everything else goes on", said)
+            message = (
+                f"{self._description} cannot be written: {error.strerror}" if isinstance(error, OSError) else error
+            )
+            log.error("%s; continuing without it", message)
         self._failed = True
         return True

@@ -1,4 +1,4 @@
-"""Memory that the operating system can have back: arrays in files, and with glibc what was freed."""
+"""Reduces resident memory with file-backed arrays and by tuning glibc's allocator."""
 
 from __future__ import annotations
 
@@ -16,82 +16,87 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # in malloc.h
+# Parameters of `mallopt`, from glibc's malloc.h.
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
 
 
 def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32] | None:
-    """An array of so many float32 in a file without a name, which is gone with its last view. The system keeps it in
-    memory as long as nobody needs that.
+    """Allocate `size` float32 values in an anonymous file in `directory`.
+
+    The operating system pages the array out only under memory pressure. The file disappears with the array's last view.
 
     Returns:
-        None if it would take more than a third of what is free in the folder, or the system cannot reserve room.
+        The array, or None if it would take more than a third of the free disk space or the space cannot be reserved.
     """
-    needed = 4 * size
+    num_bytes = 4 * size
     with contextlib.suppress(OSError, AttributeError):
-        if shutil.disk_usage(directory).free > 3 * needed:
+        if shutil.disk_usage(directory).free > 3 * num_bytes:
             with tempfile.TemporaryFile(dir=directory) as file:
-                os.posix_fallocate(file.fileno(), 0, needed)  # writing to a hole on a full disk would end the process
+                # Reserve the space now: writing to a sparse mapping on a full disk would kill the process.
+                os.posix_fallocate(file.fileno(), 0, num_bytes)
                 return np.asarray(np.memmap(file, np.float32, "r+", shape=size))
     return None
 
 
 def _temporary_directory() -> str:
-    """Return a directory that is probably on a disk: /tmp often is in memory, above all in containers."""
+    """Return a temporary directory that is probably on a disk. /tmp is often in memory, especially in containers."""
     return os.environ.get("TMPDIR") or os.environ.get("LOSCAR_WORKER_CHECKPOINT_DIR") or "/var/tmp"
 
 
 def allocate_in_temp_file(size: int) -> NDArray[np.float32] | None:
-    """Allocate an array as `in_file` does, in the directory for large temporary files."""
+    """Call `allocate_file_backed` with the directory for large temporary files."""
     return allocate_file_backed(size, _temporary_directory())
 
 
 def allocate_in_temp_file_or_warn(size: int) -> NDArray[np.float32] | None:
     """Allocate an array as `allocate_in_temp_file` does, and warn once if there is no space."""
-    found = allocate_in_temp_file(size)
-    if found is None and hasattr(os, "posix_fallocate"):
-        _say_once(_temporary_directory())
-    return found
+    array = allocate_in_temp_file(size)
+    if array is None and hasattr(os, "posix_fallocate"):
+        _warn_no_space_once(_temporary_directory())
+    return array
 
 
 @cache
-def _say_once(folder: str) -> None:
+def _warn_no_space_once(directory: str) -> None:
     logging.getLogger("loscar.worker").warning(
-        "no room in %s for values that wait: they take up to two models of memory; TMPDIR can name another disk", folder
+        "not enough space in %s for temporary arrays, so they use up to twice the model's size in memory; "
+        "set TMPDIR to a larger disk",
+        directory,
     )
 
 
-def _call(name: str, *arguments: Any) -> None:
-    """Call a function of the C library, if it has that."""
+def _call_libc(name: str, *arguments: Any) -> None:
+    """Call a function of the C library on Linux. Do nothing if the function is unavailable."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):
             getattr(ctypes.CDLL(None), name)(*arguments)
 
 
 def release_freed_memory() -> None:
-    """Return freed memory to the operating system.
+    """Return freed heap memory to the operating system.
 
-    Joining frees several times the model's size in pieces that are too small to be returned automatically.
+    Joining a run frees several times the model's size in blocks that are too small for glibc to return by itself.
     """
-    _call("malloc_trim", ctypes.c_size_t(0))
+    _call_libc("malloc_trim", ctypes.c_size_t(0))
 
 
 def tune_malloc_for_server() -> None:
-    """For a server: from now on return arrays of 4 MiB and more when they are freed. Smaller ones stay on the heap.
+    """Make glibc return freed blocks of 4 MiB or more to the operating system.
 
-    By itself glibc keeps arrays of up to 32 MiB on its heap, which then has gaps: with a model of 60 million parameters
-    the server took a whole model more. Once it is told one limit it no longer adapts the other, and would return all
-    but 128 KiB at the heap's end: each part of each contribution would need fresh pages.
+    By default glibc keeps blocks of up to 32 MiB on its heap, where fragmentation cost one extra model's worth of
+    memory with 60 million parameters. Setting the mmap threshold also freezes the trim threshold at 128 KiB, which
+    would cause page faults for every received bucket, so both are set.
     """
-    _call("mallopt", M_MMAP_THRESHOLD, 1 << 22)
-    _call("mallopt", M_TRIM_THRESHOLD, 1 << 22)
+    _call_libc("mallopt", M_MMAP_THRESHOLD, 1 << 22)
+    _call_libc("mallopt", M_TRIM_THRESHOLD, 1 << 22)
 
 
 def tune_malloc_for_training() -> None:
-    """For a worker: from now on keep what is freed in blocks of less than 32 MiB, up to 256 MiB.
+    """Make glibc keep freed blocks of less than 32 MiB for reuse, up to 256 MiB in total.
 
-    A training step frees its gradients and the next one needs as much again. By default glibc may return that memory
-    each time, depending on what was freed before, such as the messages of a round. Fresh pages can then take a third of
-    a step.
+    Each training step frees its gradients, and the next allocates them again. By default glibc may return that memory
+    to the operating system every time, and the resulting page faults can take a third of a step.
     """
-    _call("mallopt", M_MMAP_THRESHOLD, 1 << 25)
-    _call("mallopt", M_TRIM_THRESHOLD, 1 << 28)
+    _call_libc("mallopt", M_MMAP_THRESHOLD, 1 << 25)
+    _call_libc("mallopt", M_TRIM_THRESHOLD, 1 << 28)

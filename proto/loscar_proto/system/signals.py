@@ -1,4 +1,4 @@
-"""The signals that tell a process to end: from people, terminals, clusters and failing power."""
+"""Handles the signals with which users, terminals and cluster schedulers ask a process to shut down."""
 
 from __future__ import annotations
 
@@ -9,52 +9,57 @@ from types import TracebackType
 from typing import Any, Self
 
 DUPLICATE_SIGNAL_WINDOW_S = 0.05
-"""The same signal within this time is an echo: `timeout` and `uv run` send a process what its group gets as well."""
+"""A signal that repeats within this time counts once. `timeout` and `uv run` forward signals that the process has also
+received through its process group.
+"""
 
-_REPEATED = (signal.SIGINT, signal.SIGTERM)
-"""A person repeats these to end a process at once."""
+_INTERACTIVE_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+"""Signals that a user repeats to force an immediate exit."""
 
-_ANNOUNCED = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR")
-"""These come again by themselves: SIGHUP from the shell and from the kernel, SIGXCPU every second."""
+_SYSTEM_SIGNAL_NAMES = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR")
+"""Signals that can repeat automatically, so repeats are ignored. For example, SIGXCPU is sent every second."""
 
 
 class ShutdownSignalHandler:
-    """Handles the signals that tell this process to end, within a `with` block or from `listen` on.
+    """Calls a function on shutdown signals, inside a `with` block or permanently after `install`.
 
-    Signals that the process ignores (SIGHUP under `nohup`), or that something else handles already, are left as they
-    are, except SIGINT and SIGTERM.
+    SIGINT and SIGTERM are always handled. Other signals are left alone if they are ignored (like SIGHUP under `nohup`)
+    or already have a handler.
 
     Args:
-        on_signal: called in the main thread, between any two of its instructions, with the signal and whether it is
-            repeated to end the process at once.
+        on_signal: Called with the signal, and with True if the user has repeated it to force an exit. It runs as a
+            Python signal handler, so it can interrupt the main thread anywhere.
     """
 
     def __init__(self, on_signal: Callable[[signal.Signals, bool], None]) -> None:
-        self._handle = on_signal
-        self._heard: set[int] = set()
-        self._settling: set[int] = set()
-        self._before: dict[int, Any] = {}
+        self._callback = on_signal
+        self._received: set[int] = set()
+        self._debouncing: set[int] = set()
+        self._previous_handlers: dict[int, Any] = {}
 
     def install(self) -> None:
-        """Handle the signals from now on. Call it in the main thread."""
-        free = (getattr(signal, name) for name in _ANNOUNCED if hasattr(signal, name))
-        for number in (*_REPEATED, *(n for n in free if signal.getsignal(n) is signal.SIG_DFL)):
-            self._before[number] = signal.signal(number, self._on_signal)
+        """Install the signal handlers. Must be called in the main thread."""
+        available = (getattr(signal, name) for name in _SYSTEM_SIGNAL_NAMES if hasattr(signal, name))
+        unhandled = [number for number in available if signal.getsignal(number) is signal.SIG_DFL]
+        for number in (*_INTERACTIVE_SIGNALS, *unhandled):
+            self._previous_handlers[number] = signal.signal(number, self._on_signal)
 
     def __enter__(self) -> Self:
         self.install()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        for number, handler in self._before.items():
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
+    ) -> None:
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
     def _on_signal(self, number: int, _: object) -> None:
-        again = number in self._heard
-        if number in self._settling or (again and number not in _REPEATED):
+        is_repeated = number in self._received
+        if number in self._debouncing or (is_repeated and number not in _INTERACTIVE_SIGNALS):
             return
-        self._settling.add(number)
-        time.sleep(DUPLICATE_SIGNAL_WINDOW_S)  # echoes are handled meanwhile, right above
-        self._settling.remove(number)
-        self._heard.add(number)
-        self._handle(signal.Signals(number), again)
+        self._debouncing.add(number)
+        time.sleep(DUPLICATE_SIGNAL_WINDOW_S)  # Duplicates re-enter this handler now, and return above.
+        self._debouncing.remove(number)
+        self._received.add(number)
+        self._callback(signal.Signals(number), is_repeated)

@@ -113,7 +113,7 @@ def test_the_commands_of_the_page(machines: dict[str, Machine]) -> None:
                 hub.stack.is_healthy("server")
     server = hub.stack.container("server")
     model = hub.folder / "old.safetensors"
-    command = [sys.executable, "-m", "loscar_cli", "worker", "--join", "@ticket", "--name", "old", "--threads", "1"]
+    command = [sys.executable, "-m", "loscar_cli", "worker", "--join", "@join-url", "--name", "old", "--threads", "1"]
     with subprocess.Popen([*command, "--save-model", str(model)], cwd=hub.folder, env={**os.environ, **OLD}) as old:
         try:
             hub.stack.status_when(
@@ -124,7 +124,9 @@ def test_the_commands_of_the_page(machines: dict[str, Machine]) -> None:
                 container = machine.stack.container("worker")
                 assert machine.stack.execute(container, "loscar-health", "worker").returncode == 0
             hub.stack.status_when(lambda s: s["round"] >= 40 and sum(m["steps"] for m in s["members"]) > 9000, "steps")
-            secret = (hub.folder / "ticket").read_text(encoding="utf-8").split("loscar://")[1].split(".")[-1].split()[0]
+            secret = (
+                (hub.folder / "join-url").read_text(encoding="utf-8").split("loscar://")[1].split(".")[-1].split()[0]
+            )
             for container in (server, *(machine.stack.container("worker") for machine in workers)):
                 log = hub.stack.logs(container)
                 assert secret not in log + json.dumps(inspect(container))

@@ -23,7 +23,7 @@ from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
 from loscar_proto.rpc.errors import TLS_HINT
 
-OWN_HINTS = ["give an address of this machine, or 0.0.0.0 for all of them", TLS_HINT]
+OWN_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT]
 Examine = Callable[..., dict[str, Any]]
 
 
@@ -165,15 +165,15 @@ def test_a_server_is_reached_or_it_is_said_why_not(
     assert f"run {server.run_id[:8]}, waiting, round 0, 0 members" in found["text"]
     for flags, code, said in (
         ([*there, "--token", "wrong"], 11, "wrong token"),
-        (there, 11, "wants a token"),
+        (there, 11, "requires a token"),
         (
             ["--server", server.address, "--tls-ca", pki / "other" / "ca.pem"],
             11,
-            "is not one that --tls-ca or the ticket vouches for",
+            "is not trusted by --tls-ca or the join URL",
         ),
-        (["--server", server.address], 4, "a server that wants TLS"),
+        (["--server", server.address], 4, "it may require TLS"),
         (["--server", "127.0.0.1:1"], 4, "Connection refused"),
-        (["--server", "no-such-host.invalid:1"], 4, "the name is not known"),
+        (["--server", "no-such-host.invalid:1"], 4, "the host name cannot be resolved"),
         (["--server", "nonsense"], 3, "expected HOST:PORT"),
     ):
         found = examine("server", *flags)

@@ -105,7 +105,7 @@ def test_tokens() -> None:
     checked(metadata, "secret")
     checked([("user-agent", "x"), ("authorization", b"Bearer secret")], "secret")
     for wrong in ([], None):
-        with pytest.raises(AuthenticationError, match="wants a token"):
+        with pytest.raises(AuthenticationError, match="requires a token"):
             checked(wrong, "secret")
     for text in ("Bearer", "Bearer ", "secret", "Bearer secret2", "bearer secret"):
         with pytest.raises(AuthenticationError, match="wrong token"):

@@ -82,18 +82,18 @@ def test_no_beginning_of_a_ticket_is_taken_for_another_server(length: int) -> No
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (f"{WHOLE}x", "--join: this is not a whole ticket: copy it from loscar:// to its end"),
-        (WHOLE[:-1], "this is not a whole ticket"),
-        (WHOLE.replace("anna", "a b"), "this is not a whole ticket"),
-        (WHOLE.replace(".0.", ".01."), "this is not a whole ticket"),
-        (WHOLE.replace(FINGERPRINT, FINGERPRINT[1:]), "this is not a whole ticket"),
+        (f"{WHOLE}x", "--join: the join URL is incomplete: copy it from loscar:// to its end"),
+        (WHOLE[:-1], "the join URL is incomplete"),
+        (WHOLE.replace("anna", "a b"), "the join URL is incomplete"),
+        (WHOLE.replace(".0.", ".01."), "the join URL is incomplete"),
+        (WHOLE.replace(FINGERPRINT, FINGERPRINT[1:]), "the join URL is incomplete"),
         (WHOLE.replace(":50051", ""), "--join 'server.example': expected HOST:PORT"),
         (WHOLE.replace(":50051", ":50051,"), "--join '': expected HOST:PORT"),
-        (WHOLE.replace("loscar:", "https:"), "this is not a whole ticket"),
-        (WHOLE.replace("server.", "server.."), "server..example cannot be a host's name"),
-        ("https://server.example:50051", "expected HOST:PORT alone, without https://"),
-        (f"{WHOLE};{WHOLE}", "--join: one server at a time here"),
-        (f"{WHOLE},a:1", "--join: one server at a time here"),
+        (WHOLE.replace("loscar:", "https:"), "the join URL is incomplete"),
+        (WHOLE.replace("server.", "server.."), "server..example is not a valid host name"),
+        ("https://server.example:50051", "expected HOST:PORT without https://"),
+        (f"{WHOLE};{WHOLE}", "--join: expected a single server"),
+        (f"{WHOLE},a:1", "--join: expected a single server"),
     ],
 )
 def test_bad_tickets_are_told_apart(text: str, said: str) -> None:
@@ -121,7 +121,7 @@ def test_a_file_may_have_the_ticket(tmp_path: Path) -> None:
         file.write_text(text, encoding="utf-8")
         assert parse_server(f"@{file}", "--join").token == TOKEN  # type: ignore[attr-defined]
     file.write_text("nothing", encoding="utf-8")
-    with pytest.raises(ConfigError, match="ticket: there is no ticket in this file"):
+    with pytest.raises(ConfigError, match="ticket: the file contains no join URL"):
         parse_server(f"@{file}", "--join")
 
 
@@ -152,23 +152,23 @@ def test_a_ticket_opens_its_own_server_until_it_expires_or_is_withdrawn(issuer: 
     for ticket in (own, anna, issuer.issue("late", soon)):
         opens(issuer, ticket)
     assert JoinUrlIssuer(tmp_path / "kept").issue() == own, "it is the same after a restart"
-    with pytest.raises(JoinUrlError, match=r"the ticket late expired on \d{4}-\d\d-\d\d \d\d:\d\d UTC"):
+    with pytest.raises(JoinUrlError, match=r"join URL late expired on \d{4}-\d\d-\d\d \d\d:\d\d UTC"):
         opens(issuer, late)
     JoinUrlIssuer(tmp_path / "kept").revoke("anna")  # as another process does
-    with pytest.raises(JoinUrlError, match="the ticket anna has been withdrawn"):
+    with pytest.raises(JoinUrlError, match="join URL anna has been revoked"):
         opens(issuer, anna)
     opens(issuer, own)
-    with pytest.raises(ConfigError, match="the tickets named anna are withdrawn"):
+    with pytest.raises(ConfigError, match="join URL anna has been revoked"):
         issuer.issue("anna")
     issuer.revoke("1")
-    with pytest.raises(JoinUrlError, match="withdrawn"):
+    with pytest.raises(JoinUrlError, match="revoked"):
         opens(issuer, own)
     opens(issuer, issuer.issue())
-    with pytest.raises(ConfigError, match="12 is a name of the server's own tickets"):
+    with pytest.raises(ConfigError, match="the name 12 is reserved for the server's own join URLs"):
         issuer.issue("12")
     for name in ("", "a b", "a.b", "a\nb", "é", "x" * 33):
         for use in (issuer.issue, issuer.revoke):
-            with pytest.raises(ConfigError, match="names no ticket"):
+            with pytest.raises(ConfigError, match="name must be 1 to 32 letters"):
                 use(name)
 
 
@@ -197,5 +197,5 @@ def test_nobody_else_can_make_a_ticket(issuer: JoinUrlIssuer) -> None:
             asyncio.run(check_token([("authorization", f"Bearer {token}")], issuer))
     with pytest.raises(AuthenticationError, match="wrong token"):
         asyncio.run(check_token([("authorization", good)], issuer))
-    with pytest.raises(AuthenticationError, match="wants a token"):
+    with pytest.raises(AuthenticationError, match="requires a token"):
         asyncio.run(check_token([], issuer))

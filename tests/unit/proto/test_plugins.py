@@ -54,7 +54,7 @@ def test_a_file_may_have_a_built_in_methods_name(folder: Path) -> None:
 
 @pytest.mark.parametrize("text", ["packed.other:Other", "packed:Still", "antigravity:fly"])
 def test_what_is_no_method_is_not_even_imported(text: str, folder: Path) -> None:
-    with pytest.raises(ConfigError, match="written for this"):
+    with pytest.raises(ConfigError, match="not a LOSCAR plugin"):
         load_method(text)
     assert not (folder / "imported").exists()
     assert text.partition(":")[0] not in sys.modules
@@ -66,7 +66,7 @@ def test_what_is_no_method_is_not_even_imported(text: str, folder: Path) -> None
         ("nowhere:Still", "method nowhere:Still cannot be loaded: ModuleNotFoundError: No module named 'nowhere'"),
         ("packed.nowhere:Still", "No module named 'packed.nowhere'"),
         ("packed.method:Moving", "has no attribute 'Moving'"),
-        ("packed.method:Still.merge", "is no subclass of loscar_core.methods.Method"),
+        ("packed.method:Still.merge", "is not a subclass of loscar_core.methods.Method"),
         ("packed.method:Still:speed=1", "method packed.method:Still: 'speed=1' is not one of its options: it has none"),
         ("../packed:Still", "not of the form package.module:name"),
         ("still", "method 'still' is not one of loscar, "),

@@ -109,7 +109,7 @@ def test_of_several_values_the_last_counts(message: Any) -> None:
     again = type(body)(values=b"z" * 5000)
     inner = body.SerializeToString() + again.SerializeToString()
     number = outer.DESCRIPTOR.fields_by_name[name].number
-    data = zero_copy._varint(number << 3 | 2) + zero_copy._varint(len(inner)) + inner
+    data = zero_copy._encode_varint(number << 3 | 2) + zero_copy._encode_varint(len(inner)) + inner
     assert decode(data).values == b"z" * 5000
     assert decode(data) == whole(decode, data)
 
@@ -141,7 +141,7 @@ def test_messages_that_ride_along_are_those_that_were_put_on(first: m.ServerMess
     assert mapping.decode_server_messages(data) == [first, *RIDERS]
     assert whole(mapping.decode_server_messages, data) == [first, *RIDERS]
     assert len(pb.ServerMessage.FromString(data).batched) == len(RIDERS)
-    with pytest.raises(LoscarError, match="4 messages where one was expected"):
+    with pytest.raises(LoscarError, match="expected one message, got a batch of 4"):
         mapping.decode_server_message(data)
 
 
@@ -157,7 +157,7 @@ def test_values_are_not_copied_when_something_rides_along() -> None:
 def test_a_message_that_rides_along_carries_none_itself() -> None:
     reply = mapping.encode_server_message(RIDERS[0])
     inner = mapping.batch_server_messages(reply, [reply])
-    with pytest.raises(LoscarError, match="within"):
+    with pytest.raises(LoscarError, match="must not be nested"):
         mapping.decode_server_messages(mapping.batch_server_messages(reply, [inner]))
 
 

@@ -968,7 +968,9 @@ def test_a_run_without_room_for_checkpoints_goes_on_and_says_so(processes: Proce
     worker = Trainee(server, "w", features=20_000)  # far more than the server's log has to hold
     worker.train_until(lambda: checkpoints_in(folder), "one is written")
     unlimited = resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
-    worker.train_until(lambda: "no checkpoint could be written: File too large; the run goes on" in server.err, "full")
+    worker.train_until(
+        lambda: "no checkpoint could be written: File too large; training continues" in server.err, "full"
+    )
     good = checkpoints_in(folder)
     round_ = status_of(server.address).round
     worker.train_until(lambda: status_of(server.address).round > round_ + 3, "rounds go on")

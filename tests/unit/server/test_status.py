@@ -51,7 +51,7 @@ def test_settings_are_spelled_as_the_options_are() -> None:
 def test_a_server_of_another_release_is_understood() -> None:
     found = from_json('{"phase": "running", "round": 4, "new": 1, "members": [{"name": "w0", "new": {}}]}')
     assert (found.round, found.members[0].name, found.heartbeat_s) == (4, "w0", 2.0)
-    with pytest.raises(MalformedMessageError, match="a status cannot be read"):
+    with pytest.raises(MalformedMessageError, match="invalid status JSON"):
         from_json('{"round": "four"}')
 
 
