@@ -22,7 +22,7 @@ from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
 from loscar_cli.run_dir.reader import RunData, load_run
 from loscar_core.selection.selectors import SelectionKind, count_for_density, select, sweep_length
 from loscar_lab.report import plots
-from loscar_lab.report.timeline import in_flight, training
+from loscar_lab.report.timeline import in_flight_spans, training_spans
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -70,9 +70,9 @@ def draw_timeline(*runs: RunData) -> Figure:
     for found, axes in zip(runs, panels, strict=True):
         for place, lines in enumerate(found.rounds.values()):
             for what, look in looks.items():
-                spans = [(start, end - start) for kind, start, end, _ in training(lines) if kind == what]
+                spans = [(start, end - start) for kind, start, end, _ in training_spans(lines) if kind == what]
                 axes.broken_barh(spans, (-place - 0.30, 0.36), linewidth=0.8, **look)
-            spans = [(start, end - start) for _, start, end, _ in in_flight(lines)]
+            spans = [(start, end - start) for _, start, end, _ in in_flight_spans(lines)]
             axes.broken_barh(spans, (-place + 0.12, 0.17), linewidth=0.6, **flight)
             merges = [line["merged_s"] for line in lines]
             axes.plot(merges, [-place - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="merge")

@@ -30,7 +30,7 @@ class Timed(NamedTuple):
     way: str
     whole_s: float
     steps_s: float
-    consensus: bytes
+    global_model: bytes
 
 
 def timed(workers: int, way: str) -> Timed:
@@ -68,7 +68,7 @@ def main() -> int:
     targets = [
         _bench.Target("ratio", round(slow.whole_s / fast.whole_s, 1), "at least", RATIO),
         _bench.Target("seconds of the many", round(many.whole_s), "at most", MANY_S),
-        _bench.Target("the same bits", first.consensus == fast.consensus, "exactly", True),
+        _bench.Target("the same bits", first.global_model == fast.global_model, "exactly", True),
     ]
     headings = ["workers", "steps", "seconds", "for steps", "for the rest"]
     return _bench.finish("simulate_scale", arguments, {}, headings, rows, targets)

@@ -26,7 +26,7 @@ import uvloop
 from benchmarks import _bench
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.selection.selectors import SelectionKind
-from loscar_lab.loadtest.options import LoadPlan
+from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import LoadTest, SyntheticWorker
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkFarm
@@ -57,7 +57,7 @@ class Measured(LoadTest):
         samples: of each worker's link.
     """
 
-    def __init__(self, plan: LoadPlan, farm: LinkFarm) -> None:
+    def __init__(self, plan: LoadTestOptions, farm: LinkFarm) -> None:
         super().__init__(plan)
         self._farm = farm
         self.commits: list[list[Counts]] = [[] for _ in farm.links]
@@ -67,10 +67,10 @@ class Measured(LoadTest):
         link = self._farm.links[number]
         return time.perf_counter(), link.bytes_up, link.bytes_down
 
-    def note(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
+    def record_round(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
         number = self._workers.index(worker)
         self.commits[number].append(self._counts(number))
-        super().note(worker, round_, seconds)
+        super().record_round(worker, round_, seconds)
 
     async def _sample(self) -> None:
         while True:
@@ -83,7 +83,7 @@ class Measured(LoadTest):
         sampling = asyncio.create_task(self._sample())
         self._workers = [SyntheticWorker(self, number) for number in range(len(ports))]
         tasks = [
-            asyncio.create_task(worker.live(format_address("127.0.0.1", port)))
+            asyncio.create_task(worker.run(format_address("127.0.0.1", port)))
             for worker, port in zip(self._workers, ports, strict=True)
         ]
         try:
@@ -104,7 +104,7 @@ def used(samples: list[Counts], began: Counts, ended: Counts, direction: int) ->
     return (last[direction] - first[direction]) / (RATE_BYTES * (last[0] - first[0]))
 
 
-async def over_links(address: str, plan: LoadPlan) -> Measured:
+async def over_links(address: str, plan: LoadTestOptions) -> Measured:
     host, port = parse_address(address, "the server")
     async with LinkFarm(host, port, [plan.link] * plan.workers) as farm:
         test = Measured(plan, farm)
@@ -121,7 +121,7 @@ def measure(name: str, selection: str, density: float, dtype: str, coordinates: 
     try:
         address = json.loads(server.stdout.readline())["listening"]
         kind = SelectionKind(selection)
-        plan = LoadPlan(
+        plan = LoadTestOptions(
             WORKERS, coordinates, density, kind, rounds, LinkSpec.parse(LINK), server=address, no_reference=True
         )
         test = uvloop.run(over_links(address, plan))

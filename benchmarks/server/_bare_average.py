@@ -57,11 +57,11 @@ class Server(Side):
         outbox: asyncio.Queue[bytes] = asyncio.Queue()
         self._outboxes.append(outbox)
 
-        async def answer() -> None:
+        async def format_capacity() -> None:
             while True:
                 await context.write(await outbox.get())
 
-        answering = asyncio.create_task(answer())
+        answering = asyncio.create_task(format_capacity())
         try:
             for number in count():
                 if (data := await context.read()) is grpc.aio.EOF:

@@ -30,7 +30,7 @@ from benchmarks import _bench
 from benchmarks.server import _bare_average
 from benchmarks.server._bare_average import CLIENTS
 from loscar_lab.loadtest import echo_baseline
-from loscar_lab.loadtest.echo_baseline import METHOD, there_and_back
+from loscar_lab.loadtest.echo_baseline import METHOD, round_trip
 from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 TARGET = 0.85
@@ -133,7 +133,7 @@ async def echo_client(port: str, coordinates: int, rounds: int, average: str | N
     payloads = [bytes(MESSAGE_BYTES)] * whole + ([bytes(rest)] if rest else [])
     channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS)
     call: Any = channel.stream_stream(METHOD)()
-    one_round = partial(there_and_back, call, payloads)
+    one_round = partial(round_trip, call, payloads)
     if average:
         one_round = partial(_bare_average.Client(coordinates, average == "checked").one_round, call)
 

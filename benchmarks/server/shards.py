@@ -32,8 +32,8 @@ from loscar_core.protocol.layout import Layout, Shard, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.loadtest.options import LoadPlan
-from loscar_lab.loadtest.runner import NOTHING, LoadTest, SyntheticWorker
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.runner import NO_BUFFERS, LoadTest, SyntheticWorker
 
 CLIENTS = 4
 # selection, density, rounds of a turn
@@ -49,18 +49,18 @@ class ShardTest(LoadTest):
     """A load test's rounds with one shard, driven by one worker of this process.
 
     Attributes:
-        window: seconds of the clock, of this process and of each server when the measured rounds began and ended.
+        samples: seconds of the clock, of this process and of each server when the measured rounds began and ended.
     """
 
-    def __init__(self, plan: LoadPlan, servers: list[psutil.Process]) -> None:
+    def __init__(self, plan: LoadTestOptions, servers: list[psutil.Process]) -> None:
         super().__init__(plan)
         self._servers = servers
-        self.window: list[list[float]] = []
+        self.samples: list[list[float]] = []
 
-    def note(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
-        super().note(worker, round_, seconds)
-        if (self._started and not self.window) or (self._ended and len(self.window) == 1):
-            self.window.append([time.monotonic(), time.process_time(), *map(cpu_s, self._servers)])
+    def record_round(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
+        super().record_round(worker, round_, seconds)
+        if (self.window.start and not self.samples) or (self.window.end and len(self.samples) == 1):
+            self.samples.append([time.monotonic(), time.process_time(), *map(cpu_s, self._servers)])
 
 
 class ShardWorker(SyntheticWorker):
@@ -69,8 +69,8 @@ class ShardWorker(SyntheticWorker):
     def __init__(self, test: ShardTest, name: str, whole: Layout, shard: Shard) -> None:
         super().__init__(test, 0)
         layout = shard.slice_layout(whole)
-        self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NOTHING, shard=shard)
-        self._engine.anchor = Anchor(test.zeros, NOTHING, digest=test.digest)
+        self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS, shard=shard)
+        self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
 
 
 async def client(number: int, addresses: list[str], pids: list[int], dimension: int, case: str, rounds: int) -> None:
@@ -82,12 +82,14 @@ async def client(number: int, addresses: list[str], pids: list[int], dimension: 
     for index, address in enumerate(addresses):
         shard = Shard(index, len(addresses))
         first, end = shard.coordinate_range(dimension)
-        plan = LoadPlan(1, end - first, density, SelectionKind(selection), rounds, server=address, no_reference=True)
+        plan = LoadTestOptions(
+            1, end - first, density, SelectionKind(selection), rounds, server=address, no_reference=True
+        )
         tests.append(ShardTest(plan, servers))
-        running.append(ShardWorker(tests[-1], f"client-{number}", whole, shard).live(address))
+        running.append(ShardWorker(tests[-1], f"client-{number}", whole, shard).run(address))
     await asyncio.gather(*running)
-    began = min(test.window[0] for test in tests)
-    ended = max(test.window[1] for test in tests)
+    began = min(test.samples[0] for test in tests)
+    ended = max(test.samples[1] for test in tests)
     print(json.dumps({"began": began, "ended": ended}), flush=True)
 
 

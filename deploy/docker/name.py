@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Prints what a worker in this container is called: LOSCAR_NAME, else the host's name.
+"""Prints the name of the worker in this container: LOSCAR_NAME if it is set, and otherwise the host name.
 
-If nobody chose the host's name, it is the container's id, and the next container in its place has another one. Then the
-engine's own name service knows a better one: the container's, such as loscar_worker_1, which `down` and `up` keep.
+The default host name is the container ID, which changes whenever the container is recreated. In that case, the script
+asks the container engine's DNS server for the container name, such as loscar_worker_1, which survives `down` and `up`.
 """
 
 from __future__ import annotations
@@ -13,23 +13,28 @@ import re
 import socket
 import struct
 
-ENGINE = "127.0.0.11", 53
-PTR = 12
+ENGINE_DNS_SERVER = "127.0.0.11", 53
+PTR_RECORD_TYPE = 12
 
 
-def container_name(address: str, service: tuple[str, int] = ENGINE) -> str:
-    """Ask a name service for the name of an IPv4 address, without its domain. Raises OSError or ValueError."""
+def container_name(address: str, dns_server: tuple[str, int] = ENGINE_DNS_SERVER) -> str:
+    """Return the name of an IPv4 address without its domain, by reverse DNS. Raises OSError or ValueError."""
     labels = [*reversed(address.split(".")), "in-addr", "arpa"]
-    question = b"".join(bytes([len(label)]) + label.encode() for label in labels) + b"\0" + struct.pack("!HH", PTR, 1)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.settimeout(2)
-        asking.sendto(struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + question, service)
-        answer = asking.recv(512)
-    at = 12 + len(question)
-    while answer[at : at + 1] not in (b"", b"\0") and answer[at] < 192:  # the question's name again, or a pointer to it
-        at += 1 + answer[at]
-    at += (1 if answer[at : at + 1] == b"\0" else 2) + 10
-    name = answer[at + 1 : at + 1 + answer[at]].decode() if at < len(answer) else ""
+    question = (
+        b"".join(bytes([len(label)]) + label.encode() for label in labels)
+        + b"\0"
+        + struct.pack("!HH", PTR_RECORD_TYPE, 1)
+    )
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(2)
+        sock.sendto(struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + question, dns_server)
+        reply = sock.recv(512)
+    offset = 12 + len(question)
+    # Skip the name of the first record, which is either spelled out or a pointer, and then its 10-byte header.
+    while reply[offset : offset + 1] not in (b"", b"\0") and reply[offset] < 192:
+        offset += 1 + reply[offset]
+    offset += (1 if reply[offset : offset + 1] == b"\0" else 2) + 10
+    name = reply[offset + 1 : offset + 1 + reply[offset]].decode() if offset < len(reply) else ""
     if not name:
         raise ValueError("no name for this address")
     return name
@@ -38,7 +43,7 @@ def container_name(address: str, service: tuple[str, int] = ENGINE) -> str:
 def main() -> None:
     name = os.environ.get("LOSCAR_NAME") or socket.gethostname()
     if re.fullmatch("[0-9a-f]{12}", name):
-        with contextlib.suppress(OSError, ValueError):  # a network without names
+        with contextlib.suppress(OSError, ValueError):  # The network may have no DNS server.
             name = container_name(socket.gethostbyname(name))
     print(name)
 

@@ -1,6 +1,6 @@
-"""Prints what the project needs, one requirement a line: always, and for the extras that are named.
+"""Prints the project's dependencies and those of the named extras, one per line.
 
-usage: requirements.py [EXTRA …]     (beside pyproject.toml)
+Usage, in the directory of pyproject.toml: requirements.py [EXTRA …]
 """
 
 import sys

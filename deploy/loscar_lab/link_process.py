@@ -1,4 +1,4 @@
-"""`loscar link`: runs one link emulator."""
+"""Runs one link emulator as a process, for `loscar link`."""
 
 from __future__ import annotations
 
@@ -24,12 +24,15 @@ async def run_link(
     *,
     seed: int = 0,
     stop: asyncio.Event | None = None,
-    say: Callable[[str], None] = lambda line: print(line, flush=True),
+    print_line: Callable[[str], None] = lambda line: print(line, flush=True),
 ) -> None:
-    """Runs one link until `stop` is set or, without one, until SIGINT or SIGTERM.
+    """Run one emulated link until `stop` is set or, if `stop` is None, until SIGINT or SIGTERM.
 
-    Prints one line when it listens, and one with the byte totals at the end. Raises ConfigError for a wrong
-    address or spec, and PortInUseError if `listen` is taken.
+    `print_line` receives one line when the link is listening, and one with the byte totals when it closes.
+
+    Raises:
+        ConfigError: If an address or `spec` is invalid.
+        PortInUseError: If the address `listen` is in use.
     """
     listen_host, listen_port = parse_address(listen, "--listen")
     target_host, target_port = parse_address(to, "--to")
@@ -40,40 +43,37 @@ async def run_link(
     handled: list[signal.Signals] = []
     if stop is None:
         stop = asyncio.Event()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, stop.set)
-            handled.append(number)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, stop.set)
+            handled.append(signum)
     try:
         await proxy.start(listen_host, listen_port)
         try:
-            say(f"link listening on {format_address(*proxy.address)}, to {to}: {proxy.spec}")
+            print_line(f"link listening on {format_address(*proxy.address)}, to {to}: {proxy.spec}")
             await stop.wait()
         finally:
             await proxy.close()
         totals = f"{proxy.bytes_up} bytes up, {proxy.bytes_down} bytes down"
-        say(f"link closed: {totals}, {proxy.connections_total} connections")
+        print_line(f"link closed: {totals}, {proxy.connections_total} connections")
     finally:
-        for number in handled:
-            loop.remove_signal_handler(number)
+        for signum in handled:
+            loop.remove_signal_handler(signum)
 
 
 def main(listen: str, to: str, spec: str, seed: int) -> int:
-    """`loscar link`: runs one link in the foreground until SIGINT or SIGTERM and returns the exit status.
-
-    Raises ConfigError for a wrong address or spec, and PortInUseError when `listen` is taken.
-    """
+    """Run one emulated link in the foreground until SIGINT or SIGTERM, and return the exit status."""
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     if sys.platform != "win32":
         import uvloop
 
         loop_factory = uvloop.new_event_loop
 
-    def say(line: str) -> None:
+    def print_line(line: str) -> None:
         print(line, flush=True)
         if log_format.stdout_is_collected():
             log.info(line)
 
     log_format.set_context(role="link")
     with asyncio.Runner(loop_factory=loop_factory) as runner:
-        runner.run(run_link(listen, to, spec, seed=seed, say=say))
+        runner.run(run_link(listen, to, spec, seed=seed, print_line=print_line))
     return 0

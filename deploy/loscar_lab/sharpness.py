@@ -1,9 +1,9 @@
-"""Measures the width of the minimum around a run's average (Inverse Mean Valley), and plots the loss around it.
+"""Measures the width of the minimum around a run's mean model (Inverse Mean Valley), and plots the loss around it.
 
-DPPF's paper (arXiv 2507.20424) relates the width of a minimum to generalisation; the measure is reconstructed from it.
-For each worker, find the distance from the average x_A of the last models, in the direction (x_i − x_A)/‖x_i − x_A‖, at
-which the training loss is κ times that of x_A (κ = 2; by doubling, then bisection). The mean of these distances is the
-valley's width; its inverse is the *sharpness*.
+The DPPF paper (arXiv 2507.20424) relates the width of a minimum to generalization; this measure is reconstructed from
+it. Let x_A be the mean of the workers' last local models x_i. For each worker, find the distance from x_A in the
+direction of x_i at which the training loss is κ times the loss at x_A (κ = 2; by doubling, then bisection). The mean of
+these distances is the valley width, and its inverse is the sharpness.
 """
 
 from __future__ import annotations
@@ -26,22 +26,23 @@ from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.errors import ConfigError, DataMissingError
 
 KAPPA = 2.0
-DOUBLINGS = 40
-ACCURACY = 1e-3
-GRID = 25
+MAX_DOUBLINGS = 40
+RELATIVE_TOLERANCE = 1e-3
+GRID_SIZE = 25
 Vector = NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True)
 class Valley:
-    """The result of the measurement.
+    """The width of the minimum around the mean model x_A.
 
     Attributes:
-        training_loss: f(x_A).
-        distances: ‖x_i − x_A‖ for each worker.
-        widths: distance to the loss κ f(x_A) in each worker's direction; None if it is never reached.
-        mean_width: mean of the known widths; None without any.
-        sharpness: 1/mean_width.
+        training_loss: Training loss at x_A.
+        distances: ‖x_i − x_A‖ for each worker i.
+        widths: For each worker, the distance in its direction at which the loss reaches κ times `training_loss`.
+            None if the loss never does, or if the worker's model equals x_A.
+        mean_width: Mean of the widths that are not None. None if there are none.
+        sharpness: Inverse of `mean_width`.
     """
 
     training_loss: float
@@ -52,84 +53,84 @@ class Valley:
 
 
 class Landscape:
-    """The training loss as a function of the trained parameters.
+    """The training loss as a function of the trainable parameters.
 
     Args:
-        task: supplies the training data.
-        model: a module of the task, with the averaged statistics of normalisation layers.
-        places: the workers' parameters, d float32 each; `average` is their mean.
+        task: Supplies the training data and the criterion.
+        model: A module of the task that holds the averaged buffers. Its parameters are overwritten.
+        points: The flat float32 parameters of each worker. The attribute `average` is their mean.
     """
 
-    def __init__(self, task: Task, model: nn.Module, places: Sequence[Vector]) -> None:
+    def __init__(self, task: Task, model: nn.Module, points: Sequence[Vector]) -> None:
         self._task = task
         self._model = model
-        self._view = FlatModel(model)
-        self.places = list(places)
-        self.average: Vector = np.mean(np.stack(self.places, dtype=np.float64), axis=0).astype(np.float32)
+        self._flat_model = FlatModel(model)
+        self.points = list(points)
+        self.average: Vector = np.mean(np.stack(self.points, dtype=np.float64), axis=0).astype(np.float32)
 
     @classmethod
     def load(cls, task: Task, path: Path, workers: Sequence[Path]) -> Self:
-        """Load the models of a run.
+        """Load the landscape of a finished run.
 
         Args:
-            task: the run's.
-            path: its averaged model.
-            workers: the workers' last models.
+            task: The run's task.
+            path: File of the global model, which supplies the buffers.
+            workers: Files of the workers' last local models.
 
         Raises:
-            DataMissingError: a model is missing.
-            ConfigError: a model is not of this task.
+            DataMissingError: If a model is missing.
+            ConfigError: If a model does not belong to `task`.
         """
         if not workers:
-            raise DataMissingError("the run folder has no workers' models").with_hint("run with --keep-models")
+            raise DataMissingError("the run directory has no workers' models").with_hint("run with --keep-models")
         model = task.make_model(0)
-        names = [segment.name for segment in FlatModel(model).layout.parameters]
+        names = [spec.name for spec in FlatModel(model).layout.parameters]
         load_model(path, model)
-        places = []
+        points = []
         for worker in workers:
             tensors = load_file(worker)
             if any(name not in tensors for name in names):
                 raise ConfigError(f"{worker} is not a model of this task")
-            places.append(np.concatenate([tensors[name].reshape(-1) for name in names]).astype(np.float32))
-        return cls(task, model, places)
+            points.append(np.concatenate([tensors[name].reshape(-1) for name in names]).astype(np.float32))
+        return cls(task, model, points)
 
     @torch.no_grad()
-    def loss(self, place: Vector) -> float:
-        """The mean training loss at some parameters, without penalties; infinite if it is NaN."""
+    def loss(self, parameters: Vector) -> float:
+        """Return the mean training loss at `parameters`, without penalty terms. NaN is returned as infinity."""
         task, model = self._task, self._model
-        self._view.load_parameters(place)
+        self._flat_model.load_parameters(parameters)
         model.eval()
         total, count = 0.0, 0
         with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)  # the same random augmentation for every call
+            torch.manual_seed(0)  # Use the same random augmentation in every call.
             for inputs, targets in task.train.iter_batches(task.eval_batch_size):
                 total += float(task.criterion(model(inputs), targets)) * targets.numel()
                 count += targets.numel()
         return total / count if np.isfinite(total) else float("inf")
 
     def valley(self, kappa: float = KAPPA) -> Valley:
-        """Measure the valley; see the module."""
-        bottom = self.loss(self.average)
-        directions = [p - self.average for p in self.places]
+        """Measure how far from the mean the loss grows by the factor `kappa`, in each worker's direction."""
+        center_loss = self.loss(self.average)
+        directions = [p - self.average for p in self.points]
         distances = [float(np.linalg.norm(d)) for d in directions]
         widths = [
-            self._width(d / np.float32(r), r, kappa * bottom) if r > 0 else None
+            self._distance_to_loss(d / np.float32(r), r, kappa * center_loss) if r > 0 else None
             for d, r in zip(directions, distances, strict=True)
         ]
         known = [w for w in widths if w is not None]
         mean = sum(known) / len(known) if known else None
-        return Valley(bottom, distances, widths, mean, 1 / mean if mean else None)
+        return Valley(center_loss, distances, widths, mean, 1 / mean if mean else None)
 
-    def _width(self, direction: Vector, start: float, level: float) -> float | None:
-        """The distance along a unit direction at which the loss reaches `level`; None if it never does."""
+    def _distance_to_loss(self, direction: Vector, start: float, level: float) -> float | None:
+        """Return the distance along a unit vector at which the loss reaches `level`, or None if it never does."""
         near, far = 0.0, start
-        for _ in range(DOUBLINGS):
+        for _ in range(MAX_DOUBLINGS):
             if self.loss(self.average + np.float32(far) * direction) >= level:
                 break
             near, far = far, 2 * far
         else:
             return None
-        while far - near > ACCURACY * far:
+        while far - near > RELATIVE_TOLERANCE * far:
             middle = (near + far) / 2
             if self.loss(self.average + np.float32(middle) * direction) >= level:
                 far = middle
@@ -138,50 +139,57 @@ class Landscape:
         return (near + far) / 2
 
     def surface(self, first: int, second: int) -> Surface:
-        """The loss on the plane through the average and two workers.
+        """Compute the loss on a grid in the plane through the mean and the workers `first` and `second`.
 
         Raises:
-            ConfigError: there are no such workers, or the three points are on a line.
+            ConfigError: If the indices are invalid or equal, or if the three points are collinear.
         """
-        if not (0 <= first < len(self.places) and 0 <= second < len(self.places)) or first == second:
-            raise ConfigError(f"--surface {first},{second}: two of the {len(self.places)} workers, counted from 0")
-        to_first, to_second = (self.places[i] - self.average for i in (first, second))
-        along = to_first / np.float32(max(float(np.linalg.norm(to_first)), 1e-30))
-        across = to_second - np.float32(float(along @ to_second)) * along
-        height = float(np.linalg.norm(across))
+        if not (0 <= first < len(self.points) and 0 <= second < len(self.points)) or first == second:
+            raise ConfigError(
+                f"--surface {first},{second} must name two of the {len(self.points)} workers, counted from 0"
+            )
+        to_first, to_second = (self.points[i] - self.average for i in (first, second))
+        x_axis = to_first / np.float32(max(float(np.linalg.norm(to_first)), 1e-30))
+        y_axis = to_second - np.float32(float(x_axis @ to_second)) * x_axis
+        height = float(np.linalg.norm(y_axis))
         if height < 1e-6 * max(float(np.linalg.norm(to_second)), 1e-30):
             raise ConfigError("the average and the two workers are on a line: there is no plane through them")
-        across = across / np.float32(height)
-        places = np.array([(0.0, 0.0), *((float(along @ v), float(across @ v)) for v in (to_first, to_second))])
-        low, high = places.min(axis=0), places.max(axis=0)
+        y_axis = y_axis / np.float32(height)
+        points = np.array([(0.0, 0.0), *((float(x_axis @ v), float(y_axis @ v)) for v in (to_first, to_second))])
+        low, high = points.min(axis=0), points.max(axis=0)
         margin = 0.6 * float((high - low).max())
-        xs, ys = (np.linspace(low[i] - margin, high[i] + margin, GRID) for i in (0, 1))
+        xs, ys = (np.linspace(low[i] - margin, high[i] + margin, GRID_SIZE) for i in (0, 1))
         losses = np.array(
-            [[self.loss((self.average + x * along + y * across).astype(np.float32)) for x in xs] for y in ys]
+            [[self.loss((self.average + x * x_axis + y * y_axis).astype(np.float32)) for x in xs] for y in ys]
         )
-        return Surface(xs, ys, losses, places, (first, second))
+        return Surface(xs, ys, losses, points, (first, second))
 
 
 @dataclass(frozen=True, slots=True)
 class Surface:
-    """The training loss on a plane in the space of the parameters.
+    """The training loss on a plane in parameter space.
 
     Attributes:
-        xs, ys: the grid's coordinates.
-        losses: (ys, xs).
-        places: of the average and of the two workers, (3, 2).
-        workers: their numbers.
+        xs, ys: Coordinates of the grid.
+        losses: Loss at each grid point, with shape (len(ys), len(xs)).
+        points: Plane coordinates of the mean and of the two workers, with shape (3, 2).
+        workers: Indices of the two workers.
     """
 
     xs: NDArray[np.float64]
     ys: NDArray[np.float64]
     losses: NDArray[np.float64]
-    places: NDArray[np.float64]
+    points: NDArray[np.float64]
     workers: tuple[int, int]
 
 
-def draw(surface: Surface, path: Path) -> None:
-    """Write the plot in the format of the file's suffix. Raises ConfigError if matplotlib is missing, and OSError."""
+def plot_surface(surface: Surface, path: Path) -> None:
+    """Write a contour plot of `surface`. The suffix of `path` selects the file format.
+
+    Raises:
+        ConfigError: If matplotlib is not installed.
+        OSError: If the file cannot be written.
+    """
     from loscar_lab.report.plots import BLACK, DPI
 
     require_package("matplotlib", "lab")
@@ -190,13 +198,13 @@ def draw(surface: Surface, path: Path) -> None:
     figure = Figure(figsize=(6.4, 5.2), dpi=DPI, layout="constrained")
     axes = figure.add_subplot()
     finite = surface.losses[np.isfinite(surface.losses)]
-    # Levels by rank, since most of the plane has a far higher loss than the valley.
+    # Use quantiles as levels, because most of the plane has a far higher loss than the valley.
     levels = np.unique(np.quantile(finite, np.linspace(0, 1, 13)))
     filled = axes.contourf(surface.xs, surface.ys, surface.losses, levels=levels, cmap="cividis_r")
     axes.contour(surface.xs, surface.ys, surface.losses, levels=levels, colors="white", linewidths=0.4)
     figure.colorbar(filled, ax=axes, label="training loss", format="%.3g")
     names = ("average", *(f"worker {i}" for i in surface.workers))
-    for (x, y), name, marker in zip(surface.places, names, ("*", "o", "s"), strict=True):
+    for (x, y), name, marker in zip(surface.points, names, ("*", "o", "s"), strict=True):
         axes.plot(x, y, marker, color="white", markeredgecolor=BLACK, markersize=13 if marker == "*" else 9)
         axes.annotate(
             name,
@@ -205,14 +213,14 @@ def draw(surface: Surface, path: Path) -> None:
             xytext=(9, 7),
             bbox={"boxstyle": "round,pad=0.2", "facecolor": "white", "edgecolor": "none", "alpha": 0.8},
         )
-    axes.set_xlabel("distance in parameters, towards the first worker")
-    axes.set_ylabel("distance in parameters, across")
+    axes.set_xlabel("parameter distance toward the first worker")
+    axes.set_ylabel("parameter distance, orthogonal direction")
     axes.set_aspect("equal")
     figure.savefig(path)
 
 
-def figures(valley: Valley) -> dict[str, Any]:
-    """The valley's figures for `loscar evaluate --sharpness --json`."""
+def valley_to_json(valley: Valley) -> dict[str, Any]:
+    """Return the fields that `loscar evaluate --sharpness --json` prints."""
     return {
         "training_loss": valley.training_loss,
         "mean_valley": valley.mean_width,

@@ -44,8 +44,8 @@ def expected_speedup(speeds: Sequence[float], sync_steps: float = 0.0) -> tuple[
     total = sum(speed**2 for speed in speeds) / max(speeds) ** 2
     # The gain falls linearly with the logarithm of the time between averages.
     limits = np.log([BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS])
-    kept = np.interp(np.log(max(1.0, sync_steps)), limits, [1.0, 0.0])
-    low, high = (float(1 + kept * (np.interp(total, totals, ends) - 1)) for ends in (lows, highs))
+    gain_fraction = np.interp(np.log(max(1.0, sync_steps)), limits, [1.0, 0.0])
+    low, high = (float(1 + gain_fraction * (np.interp(total, totals, bounds) - 1)) for bounds in (lows, highs))
     return low, high
 
 

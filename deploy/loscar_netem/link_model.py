@@ -1,4 +1,4 @@
-"""The model of an emulated link: computes when bytes arrive."""
+"""The timing model of an emulated link, which computes when bytes arrive."""
 
 from __future__ import annotations
 
@@ -12,32 +12,35 @@ Window = tuple[float, float]
 
 
 class DirectionModel:
-    """One direction of a link. The time is an argument, so it works with virtual clocks too.
+    """The timing of one direction of a link. It takes the time as an argument, so it also works with a virtual clock.
 
-    `outages` are (start, end) in seconds on the clock of `transit`.
+    Args:
+        spec: Delay, jitter and bandwidth.
+        outages: (start, end) of each outage, in seconds on the clock that is passed to `transit`.
+        rng: Source of the jitter.
     """
 
     def __init__(self, spec: DirectionSpec, outages: Sequence[Window], rng: random.Random) -> None:
         self.spec = spec
         self._rng = rng
-        self._outages = _merged(outages)
+        self._outages = _merge_windows(outages)
         self._free_at_s = -math.inf
 
     def set_outages(self, outages: Sequence[Window]) -> None:
-        """Replace the outages. Bytes that are already travelling keep their arrival times."""
-        self._outages = _merged(outages)
+        """Replace the outages. Bytes that are already in flight keep their arrival times."""
+        self._outages = _merge_windows(outages)
 
-    def transit(self, now_s: float, n_bytes: int) -> float:
-        """The time in seconds at which the last of `n_bytes` sent at `now_s` arrives at the other end.
+    def transit(self, now_s: float, num_bytes: int) -> float:
+        """Queue `num_bytes` that are sent at `now_s`, and return the time at which the last byte arrives.
 
-        Call it in the order of sending. 0 bytes stand for a packet without payload: it is queued and delayed by
-        outages, but takes no capacity. Jitter may give a later call an earlier arrival; to keep the order, use the
-        maximum so far.
+        Calls must be made in the order of sending. Zero bytes represent a packet without payload, which is queued and
+        delayed by outages but uses no bandwidth. With jitter, a later call may return an earlier time, so a caller that
+        needs ordered delivery must take the running maximum.
         """
         start_s = max(now_s, self._free_at_s)
         rate = self.spec.rate_bytes_per_s
-        sent_s = self._transmitted(start_s, n_bytes / rate if rate is not None else 0.0)
-        if n_bytes and rate is not None:
+        sent_s = self._transmission_end(start_s, num_bytes / rate if rate is not None else 0.0)
+        if num_bytes and rate is not None:
             self._free_at_s = sent_s
         arrival_s = sent_s + self.spec.sample_delay_s(self._rng)
         for begin_s, end_s in self._outages:
@@ -45,8 +48,8 @@ class DirectionModel:
                 return end_s
         return arrival_s
 
-    def _transmitted(self, start_s: float, duration_s: float) -> float:
-        """The end of a transmission that begins at `start_s` and pauses during outages."""
+    def _transmission_end(self, start_s: float, duration_s: float) -> float:
+        """Return the end time of a transmission that starts at `start_s` and pauses during outages."""
         end_s = start_s + duration_s
         for outage_begin_s, outage_end_s in self._outages:
             if outage_begin_s > end_s:
@@ -56,7 +59,7 @@ class DirectionModel:
         return end_s
 
 
-def _merged(outages: Sequence[Window]) -> list[Window]:
+def _merge_windows(outages: Sequence[Window]) -> list[Window]:
     merged: list[Window] = []
     for begin_s, end_s in sorted(outages):
         if merged and begin_s <= merged[-1][1]:

@@ -19,7 +19,8 @@ PRESETS = {
     "satellite": "rtt=600ms,jitter=5ms,up=3mbit,down=20mbit",
 }
 
-# Random draws in units of the jitter, and their upper bounds, which bound a link's contents. Pareto is Lomax, shape 3.
+# For each distribution: a sampler in units of the jitter, and the bound at which samples are clipped. The bound limits
+# how many bytes can be in flight. "pareto" is the Lomax distribution with shape 3.
 _DISTRIBUTIONS: dict[str, tuple[Callable[[random.Random], float], float]] = {
     "uniform": (lambda rng: rng.uniform(-1, 1), 1),
     "normal": (lambda rng: rng.gauss(0, 1), 4),
@@ -27,27 +28,28 @@ _DISTRIBUTIONS: dict[str, tuple[Callable[[random.Random], float], float]] = {
     "pareto": (lambda rng: 2 * (rng.paretovariate(3) - 1), 20),
 }
 
-_LONGEST_DELAY_S, _LATEST_S = 60.0, 30 * 86_400.0
+_MAX_DELAY_S = 60.0
+_MAX_EVENT_TIME_S = 30 * 86_400.0
 
 
-def _check(what: str, value_s: float, most_s: float) -> None:
-    if not 0 <= value_s <= most_s:
-        raise ConfigError(f"link: {what} of {value_s:g} s is outside 0 s to {most_s:.0f} s (a bare number is seconds)")
+def _check_duration(label: str, value_s: float, max_s: float) -> None:
+    if not 0 <= value_s <= max_s:
+        raise ConfigError(f"link: {label} of {value_s:g} s is outside 0 s to {max_s:.0f} s (a bare number is seconds)")
 
 
 @dataclass(frozen=True, slots=True)
 class DirectionSpec:
-    """One direction of a link.
+    """The properties of one direction of a link.
 
     Attributes:
-        delay_s: one way.
-        jitter_s: size of the random difference from that delay, for each chunk.
-        rate_bytes_per_s: capacity; None for unlimited.
-        distribution: of the difference: uniform within ±jitter; normal with the jitter as standard deviation;
-            exponential or (with a heavy tail) pareto with the jitter as mean.
+        delay_s: One-way delay in seconds.
+        jitter_s: Scale in seconds of the random offset that is added to the delay of each chunk.
+        rate_bytes_per_s: Bandwidth, or None if it is unlimited.
+        distribution: Distribution of the offset: "uniform" within ±jitter, "normal" with the jitter as standard
+            deviation, or "exponential" or the heavy-tailed "pareto" with the jitter as mean.
 
     Raises:
-        ConfigError: impossible values.
+        ConfigError: If a value is out of range, or the distribution is unknown.
     """
 
     delay_s: float = 0.0
@@ -56,8 +58,8 @@ class DirectionSpec:
     distribution: str = "uniform"
 
     def __post_init__(self) -> None:
-        _check("a delay", self.delay_s, _LONGEST_DELAY_S)
-        _check("a jitter", self.jitter_s, _LONGEST_DELAY_S)
+        _check_duration("a delay", self.delay_s, _MAX_DELAY_S)
+        _check_duration("a jitter", self.jitter_s, _MAX_DELAY_S)
         if self.rate_bytes_per_s is not None and not 1 <= self.rate_bytes_per_s <= 1e12:
             raise ConfigError(f"link: a rate of {self.rate_bytes_per_s:g} bytes per second is outside 8bit to 8000gbit")
         if self.distribution not in _DISTRIBUTIONS:
@@ -69,23 +71,25 @@ class DirectionSpec:
         return self.delay_s + _DISTRIBUTIONS[self.distribution][1] * self.jitter_s
 
     def sample_delay_s(self, rng: random.Random) -> float:
-        """One chunk's delay, at least 0."""
+        """Draw the delay of one chunk in seconds. The delay is never negative."""
         if self.jitter_s == 0:
             return self.delay_s
-        draw, cut = _DISTRIBUTIONS[self.distribution]
-        return max(0.0, self.delay_s + self.jitter_s * min(cut, max(-cut, draw(rng))))
+        draw, bound = _DISTRIBUTIONS[self.distribution]
+        return max(0.0, self.delay_s + self.jitter_s * min(bound, max(-bound, draw(rng))))
 
 
 @dataclass(frozen=True, slots=True)
 class LinkSpec:
-    """A link: both directions, its outages and resets.
+    """The properties of a link: its two directions, and its scheduled outages and connection resets.
 
     Attributes:
-        up: from client to server.
-        outages: (start, duration), and `resets` times, in seconds after the link's clock starts.
+        up: Direction from the client to the server.
+        down: Direction from the server to the client.
+        outages: (start, duration) of each outage, in seconds since the link's clock started.
+        resets: Times at which all connections are reset, in seconds since the link's clock started.
 
     Raises:
-        ConfigError: negative or excessive times.
+        ConfigError: If a time is negative or longer than 30 days.
     """
 
     up: DirectionSpec = DirectionSpec()
@@ -95,11 +99,11 @@ class LinkSpec:
 
     def __post_init__(self) -> None:
         for time_s in (*self.resets, *(t for outage in self.outages for t in outage)):
-            _check("a time", time_s, _LATEST_S)
+            _check_duration("a time", time_s, _MAX_EVENT_TIME_S)
 
     @property
     def rtt_s(self) -> float:
-        """The round trip without jitter and queueing."""
+        """Round-trip time in seconds, without jitter and queueing."""
         return self.up.delay_s + self.down.delay_s
 
     @classmethod
@@ -107,37 +111,39 @@ class LinkSpec:
         """Parse the text of `--link`. Raises ConfigError naming the wrong item."""
         first, *rest = [item.strip() for item in text.split(",")]
         preset = PRESETS.get(first.lower())
-        groups = ([], [first, *rest]) if preset is None else (preset.split(",") if preset else [], rest)
+        preset_items = preset.split(",") if preset else []
+        explicit_items = [first, *rest] if preset is None else rest
         link = cls()
-        for items in groups:  # items for one direction come last, and override the others
+        for items in (preset_items, explicit_items):
+            # Items for a single direction are applied last, so that they take precedence.
             for item in sorted(
                 items, key=lambda item: re.match(r"[a-z]*-?(up|down)=", item, re.IGNORECASE) is not None
             ):
-                link = link._with(item)
+                link = link._apply_item(item)
         return link
 
-    def _with(self, item: str) -> LinkSpec:
-        """This link with one item of the text applied."""
-        if alone := re.fullmatch(r"[\d.]+ ?([um]?s|([kmg]?b).*)", item, re.IGNORECASE):
-            item = f"{'rate' if alone[2] else 'rtt'}={item}"
+    def _apply_item(self, item: str) -> LinkSpec:
+        """Return a copy of this link with one item, such as `rtt=80ms`, applied."""
+        if bare_value := re.fullmatch(r"[\d.]+ ?([um]?s|([kmg]?b).*)", item, re.IGNORECASE):
+            item = f"{'rate' if bare_value[2] else 'rtt'}={item}"
         key, _, value = (part.strip() for part in item.partition("="))
-        key, what = key.lower(), f"link: {item}:"
+        key, label = key.lower(), f"link: {item}:"
         sides = [side for side in ("up", "down") if key.endswith(side)] or ["up", "down"]
         change: dict[str, Any]
         match key.removesuffix("up").removesuffix("down").removesuffix("-"):
             case "rtt":
-                change = {"delay_s": read_duration(what, value) / 2}
+                change = {"delay_s": read_duration(label, value) / 2}
             case "delay" | "jitter" as name:
-                change = {f"{name}_s": read_duration(what, value)}
+                change = {f"{name}_s": read_duration(label, value)}
             case "dist":
                 change = {"distribution": value.lower()}
             case "rate" | "" if key:
-                change = {"rate_bytes_per_s": None if value.lower() == "unlimited" else read_rate(what, value)}
+                change = {"rate_bytes_per_s": None if value.lower() == "unlimited" else read_rate(label, value)}
             case "outage" if "@" in value:
-                duration_s, start_s = (read_duration(what, part) for part in value.split("@", 1))
+                duration_s, start_s = (read_duration(label, part) for part in value.split("@", 1))
                 return replace(self, outages=tuple(sorted([*self.outages, (start_s, duration_s)])))
             case name if name.startswith("reset@"):
-                return replace(self, resets=tuple(sorted([*self.resets, read_duration(what, name[6:])])))
+                return replace(self, resets=tuple(sorted([*self.resets, read_duration(label, name[6:])])))
             case _:
                 raise ConfigError(
                     f"link: unknown item {item!r}: use one of {', '.join(PRESETS)}, and after it or alone rtt=200ms, "
@@ -146,7 +152,7 @@ class LinkSpec:
         return replace(self, **{side: replace(getattr(self, side), **change) for side in sides})
 
     def __str__(self) -> str:
-        """The text from which `parse` makes an equal link; without presets."""
+        """Return a specification without presets that `parse` turns into an equal link."""
         up, down = self.up, self.down
         if up.delay_s == down.delay_s:
             items = [f"rtt={write_duration(2 * up.delay_s)}"] if up.delay_s else []
@@ -157,11 +163,11 @@ class LinkSpec:
             ("rate", "rate_bytes_per_s", lambda rate: "unlimited" if rate is None else write_rate(rate)),
             ("dist", "distribution", str),
         ):
-            ours, theirs, usual = (getattr(direction, field) for direction in (up, down, DirectionSpec()))
-            if ours != theirs:
-                items += [f"{key}-up={write(ours)}", f"{key}-down={write(theirs)}"]
-            elif ours != usual:
-                items.append(f"{key}={write(ours)}")
+            up_value, down_value, default = (getattr(direction, field) for direction in (up, down, DirectionSpec()))
+            if up_value != down_value:
+                items += [f"{key}-up={write(up_value)}", f"{key}-down={write(down_value)}"]
+            elif up_value != default:
+                items.append(f"{key}={write(up_value)}")
         items += [
             f"outage={write_duration(duration_s)}@{write_duration(start_s)}" for start_s, duration_s in self.outages
         ]
@@ -170,7 +176,11 @@ class LinkSpec:
 
 
 def parse_links(text: str, count: int) -> tuple[LinkSpec, ...]:
-    """The links of `count` workers by slot: one for all of them, or `count` separated by `;`. Raises ConfigError."""
+    """Parse either one link for all `count` workers, or `count` links separated by `;`, into one link per worker.
+
+    Raises:
+        ConfigError: If a link is invalid, or the number of links is wrong.
+    """
     links = tuple(LinkSpec.parse(part) for part in text.split(";"))
     if len(links) not in (1, count):
         raise ConfigError(f"link: {len(links)} specs given for {count} workers: give one for all, or {count}")

@@ -1,16 +1,16 @@
 """A link emulator: a TCP proxy that delays bytes as a slow link would. It needs no privileges.
 
-All connections of the proxy share one queue per direction, as they would share the link: bytes leave at the link's
-rate, in the order in which the proxy read them, and then travel for the one-way delay plus jitter. The order of bytes
-within a connection never changes.
+All connections of a proxy share one queue per direction, as they would share a real link. Bytes leave the queue at the
+link's rate, in the order in which the proxy read them, and then travel for the one-way delay plus jitter. The order of
+bytes within a connection never changes.
 
-- Rate and jitter apply to chunks of 10 ms of the rate, between one packet and 16 KiB.
-- The proxy reads no more than the link can hold (delay times rate, plus 50 ms of queue), so a sender gets backpressure
-  as from the link. The bound is per connection and direction.
-- The connection to the target is made when the first packet would arrive there, after one one-way delay; the client's
-  bytes start after a full round trip, the target's after one and a half. A refusal reaches the client after a round
-  trip. The client's own `connect()` still returns at once, since the kernel answers it.
-- An outage stops the serialisation, and what would arrive during it arrives at its end.
+- Rate and jitter are applied to chunks that take 10 ms to transmit, with sizes between one packet and 16 KiB.
+- The proxy buffers no more than the link can hold (delay times rate, plus 50 ms of queue) per connection and direction,
+  so the sender experiences realistic backpressure.
+- The TCP handshake is emulated. The proxy connects to the target after one one-way delay, starts reading from the
+  client after one round trip, and from the target after one and a half. A failed connection is reported to the client
+  after one round trip. The client's `connect()` still returns immediately, because the kernel completes it.
+- An outage pauses transmission. Bytes that would arrive during an outage arrive at its end.
 """
 
 from __future__ import annotations
@@ -34,30 +34,34 @@ from loscar_netem.link_model import DirectionModel, Window
 from loscar_netem.link_spec import DirectionSpec, LinkSpec
 from loscar_proto.rpc.address import format_address
 
-_PACKET_BYTES, _MOST_BYTES = 1448, 16 << 10
-_GRAIN_S = 0.001
-"""Granularity of the loops' timers, which fire late: bytes that are due within half of it are delivered."""
+_PACKET_BYTES = 1448
+_MAX_CHUNK_BYTES = 16 << 10
+_TIMER_RESOLUTION_S = 0.001
+"""Resolution of the event loop's timers. They fire late, so bytes are delivered up to half of this time early."""
 
-_RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER value with which closing resets the connection."""
+_LINGER_RESET = struct.pack("ii", 1, 0)
+"""SO_LINGER value that makes `close()` reset the connection."""
 
 
-async def _until(at_s: float) -> None:
-    while (wait_s := at_s - _GRAIN_S / 2 - time.monotonic()) > 1e-4:  # noqa: ASYNC110 - a time has no event
-        await asyncio.sleep(max(_GRAIN_S, wait_s))  # some loops round down to zero and would spin
+async def _sleep_until(at_s: float) -> None:
+    while (wait_s := at_s - _TIMER_RESOLUTION_S / 2 - time.monotonic()) > 1e-4:  # noqa: ASYNC110 - waits for a deadline
+        await asyncio.sleep(max(_TIMER_RESOLUTION_S, wait_s))  # Some loops round shorter waits to zero and would spin.
 
 
 class Direction:
-    """One direction of a proxy: its model, limits and counters, shared by all of its connections."""
+    """The timing model, buffer limits and counters of one direction of a proxy, shared by all its connections."""
 
     def __init__(self, spec: DirectionSpec, rng: random.Random) -> None:
         self.model = DirectionModel(spec, (), rng)
         rate = spec.rate_bytes_per_s
-        if rate is None:  # only to bound the memory
-            self.chunk_bytes, in_flight, queue = _MOST_BYTES, 32 << 20 if spec.max_delay_s else 0, 1 << 20
+        if rate is None:  # With unlimited bandwidth, the limits only bound the memory use.
+            self.chunk_bytes = _MAX_CHUNK_BYTES
+            in_flight = 32 << 20 if spec.max_delay_s else 0
+            queue = 1 << 20
         else:
-            self.chunk_bytes = int(min(_MOST_BYTES, max(_PACKET_BYTES, 0.010 * rate)))
-            in_flight, queue = math.ceil(rate * spec.max_delay_s), max(64 << 10, math.ceil(0.050 * rate))
+            self.chunk_bytes = int(min(_MAX_CHUNK_BYTES, max(_PACKET_BYTES, 0.010 * rate)))
+            in_flight = math.ceil(rate * spec.max_delay_s)
+            queue = max(64 << 10, math.ceil(0.050 * rate))
         self.limit_bytes = in_flight + queue
         # With larger buffers, the kernel would queue megabytes in front of a slow link, and delay all later bytes.
         self.socket_bytes = None if rate is None else min(4 << 20, max(128 << 10, queue))
@@ -66,63 +70,64 @@ class Direction:
 
 
 class _Stream:
-    """One direction of one connection: bytes on their way from `source` to `sink`."""
+    """One direction of one connection, which forwards bytes from `source` to `sink` from the time `opens_s` on."""
 
     def __init__(self, direction: Direction, source: socket.socket, sink: socket.socket, opens_s: float) -> None:
         self._direction = direction
         self._source, self._sink = source, sink
-        self._arrives_s = opens_s
+        self._last_arrival_s = opens_s
         self._opens_s = opens_s
-        self._under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
-        self._held = 0
-        self._room = asyncio.Event()
+        self._in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+        self._buffered_bytes = 0
+        self._has_capacity = asyncio.Event()
         if direction.socket_bytes is not None:
             source.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, direction.socket_bytes)
 
     def arrival_s(self, size: int) -> float:
-        """When `size` bytes that leave now arrive."""
-        self._arrives_s = max(self._arrives_s, self._direction.model.transit(time.monotonic(), size))
-        return self._arrives_s
+        """Queue `size` bytes on the link now, and return their arrival time."""
+        self._last_arrival_s = max(self._last_arrival_s, self._direction.model.transit(time.monotonic(), size))
+        return self._last_arrival_s
 
-    async def take_in(self) -> None:
-        """Read what the link can hold, until the source has ended. Raises OSError when it was reset."""
+    async def read_source(self) -> None:
+        """Read from the source, as far as the link has capacity, until end of stream. Raises OSError on a reset."""
         loop, direction = asyncio.get_running_loop(), self._direction
-        await _until(self._opens_s)
+        await _sleep_until(self._opens_s)
         while True:
-            while (room := direction.limit_bytes - self._held) < _PACKET_BYTES:
-                self._room.clear()
-                await self._room.wait()
-            data = await loop.sock_recv(self._source, min(room, 64 << 10))
-            self._held += len(data)
-            direction.peak_held_bytes = max(direction.peak_held_bytes, self._held)
+            while (capacity := direction.limit_bytes - self._buffered_bytes) < _PACKET_BYTES:
+                self._has_capacity.clear()
+                await self._has_capacity.wait()
+            data = await loop.sock_recv(self._source, min(capacity, 64 << 10))
+            self._buffered_bytes += len(data)
+            direction.peak_held_bytes = max(direction.peak_held_bytes, self._buffered_bytes)
             size = direction.chunk_bytes
-            chunks = [data[at : at + size] for at in range(0, len(data) or 1, size)]  # the end is delayed like a packet
-            # Chunks that a late one holds up arrive with it, and are handed over together.
-            for at_s, together in groupby(chunks, lambda chunk: self.arrival_s(len(chunk))):
-                self._under_way.put_nowait((at_s, b"".join(together)))
+            # The end of the stream becomes an empty chunk, which is delayed like a packet.
+            chunks = [data[offset : offset + size] for offset in range(0, len(data) or 1, size)]
+            # Chunks behind a delayed chunk arrive at the same time, so they are written together.
+            for at_s, group in groupby(chunks, lambda chunk: self.arrival_s(len(chunk))):
+                self._in_flight.put_nowait((at_s, b"".join(group)))
             if not data:
                 return
 
-    async def hand_over(self) -> None:
-        """Write what has arrived. Raises OSError when the sink is gone."""
+    async def write_sink(self) -> None:
+        """Write each chunk to the sink at its arrival time. Raises OSError if the sink has closed."""
         loop = asyncio.get_running_loop()
         while True:
-            at_s, chunk = await self._under_way.get()
-            await _until(at_s)
+            at_s, chunk = await self._in_flight.get()
+            await _sleep_until(at_s)
             if not chunk:
                 self._sink.shutdown(socket.SHUT_WR)
                 return
             await loop.sock_sendall(self._sink, chunk)
             self._direction.forwarded_bytes += len(chunk)
-            self._held -= len(chunk)
-            self._room.set()
+            self._buffered_bytes -= len(chunk)
+            self._has_capacity.set()
 
 
 class LinkProxy:
     """Emulates one link in front of `target_host:target_port`.
 
-    `seed` seeds the jitter of both directions. Everything runs in the loop that `start()` is called in. As an async
-    context manager it listens on a free port of 127.0.0.1 unless it was started before.
+    The proxy runs in the event loop that calls `start()`. As an async context manager, it listens on a free port of
+    127.0.0.1 unless it has already been started. `seed` seeds the jitter of both directions.
     """
 
     def __init__(self, target_host: str, target_port: int, spec: LinkSpec, *, seed: int = 0) -> None:
@@ -133,11 +138,11 @@ class LinkProxy:
         """Number of connections accepted since the start."""
         self._target = target_host, target_port
         self._listener: socket.socket | None = None
-        self._accepting: asyncio.Task[None] | None = None
-        self._open: set[asyncio.Task[None]] = set()
+        self._accept_task: asyncio.Task[None] | None = None
+        self._connection_tasks: set[asyncio.Task[None]] = set()
         self._resets: list[asyncio.TimerHandle] = []
         self._clock_start_s = 0.0
-        self._cuts: list[tuple[Window, bool, bool]] = []
+        self._manual_outages: list[tuple[Window, bool, bool]] = []
 
     @property
     def address(self) -> tuple[str, int]:
@@ -149,45 +154,45 @@ class LinkProxy:
 
     @property
     def bytes_up(self) -> int:
-        """Bytes handed over to the target so far."""
+        """Bytes delivered to the target so far."""
         return self.up.forwarded_bytes
 
     @property
     def bytes_down(self) -> int:
-        """Bytes handed over to clients so far."""
+        """Bytes delivered to clients so far."""
         return self.down.forwarded_bytes
 
     @property
     def connections(self) -> int:
-        """Connections that are open now."""
-        return len(self._open)
+        """Number of open connections."""
+        return len(self._connection_tasks)
 
     async def start(self, listen_host: str = "127.0.0.1", port: int = 0) -> int:
-        """Start listening and return the port; 0 takes a free one.
+        """Start listening and return the port. Port 0 selects a free port.
 
         Raises:
-            PortInUseError: the address is taken.
-            ConfigError: it cannot be listened on.
+            PortInUseError: If the address is in use.
+            ConfigError: If listening fails for another reason.
         """
         if self._listener is not None:
-            raise RuntimeError("a link can be started once")
+            raise RuntimeError("a link can be started only once")
         try:
             family = socket.getaddrinfo(listen_host, port, type=socket.SOCK_STREAM)[0][0]
             self._listener = socket.create_server((listen_host, port), family=family)
         except OSError as error:
-            where = format_address(listen_host, port)
+            address_text = format_address(listen_host, port)
             if error.errno == errno.EADDRINUSE:
-                raise PortInUseError(f"link: {where} is already in use") from None
-            raise ConfigError(f"link: cannot listen on {where}: {error.strerror or error}") from None
+                raise PortInUseError(f"link: {address_text} is already in use") from None
+            raise ConfigError(f"link: cannot listen on {address_text}: {error.strerror or error}") from None
         self._listener.setblocking(False)
-        self._accepting = asyncio.create_task(self._accept(self._listener))
+        self._accept_task = asyncio.create_task(self._accept(self._listener))
         self.restart_clock()
         return self.address[1]
 
     def restart_clock(self, start_s: float | None = None) -> None:
-        """Make `start_s` (time.monotonic(); None: now) second 0 of the outages and resets.
+        """Schedule the spec's outages and resets relative to `start_s`, a `time.monotonic()` value (default: now).
 
-        For runs that start later than their links. Resets whose time has passed are skipped.
+        Use this when a run starts later than its links. Resets that are already in the past are skipped.
         """
         now_s = time.monotonic()
         self._clock_start_s = now_s if start_s is None else start_s
@@ -199,36 +204,36 @@ class LinkProxy:
         self._resets = [loop.call_later(wait_s, self.reset_connections) for wait_s in waits if wait_s >= 0]
 
     def cut(self, duration_s: float, *, up: bool = True, down: bool = True) -> None:
-        """Begin an outage, in addition to the spec's own; bytes that are already travelling still arrive."""
+        """Start an outage now, in addition to the scheduled ones. Bytes that are already in flight still arrive."""
         now_s = time.monotonic()
-        self._cuts = [cut for cut in self._cuts if cut[0][1] > now_s]
-        self._cuts.append(((now_s, now_s + duration_s), up, down))
+        self._manual_outages = [cut for cut in self._manual_outages if cut[0][1] > now_s]
+        self._manual_outages.append(((now_s, now_s + duration_s), up, down))
         self._set_outages()
 
-    def become(self, spec: LinkSpec) -> None:
-        """Have another delay and rate from now on; the outages and resets stay."""
+    def set_conditions(self, spec: LinkSpec) -> None:
+        """Switch to the delay, jitter and rate of `spec`. The scheduled outages and resets are unchanged."""
         self.up.model.spec, self.down.model.spec = spec.up, spec.down
 
     def _set_outages(self) -> None:
         start_s = self._clock_start_s
         windows = [(start_s + begin_s, start_s + begin_s + length_s) for begin_s, length_s in self.spec.outages]
-        self.up.model.set_outages(windows + [window for window, up, _ in self._cuts if up])
-        self.down.model.set_outages(windows + [window for window, _, down in self._cuts if down])
+        self.up.model.set_outages(windows + [window for window, up, _ in self._manual_outages if up])
+        self.down.model.set_outages(windows + [window for window, _, down in self._manual_outages if down])
 
     def reset_connections(self) -> None:
         """Reset all open connections, at both ends. New connections are accepted."""
-        for connection in self._open:
+        for connection in self._connection_tasks:
             connection.cancel()
 
     async def close(self) -> None:
-        """Stop listening, reset open connections, and return when every socket is closed. May be repeated."""
-        if self._listener is None or self._accepting is None:
+        """Stop listening, reset open connections, and return when every socket is closed. Idempotent."""
+        if self._listener is None or self._accept_task is None:
             return
         for timer in self._resets:
             timer.cancel()
-        self._accepting.cancel()
+        self._accept_task.cancel()
         self.reset_connections()
-        await asyncio.gather(self._accepting, *self._open, return_exceptions=True)
+        await asyncio.gather(self._accept_task, *self._connection_tasks, return_exceptions=True)
         self._listener.close()
 
     async def __aenter__(self) -> Self:
@@ -237,7 +242,7 @@ class LinkProxy:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
 
@@ -248,67 +253,67 @@ class LinkProxy:
         while True:
             try:
                 client, _ = await loop.sock_accept(listener)
-            except OSError:  # too many open files: one of them may be closed soon
+            except OSError:  # Probably too many open files. Retry, because some may be closed soon.
                 await asyncio.sleep(0.1)
                 continue
             sockets = [client]
-            connection = loop.create_task(self._carry(sockets))
+            connection = loop.create_task(self._serve_connection(sockets))
             self.connections_total += 1
-            self._open.add(connection)
-            # Not in the task itself: it may be cancelled before it starts.
-            connection.add_done_callback(partial(self._over, sockets))
+            self._connection_tasks.add(connection)
+            # Clean up in a callback, because the task may be canceled before it starts.
+            connection.add_done_callback(partial(self._on_connection_done, sockets))
 
-    def _over(self, sockets: list[socket.socket], connection: asyncio.Task[None]) -> None:
-        self._open.discard(connection)
-        orderly = not connection.cancelled() and connection.exception() is None
-        for each in sockets:
+    def _on_connection_done(self, sockets: list[socket.socket], connection: asyncio.Task[None]) -> None:
+        self._connection_tasks.discard(connection)
+        closed_cleanly = not connection.cancelled() and connection.exception() is None
+        for sock in sockets:
             with contextlib.suppress(OSError):
-                if not orderly:
-                    each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            each.close()
+                if not closed_cleanly:
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+            sock.close()
 
-    async def _carry(self, sockets: list[socket.socket]) -> None:
-        """Serve a connection from its handshake to its end. Raises OSError if one of the ends was reset or refused."""
+    async def _serve_connection(self, sockets: list[socket.socket]) -> None:
+        """Emulate the handshake, then forward until both ends close. Raises OSError if either end fails."""
         now_s, (client,) = time.monotonic(), sockets
-        there_s = self.up.model.transit(now_s, 0)
-        back_s = self.down.model.transit(there_s, 0)
-        open_s = self.up.model.transit(back_s, 0)
-        await _until(there_s)
+        syn_s = self.up.model.transit(now_s, 0)
+        syn_ack_s = self.down.model.transit(syn_s, 0)
+        ack_s = self.up.model.transit(syn_ack_s, 0)
+        await _sleep_until(syn_s)
         try:
-            target = await self._reach(sockets)
+            target = await self._connect_to_target(sockets)
         except OSError:
-            await _until(back_s)
+            await _sleep_until(syn_ack_s)
             raise
-        for each in sockets:
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        up, down = _Stream(self.up, client, target, back_s), _Stream(self.down, target, client, open_s)
-        # A job fails when one end is gone; the other end learns of it after the link's delay.
+        for sock in sockets:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        up, down = _Stream(self.up, client, target, syn_ack_s), _Stream(self.down, target, client, ack_s)
+        # A job fails when one end disappears. Map each job to the stream that delays this news to the other end.
         jobs = {
-            asyncio.create_task(job): news
-            for job, news in (
-                (up.take_in(), up),
-                (down.hand_over(), up),
-                (down.take_in(), down),
-                (up.hand_over(), down),
+            asyncio.create_task(job): error_stream
+            for job, error_stream in (
+                (up.read_source(), up),
+                (down.write_sink(), up),
+                (down.read_source(), down),
+                (up.write_sink(), down),
             )
         }
         try:
             done, _ = await asyncio.wait(jobs, return_when=asyncio.FIRST_EXCEPTION)
             for job in done:
                 if (error := job.exception()) is not None:
-                    await _until(jobs[job].arrival_s(0))
+                    await _sleep_until(jobs[job].arrival_s(0))
                     raise error
         finally:
             for job in jobs:
                 job.cancel()
             await asyncio.gather(*jobs, return_exceptions=True)
 
-    async def _reach(self, sockets: list[socket.socket]) -> socket.socket:
-        """Connect to the target; a new socket is added to `sockets` at once."""
+    async def _connect_to_target(self, sockets: list[socket.socket]) -> socket.socket:
+        """Connect to the target. The socket is appended to `sockets` first, so that cancellation closes it too."""
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(*self._target, type=socket.SOCK_STREAM)
-        for number, (family, kind, protocol, _, address) in enumerate(found, start=1):
-            target = socket.socket(family, kind, protocol)
+        addresses = await loop.getaddrinfo(*self._target, type=socket.SOCK_STREAM)
+        for number, (family, socket_type, protocol, _, address) in enumerate(addresses, start=1):
+            target = socket.socket(family, socket_type, protocol)
             target.setblocking(False)
             sockets.append(target)
             try:
@@ -316,7 +321,7 @@ class LinkProxy:
             except OSError:
                 sockets.remove(target)
                 target.close()
-                if number == len(found):
+                if number == len(addresses):
                     raise
             else:
                 return target
@@ -324,7 +329,7 @@ class LinkProxy:
 
 
 class LinkFarm:
-    """One link per worker to the same target, all in the running loop; worker i has the link `specs[i]`."""
+    """A `LinkProxy` for each worker, all to the same target and in the same event loop. Worker i uses `specs[i]`."""
 
     def __init__(self, target_host: str, target_port: int, specs: Sequence[LinkSpec], *, seed: int = 0) -> None:
         self.links = tuple(
@@ -333,16 +338,16 @@ class LinkFarm:
 
     @property
     def bytes_up(self) -> list[int]:
-        """Bytes handed over to the target so far, per link."""
+        """Bytes delivered to the target so far, per link."""
         return [link.bytes_up for link in self.links]
 
     @property
     def bytes_down(self) -> list[int]:
-        """Bytes handed over to the worker so far, per link."""
+        """Bytes delivered to the worker so far, per link."""
         return [link.bytes_down for link in self.links]
 
     async def start(self) -> list[int]:
-        """Start all links on free ports of 127.0.0.1 and return these in order; their outages have one clock."""
+        """Start all links on free ports of 127.0.0.1 with a common outage clock, and return the ports in order."""
         ports = [await link.start() for link in self.links]
         start_s = time.monotonic()
         for link in self.links:
@@ -350,7 +355,7 @@ class LinkFarm:
         return ports
 
     async def close(self) -> None:
-        """Close all links. May be repeated."""
+        """Close all links. Idempotent."""
         await asyncio.gather(*(link.close() for link in self.links))
 
     async def __aenter__(self) -> Self:
@@ -358,6 +363,6 @@ class LinkFarm:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()

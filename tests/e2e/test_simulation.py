@@ -210,7 +210,9 @@ def test_both_merges_and_every_selection_run() -> None:
 
 def test_bad_plans() -> None:
     plan = _plan()
-    for bad in ({"churn": 1.5}, {"step_s": (0.0, 1.0, 1.0)}, {"links": parse_links("none", 2)}):
+    with pytest.raises(ConfigError):
+        Churn(1.5)
+    for bad in ({"step_s": (0.0, 1.0, 1.0)}, {"links": parse_links("none", 2)}):
         with pytest.raises(ConfigError):
             replace(plan, **bad)
     with pytest.raises(ConfigError, match="did not end"):

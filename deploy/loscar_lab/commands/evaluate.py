@@ -13,11 +13,18 @@ from loscar_core.errors import ConfigError
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("model", type=Path, help="a run folder or a model.safetensors")
-    parser.add_argument("--task", help="needed outside a run folder")
-    parser.add_argument("--data-dir", metavar="DIR", type=Path, help="its data")
-    parser.add_argument("--sharpness", action="store_true", help="how wide the valley is (runs with --keep-models)")
-    parser.add_argument("--surface", metavar="FILE", type=Path, help="draw the loss around the average (the same runs)")
+    parser.add_argument("model", type=Path, help="a run directory or a model.safetensors file")
+    parser.add_argument("--task", help="the model's task; required unless the model is a run directory")
+    parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the task's data")
+    parser.add_argument(
+        "--sharpness", action="store_true", help="measure the width of the minimum (needs a run with --keep-models)"
+    )
+    parser.add_argument(
+        "--surface",
+        metavar="FILE",
+        type=Path,
+        help="plot the loss around the mean model (needs a run with --keep-models)",
+    )
     options.add_json(parser)
 
 
@@ -32,15 +39,15 @@ def run(args: Namespace) -> int:
     if not path.exists():
         raise DataMissingError(f"there is no model at {path}").with_hint(RUN_DIR_HINT)
     if path.is_dir():
-        saved = load_options(path)
-        task = task or saved.get("task")
-        data_dir = data_dir or (Path(saved["data_dir"]) if "data_dir" in saved else None)
+        saved_options = load_options(path)
+        task = task or saved_options.get("task")
+        data_dir = data_dir or (Path(saved_options["data_dir"]) if "data_dir" in saved_options else None)
         path = path / "model.safetensors"
     if task is None:
-        raise ConfigError("--task is needed to evaluate a model file that is not in a run folder")
+        raise ConfigError("--task is required to evaluate a model file outside a run directory")
     result: dict[str, Any] = dict(evaluate_model(path, task, data_dir))
     if args.sharpness or args.surface is not None:
-        result |= _valley(args, path, task, data_dir)
+        result |= _measure_landscape(args, path, task, data_dir)
     if args.json:
         print_json(result)
     else:
@@ -54,18 +61,18 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def _valley(args: Namespace, path: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
-    """What is asked about the surroundings of a run's average."""
+def _measure_landscape(args: Namespace, path: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
+    """Write the plot for --surface if requested, and return the metrics for --sharpness if requested."""
     from loscar.tasks import load_task
-    from loscar_lab.sharpness import Landscape, draw, figures
+    from loscar_lab.sharpness import Landscape, plot_surface, valley_to_json
 
     if not args.model.is_dir():
-        raise ConfigError("--sharpness and --surface need a run folder: the workers' own models are in it")
+        raise ConfigError("--sharpness and --surface need a run directory, which contains the workers' local models")
     models = sorted((path.parent / "workers").glob("*.safetensors"))
     landscape = Landscape.load(load_task(task, data_dir), path, models)
     if args.surface is not None:
         try:
-            draw(landscape.surface(0, 1), args.surface)
+            plot_surface(landscape.surface(0, 1), args.surface)
         except (OSError, ValueError) as error:
             raise ConfigError(f"--surface {args.surface} cannot be written: {error}") from None
-    return figures(landscape.valley()) if args.sharpness else {}
+    return valley_to_json(landscape.valley()) if args.sharpness else {}

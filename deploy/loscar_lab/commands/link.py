@@ -9,10 +9,10 @@ from loscar_cli import options
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("spec", metavar="SPEC", nargs="?", default="wan", help="a preset or rtt=…,jitter=…,rate=…")
-    parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="where it takes connections")
-    parser.add_argument("--to", metavar="HOST:PORT", required=True, help="where it passes them on to")
+    parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="address to listen on")
+    parser.add_argument("--to", metavar="HOST:PORT", required=True, help="address to forward connections to")
     parser.set_defaults(log_format=None)
-    parser.add_argument("--seed", metavar="N", default="0", help="seeds jitter and losses")
+    parser.add_argument("--seed", metavar="N", default="0", help="random seed for the jitter")
 
 
 def run(args: Namespace) -> int:

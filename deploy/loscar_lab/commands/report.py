@@ -10,8 +10,10 @@ from loscar_cli.strict_json import print_json
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("runs", metavar="RUN", type=Path, nargs="+", help="run folders")
-    parser.add_argument("--output", metavar="DIR", type=Path, help="where to (default: RUN/report; of several, report)")
+    parser.add_argument("runs", metavar="RUN", type=Path, nargs="+", help="run directories")
+    parser.add_argument(
+        "--output", metavar="DIR", type=Path, help="output directory (default: RUN/report, or report for several runs)"
+    )
     options.add_json(parser)
 
 
@@ -20,10 +22,10 @@ def run(args: Namespace) -> int:
     from loscar_lab.report.html_report import write_report
 
     runs = load_runs(args.runs)
-    default = args.runs[0] / "report" if len(args.runs) == 1 else Path("report")
-    told = write_report(runs, args.output or default)
+    default_output = args.runs[0] / "report" if len(args.runs) == 1 else Path("report")
+    report = write_report(runs, args.output or default_output)
     if args.json:
-        print_json(told)
+        print_json(report)
     else:
-        print(f"the report is {told['page']}")
+        print(f"wrote the report to {report['page']}")
     return 0

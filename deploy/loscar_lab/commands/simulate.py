@@ -19,10 +19,14 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--churn", metavar="P", default="0", help="share of the workers that die at once, now and then")
-    parser.add_argument("--churn-every", metavar="TIME", default="10s", help="how often")
-    parser.add_argument("--downtime", metavar="TIME", default="5s", help="they come back after so long, as new ones")
-    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run folder")
+    parser.add_argument(
+        "--churn", metavar="P", default="0", help="probability that a worker crashes in each churn interval"
+    )
+    parser.add_argument("--churn-every", metavar="TIME", default="10s", help="length of the churn interval")
+    parser.add_argument(
+        "--downtime", metavar="TIME", default="5s", help="time until a new worker replaces a crashed one"
+    )
+    parser.add_argument("--output", metavar="DIR", type=Path, help="write a run directory")
     options.add_json(parser, "print the summary as JSON")
     options.add_machines(parser)
     options.add_task(parser, per_worker=True)
@@ -40,34 +44,34 @@ def run(args: Namespace) -> int:
     if args.json:
         print_json(summary)
         return 0
-    for e in summary["evaluations"]:
-        print(f"{e['time']:8.1f} s  round {e['round']}  {format_test_result(e)}")
+    for evaluation in summary["evaluations"]:
+        print(f"{evaluation['time']:8.1f} s  round {evaluation['round']}  {format_test_result(evaluation)}")
     print(
-        f"consensus {format_test_result(summary)}\n"
+        f"global model: {format_test_result(summary)}\n"
         f"after {summary['rounds']} rounds in {summary['virtual_seconds']:.1f} virtual seconds; "
         f"no worker waited more than {max(summary['idle_fraction']):.1%} of that time"
     )
-    if summary["steps_together"]:
-        print("the workers' steps were computed together: other bits than with real processes, by rounding only")
+    if summary["batched_steps"]:
+        print("the workers' steps were batched, so the result differs from that of real processes by rounding")
     if plan.target_loss is not None and summary["seconds_to_target"] is None:
         print(f"target loss {plan.target_loss:g} NOT reached")
     if args.output is not None:
-        print(f"the run folder is {args.output}")
+        print(f"wrote the run directory {args.output}")
     return 0
 
 
 def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan:
-    """What to simulate, with its task loaded unless it is given; one thread from here on.
+    """Build a plan from the parsed options, loading the task unless `task` is given. Limits PyTorch to one thread.
 
     Raises:
-        ConfigError: a wrong value, an unknown task, or data that are not there.
+        ConfigError: If an option is invalid, the task is unknown, or its data is missing.
     """
     from loscar._runner.config import WorkerOptions
 
     machines = read_machines(args)
     config = options.read_run_config(args)
     target_loss = options.read_target_loss(args)
-    worker = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
+    worker_options = options.read_fields(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
 
     import torch
 
@@ -75,17 +79,22 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     from loscar_lab.simulator.result import Churn, SimulationPlan
 
     torch.set_num_threads(1)
-    sizes = machines.batch_sizes
+    batch_sizes = machines.batch_sizes
     if task is None:
         if args.download:
             download_task_data(args)
-        task = load_task(args.task, args.data_dir, batch_size=None if sizes is None else sizes[0], lr=worker["lr"])
+        task = load_task(
+            args.task,
+            args.data_dir,
+            batch_size=None if batch_sizes is None else batch_sizes[0],
+            lr=worker_options["lr"],
+        )
     return SimulationPlan(
         task,
         config,
         machines.count,
         machines.links,
-        tuple(worker["step_time_s"] * factor for factor in machines.slowdown),
+        tuple(worker_options["step_time_s"] * factor for factor in machines.slowdown),
         partition=args.partition,
         target_loss=target_loss,
         churn=Churn(
@@ -93,6 +102,6 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
             interval_s=options.parse_seconds("--churn-every", args.churn_every, positive=True),
             downtime_s=options.parse_seconds("--downtime", args.downtime),
         ),
-        batch_sizes=sizes,
+        batch_sizes=batch_sizes,
         devices=None if set(machines.devices) == {"cpu"} else machines.devices,
     )

@@ -1,7 +1,7 @@
-"""`loscar compare`: compares LOSCAR's variants and other methods over densities and links.
+"""Runs LOSCAR's variants and other methods over several densities and links, and aggregates the results.
 
-All variants of a repetition have the same seed, and run one after the other before the next repetition begins. So other
-load on this machine affects all variants alike, and ratios come from pairs.
+All variants of a repetition use the same seed and run before the next repetition starts. Background load on the machine
+therefore affects all variants alike, and ratios can be computed from pairs of runs with equal seeds.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ from loscar_proto.system.plugins import load_method
 
 ALONE = "alone"
 VARIANTS = ("overlapped", "overwrite", "blocking", ALONE)
-"""Three variants of LOSCAR-SGD, and the fastest machine by itself. Any other variant is a method's text."""
+"""Three variants of LOSCAR-SGD, and the fastest machine training alone. Any other variant is a `--method` value."""
 
-_SPECIAL = re.compile(r"[^=.\w]+")
+_UNSAFE_NAME_CHARS = re.compile(r"[^=.\w]+")
 
-LATE, FEWEST = 0.1, 3
-"""The share of a run's time whose evaluations say how good it ended, and how many of them at least."""
+FINAL_WINDOW_FRACTION = 0.1
+"""The evaluations in this last fraction of a run's time determine its final loss and accuracy."""
+
+MIN_FINAL_EVALUATIONS = 3
 
 DIVERGED = "the training diverged"
 TARGET_REACHED = "the target loss is reached"
@@ -42,14 +44,14 @@ TARGET_REACHED = "the target loss is reached"
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One run to do.
+    """One run of a comparison.
 
     Attributes:
-        variant: one of VARIANTS, or a method.
-        density, link: the texts from the command line.
-        seed: of the repetition.
-        name: of the run's folder.
-        args: the options of `loscar run` or `loscar simulate`.
+        variant: One of `VARIANTS`, or a `--method` value.
+        density, link: The values as given on the command line.
+        seed: Seed of the repetition.
+        name: Name of the run's directory.
+        args: Parsed options for `loscar run` or `loscar simulate`.
     """
 
     variant: str
@@ -61,29 +63,21 @@ class Case:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """One run's outcome; a line of compare.csv.
+class RunMetrics:
+    """The measurements of one run.
 
     Attributes:
-        variant, density, link, seed: the case.
-        seconds_to_target, steps_to_target, bytes_to_target: run time, steps (mean over workers) and payload (all
-            workers, both ways) at the first evaluation at or below the target; None when it was not reached.
-        seconds: run time at the end.
-        rounds: rounds committed.
-        steps: mean over workers.
-        loss, accuracy: on the test data, medians over the last tenth of the run time; None when the training diverged,
-            and the accuracy also where the targets are no classes.
-        bytes_up, bytes_down: payload of all workers.
-        idle_max, idle_mean: share of a worker's run in which its training thread waited for the service.
-        lost: workers that were not there at the end.
-        stopped: why the run ended.
-        folder: the run folder.
+        seconds_to_target, steps_to_target, bytes_to_target: Run time, steps (mean over workers) and payload (all
+            workers, both directions) at the first evaluation that reached the target loss. None if none did.
+        seconds: Total run time.
+        rounds: Number of committed rounds.
+        steps: Optimizer steps, as the mean over workers.
+        loss, accuracy: Test metrics, as medians over the last tenth of the run. None if training diverged. The
+            accuracy is also None for regression tasks.
+        bytes_up, bytes_down: Payload of all workers.
+        idle_max, idle_mean: Maximum and mean over workers of the fraction of time in which training was blocked.
     """
 
-    variant: str
-    density: str
-    link: str
-    seed: int
     seconds_to_target: float | None
     steps_to_target: float | None
     bytes_to_target: int | None
@@ -96,67 +90,102 @@ class Row:
     bytes_down: int
     idle_max: float | None
     idle_mean: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """The outcome of one `Case`, which becomes one line of compare.csv.
+
+    Attributes:
+        lost: Number of workers that did not finish the run.
+        stopped: The reason why the run ended.
+        directory: Path of the run directory.
+    """
+
+    variant: str
+    density: str
+    link: str
+    seed: int
+    metrics: RunMetrics
     lost: int
     stopped: str
-    folder: str
+    directory: str
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the row as a flat dictionary with the keys `COLUMNS`."""
+        values = asdict(self) | asdict(self.metrics)
+        return {column: values[column] for column in COLUMNS}
+
+
+COLUMNS = (
+    *("variant", "density", "link", "seed"),
+    *(field.name for field in fields(RunMetrics)),
+    *("lost", "stopped", "directory"),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """One figure over several repetitions.
+    """Summary statistics of one metric over the repetitions.
 
     Attributes:
-        mean, deviation, least, most: over the known values; the deviation is the sample's, and 0 for one value.
-        values: by repetition; None if unknown.
+        mean, deviation, min, max: Computed from the known values; None if there are none. The deviation is the sample
+            standard deviation, or 0 for a single value.
+        values: The value of each repetition, or None where it is unknown.
     """
 
     mean: float | None
     deviation: float | None
-    least: float | None
-    most: float | None
+    min: float | None
+    max: float | None
     values: list[float | None]
 
 
-def spread(values: Sequence[float | None]) -> Spread:
+def compute_spread(values: Sequence[float | None]) -> Spread:
     known = [v for v in values if v is not None]
     if not known:
         return Spread(None, None, None, None, list(values))
     return Spread(fmean(known), stdev(known) if len(known) > 1 else 0.0, min(known), max(known), list(values))
 
 
-def cases_of(
+def make_cases(
     common: Namespace,
     densities: Sequence[str],
     links: Sequence[str],
     variants: Sequence[str],
     seeds: Sequence[int],
     blocking_steps: int,
-    out: Path,
+    output_dir: Path,
     own_density: bool = False,
 ) -> list[Case]:
-    """All runs in their order: repetition by repetition, the variants in turn.
+    """Return all runs in the order of execution. Each repetition starts with a different variant.
 
     Args:
-        common: the options that all runs share.
-        blocking_steps: N of the blocking runs, whose Q is 0.
-        out: the comparison's folder.
-        own_density: a method that prefers a density has that one.
+        common: The options that all runs share.
+        blocking_steps: Local steps per round of the blocking variant.
+        output_dir: Directory of the comparison.
+        own_density: Whether a method that has a default density uses it in place of `densities`.
     """
-    settings = {variant: _settings(variant, blocking_steps, own_density) for variant in variants}
+    settings = {variant: _variant_options(variant, blocking_steps, own_density) for variant in variants}
     cases = []
     for repetition, seed in enumerate(seeds):
-        turn = repetition % len(variants)
-        for place, link in enumerate(links, start=1):
+        rotation = repetition % len(variants)
+        for link_number, link in enumerate(links, start=1):
             for density in densities:
-                for variant in (*variants[turn:], *variants[:turn]):
-                    name = f"link{place}-density{density}-seed{seed}-{_SPECIAL.sub('-', variant)}"
-                    own = {"density": density, "link": link, "seed": str(seed), "output": out / "runs" / name}
-                    own |= _fastest_machine(common, link) if variant == ALONE else settings[variant]
-                    cases.append(Case(variant, density, link, seed, name, Namespace(**{**vars(common), **own})))
+                for variant in (*variants[rotation:], *variants[:rotation]):
+                    name = f"link{link_number}-density{density}-seed{seed}-{_UNSAFE_NAME_CHARS.sub('-', variant)}"
+                    overrides = {
+                        "density": density,
+                        "link": link,
+                        "seed": str(seed),
+                        "output": output_dir / "runs" / name,
+                    }
+                    overrides |= _fastest_machine_options(common, link) if variant == ALONE else settings[variant]
+                    cases.append(Case(variant, density, link, seed, name, Namespace(**{**vars(common), **overrides})))
     return cases
 
 
-def _fastest_machine(common: Namespace, link: str) -> dict[str, Any]:
+def _fastest_machine_options(common: Namespace, link: str) -> dict[str, Any]:
     """Return the options of a run in which the fastest machine trains on all data and never waits.
 
     The machine keeps its link, so that it is evaluated as often as the other variants are.
@@ -177,11 +206,11 @@ def _fastest_machine(common: Namespace, link: str) -> dict[str, Any]:
     }
 
 
-def _settings(variant: str, blocking_steps: int, own_density: bool) -> dict[str, Any]:
-    """The options of a variant's runs. Those that its method fixes are left out, whatever the others have."""
+def _variant_options(variant: str, blocking_steps: int, own_density: bool) -> dict[str, Any]:
+    """Return the option overrides of a variant. Options that its method fixes are reset to None."""
     if variant in VARIANTS:
-        blocks = {"local_steps": str(blocking_steps), "overlap_steps": "0"} if variant == "blocking" else {}
-        return {"merge": "overwrite" if variant == "overwrite" else "delay-corrected", **blocks}
+        schedule = {"local_steps": str(blocking_steps), "overlap_steps": "0"} if variant == "blocking" else {}
+        return {"merge": "overwrite" if variant == "overwrite" else "delay-corrected", **schedule}
     method = load_method(variant)
     fixed = {*method.required_config(), *({"density"} & method.defaults.keys() if own_density else ())}
     return {"method": variant, **{name: None for name, field, _ in iter_options(RunConfig) if field.name in fixed}}
@@ -190,14 +219,14 @@ def _settings(variant: str, blocking_steps: int, own_density: bool) -> dict[str,
 def run_all(
     cases: Sequence[Case], execute: Callable[[Case], dict[str, Any]], target_loss: float | None
 ) -> Iterator[Row]:
-    """Do the runs one after the other, and yield a row for each. A diverged training also gives a row.
+    """Run the cases in order and yield a row for each, including runs that diverge.
 
     Args:
-        execute: does one run; returns its summary.
+        execute: Runs one case and returns its summary.
 
     Raises:
-        InterruptedRunError: a run was ended by a signal.
-        LoscarError: a run failed; names the run.
+        InterruptedRunError: If a signal ended a run.
+        LoscarError: If a run failed. The message starts with the name of the run.
     """
     for case in cases:
         try:
@@ -210,126 +239,126 @@ def run_all(
             raise type(error)(f"{case.name}: {error}") from None
         if stopped == "interrupted":
             raise InterruptedRunError(f"interrupted in {case.name}; the runs before it are complete")
-        yield row_of(case, load_run(case.args.output, case.variant), target_loss, stopped)
+        yield make_row(case, load_run(case.args.output, case.variant), target_loss, stopped)
 
 
-def row_of(case: Case, run: RunData, target_loss: float | None, stopped: str) -> Row:
-    """The outcome of a finished run, from its folder."""
+def make_row(case: Case, run: RunData, target_loss: float | None, stopped: str) -> Row:
+    """Return the row of a finished run, computed from its run directory."""
     summary = run.summary or {}
     workers = run.workers()
     idle = [w.idle_fraction for w in workers if w.idle_fraction is not None]
     reached = None if target_loss is None else run.reached(target_loss)
-    loss, accuracy = late(run)
+    loss, accuracy = final_metrics(run)
     if loss is None and summary:
         stopped = DIVERGED
-    return Row(
-        case.variant,
-        case.density,
-        case.link,
-        case.seed,
-        None if reached is None else float(reached["elapsed_s"]),
-        None if reached is None else fmean(reached["steps"]),
-        None if reached is None else run.payload_at(reached["round"]),
-        run.seconds,
-        summary.get("rounds"),
-        fmean(w.steps for w in workers) if workers else 0.0,
-        loss,
-        accuracy,
-        sum(w.bytes_up for w in workers),
-        sum(w.bytes_down for w in workers),
-        max(idle, default=None),
-        fmean(idle) if idle else None,
-        0 if stopped == DIVERGED else sum(not w.finished for w in workers),
-        stopped,
-        str(run.path),
+    metrics = RunMetrics(
+        seconds_to_target=None if reached is None else float(reached["elapsed_s"]),
+        steps_to_target=None if reached is None else fmean(reached["steps"]),
+        bytes_to_target=None if reached is None else run.payload_at(reached["round"]),
+        seconds=run.seconds,
+        rounds=summary.get("rounds"),
+        steps=fmean(w.steps for w in workers) if workers else 0.0,
+        loss=loss,
+        accuracy=accuracy,
+        bytes_up=sum(w.bytes_up for w in workers),
+        bytes_down=sum(w.bytes_down for w in workers),
+        idle_max=max(idle, default=None),
+        idle_mean=fmean(idle) if idle else None,
     )
+    lost = 0 if stopped == DIVERGED else sum(not w.finished for w in workers)
+    return Row(case.variant, case.density, case.link, case.seed, metrics, lost, stopped, str(run.path))
 
 
-def late(run: RunData) -> tuple[float | None, float | None]:
-    """Test loss and accuracy as medians over the run's last part, so that no single moment decides.
+def final_metrics(run: RunData) -> tuple[float | None, float | None]:
+    """Return the median test loss and accuracy over the end of a run, so that a single spike does not decide.
 
-    None for the loss if the last one is not finite, or most of them; None for the accuracy if there is none.
+    Both are None if the last loss or the median loss is not finite. The accuracy is None if the task has none.
     """
-    found = [e for e in run.evaluations if e["elapsed_s"] >= (1 - LATE) * run.seconds]
-    found = found if len(found) >= FEWEST else run.evaluations[-FEWEST:]
+    window = [e for e in run.evaluations if e["elapsed_s"] >= (1 - FINAL_WINDOW_FRACTION) * run.seconds]
+    window = window if len(window) >= MIN_FINAL_EVALUATIONS else run.evaluations[-MIN_FINAL_EVALUATIONS:]
     summary = run.summary or {}
-    # Without a dense final round the consensus lacks the latest progress, so the live models' average counts.
-    if "loss" in summary and (summary.get("final") != "none" or not found):
-        found = [*found, summary]
-    losses = [math.inf if e["loss"] is None or math.isnan(e["loss"]) else e["loss"] for e in found]
+    # Without a dense final round the global model lacks the latest progress, so use only the evaluations.
+    if "loss" in summary and (summary.get("final") != "none" or not window):
+        window = [*window, summary]
+    losses = [math.inf if e["loss"] is None or math.isnan(e["loss"]) else e["loss"] for e in window]
     if not losses or not math.isfinite(losses[-1]) or not math.isfinite(median(losses)):
         return None, None
-    accuracies = [e["accuracy"] for e in found if e["accuracy"] is not None]
+    accuracies = [e["accuracy"] for e in window if e["accuracy"] is not None]
     return median(losses), median(accuracies) if accuracies else None
 
 
-def ratios(rows: Sequence[Row], base: Sequence[Row], figure: str) -> Spread:
-    """A variant's figure divided by that of another one, seed by seed; None if one of them is unknown."""
-    others = {row.seed: getattr(row, figure) for row in base}
-    values: list[float | None] = []
+def paired_ratios(rows: Sequence[Row], baseline_rows: Sequence[Row], metric: str) -> Spread:
+    """Divide the metric of each row by the metric of the baseline row with the same seed."""
+    baselines = {row.seed: getattr(row.metrics, metric) for row in baseline_rows}
+    ratios: list[float | None] = []
     for row in rows:
-        mine, other = getattr(row, figure), others.get(row.seed)
-        values.append(mine / other if mine is not None and other else None)
-    return spread(values)
+        value = getattr(row.metrics, metric)
+        baseline = baselines.get(row.seed)
+        ratios.append(value / baseline if value is not None and baseline else None)
+    return compute_spread(ratios)
 
 
-def speedups(rows: Sequence[Row], alone: Sequence[Row], target_loss: float | None) -> Spread:
+def paired_speedups(rows: Sequence[Row], alone: Sequence[Row], target_loss: float | None) -> Spread:
     """Return a variant's speedup over the fastest machine alone, seed by seed."""
-    baselines = {row.seed: load_run(Path(row.folder)) for row in alone}
+    baselines = {row.seed: load_run(Path(row.directory)) for row in alone}
     values: list[float | None] = []
     for row in rows:
         comparable = row.seed in baselines and row.stopped != DIVERGED
-        run = load_run(Path(row.folder))
+        run = load_run(Path(row.directory))
         values.append(measured_speedup(run, baselines[row.seed], target_loss) if comparable else None)
-    return spread(values)
+    return compute_spread(values)
 
 
-def results_of(rows: Sequence[Row], target_loss: float | None) -> list[dict[str, Any]]:
-    """One entry for each link, density and variant, in the order of the rows: every figure with its spread.
+def aggregate_rows(rows: Sequence[Row], target_loss: float | None) -> list[dict[str, Any]]:
+    """Return one entry for each link, density and variant, with the `Spread` of every metric over the seeds.
 
-    `time_ratio` is the time to the target over the blocking runs', `loss_ratio` the loss over the overlapped runs',
-    and `speedup` is over the runs of the fastest machine alone; all from pairs with the same seed. Without a target the
-    figures to it are null.
+    Three further metrics come from pairs of runs with equal seeds: `time_ratio` is the time to the target relative to
+    the blocking variant, `loss_ratio` is the loss relative to the overlapped variant, and `speedup` is relative to the
+    fastest machine alone. Without a target loss, the metrics that depend on it are None.
     """
     groups: dict[tuple[str, str, str], list[Row]] = {}
     for row in rows:
         groups.setdefault((row.link, row.density, row.variant), []).append(row)
     settings = list(dict.fromkeys((row.link, row.density) for row in rows))
-    found = []
+    entries = []
     for link, density in settings:
         for variant in dict.fromkeys(row.variant for row in rows):
-            own = sorted(groups.get((link, density, variant), []), key=lambda row: row.seed)
-            if not own:
+            runs = sorted(groups.get((link, density, variant), []), key=lambda row: row.seed)
+            if not runs:
                 continue
-            entry: dict[str, Any] = {"link": link, "density": density, "variant": variant, "runs": len(own)}
-            entry["reached"] = None if target_loss is None else sum(r.seconds_to_target is not None for r in own)
-            entry["diverged"] = sum(r.stopped == DIVERGED for r in own)
-            entry["workers_lost"] = sum(r.lost for r in own)
-            for figure in ("seconds_to_target", "steps_to_target", "bytes_to_target"):
-                entry[figure] = None if target_loss is None else asdict(spread([getattr(r, figure) for r in own]))
-            for figure in ("seconds", "steps", "loss", "accuracy", "bytes_up", "bytes_down", "idle_max", "idle_mean"):
-                entry[figure] = asdict(spread([getattr(r, figure) for r in own]))
-            entry["bytes"] = asdict(spread([r.bytes_up + r.bytes_down for r in own]))
+            entry: dict[str, Any] = {"link": link, "density": density, "variant": variant, "runs": len(runs)}
+            entry["reached"] = (
+                None if target_loss is None else sum(r.metrics.seconds_to_target is not None for r in runs)
+            )
+            entry["diverged"] = sum(r.stopped == DIVERGED for r in runs)
+            entry["workers_lost"] = sum(r.lost for r in runs)
+            for metric in ("seconds_to_target", "steps_to_target", "bytes_to_target"):
+                entry[metric] = (
+                    None if target_loss is None else asdict(compute_spread([getattr(r.metrics, metric) for r in runs]))
+                )
+            for metric in ("seconds", "steps", "loss", "accuracy", "bytes_up", "bytes_down", "idle_max", "idle_mean"):
+                entry[metric] = asdict(compute_spread([getattr(r.metrics, metric) for r in runs]))
+            entry["bytes"] = asdict(compute_spread([r.metrics.bytes_up + r.metrics.bytes_down for r in runs]))
             blocking = groups.get((link, density, "blocking"), [])
             overlapped = groups.get((link, density, "overlapped"), [])
             timed = target_loss is not None and bool(blocking)
-            entry["time_ratio"] = asdict(ratios(own, blocking, "seconds_to_target")) if timed else None
-            entry["loss_ratio"] = asdict(ratios(own, overlapped, "loss")) if overlapped else None
+            entry["time_ratio"] = asdict(paired_ratios(runs, blocking, "seconds_to_target")) if timed else None
+            entry["loss_ratio"] = asdict(paired_ratios(runs, overlapped, "loss")) if overlapped else None
             alone = groups.get((link, density, ALONE), [])
-            entry["speedup"] = asdict(speedups(own, alone, target_loss)) if alone else None
-            found.append(entry)
-    return found
+            entry["speedup"] = asdict(paired_speedups(runs, alone, target_loss)) if alone else None
+            entries.append(entry)
+    return entries
 
 
-def new_folder(path: Path) -> None:
-    """Make the comparison's folder.
+def create_output_dir(path: Path) -> None:
+    """Create the directory of a comparison.
 
     Raises:
-        ConfigError: it holds a comparison or a run already, or cannot be written.
+        ConfigError: If the directory already contains a comparison or a run, or cannot be written.
     """
-    for held, what in (("runs", "a comparison"), ("compare.json", "a comparison"), ("config.toml", "a run")):
-        if (path / held).exists():
-            raise ConfigError(f"--output {path} holds {what} already: give another folder")
+    for marker, content in (("runs", "a comparison"), ("compare.json", "a comparison"), ("config.toml", "a run")):
+        if (path / marker).exists():
+            raise ConfigError(f"--output {path} already contains {content}: choose another directory")
     try:
         path.mkdir(parents=True, exist_ok=True)
         (path / "runs").mkdir()
@@ -341,37 +370,39 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
     """Write one line per run; unknown values are empty."""
     text = StringIO(newline="")
     writer = csv.writer(text)
-    writer.writerow([f.name for f in fields(Row)])
-    writer.writerows(["" if v is None else v for v in asdict(row).values()] for row in rows)
+    writer.writerow(COLUMNS)
+    writer.writerows(["" if v is None else v for v in row.to_dict().values()] for row in rows)
     write_atomic(path, text.getvalue())
 
 
-def draw(out: Path, rows: Sequence[Row], results: Sequence[dict[str, Any]], target_loss: float | None) -> None:
+def write_plots(
+    output_dir: Path, rows: Sequence[Row], results: Sequence[dict[str, Any]], target_loss: float | None
+) -> None:
     """Write the plots, and a timeline of the first seed's runs."""
-    from loscar_lab.report.plots import Series, figure_by_density, loss_figure, save
+    from loscar_lab.report.plots import Series, loss_figure, metric_by_density_figure, save
 
     variants = list(dict.fromkeys(row.variant for row in rows))
     panels: dict[str, list[Series]] = {}
-    first = []
+    first_seed_runs = []
     for row in sorted(rows, key=lambda row: variants.index(row.variant)):
         setting = f"density {row.density}, link {row.link}"
-        run = load_run(Path(row.folder), f"{row.variant}, {setting}")
+        run = load_run(Path(row.directory), f"{row.variant}, {setting}")
         panels.setdefault(setting, []).append((row.variant, run, variants.index(row.variant)))
         if row.seed == min(r.seed for r in rows):
-            first.append(run)
-    write_trace(first, out / "timeline.json")
-    final = "test loss, median of the last tenth" + (
+            first_seed_runs.append(run)
+    write_trace(first_seed_runs, output_dir / "timeline.json")
+    final_loss_label = "test loss, median of the last tenth" + (
         "\n(runs end at the target)" if any(r.stopped == TARGET_REACHED for r in rows) else ""
     )
     figures = {
         "loss-seconds": loss_figure(panels, "seconds", target_loss),
         "loss-steps": loss_figure(panels, "steps", target_loss),
         "loss-bytes": loss_figure(panels, "bytes", target_loss),
-        "final-loss": figure_by_density(results, "loss", final, "diverged"),
+        "final-loss": metric_by_density_figure(results, "loss", final_loss_label, "diverged"),
     }
     if target_loss is not None:
         label = f"run time to test loss {target_loss:g} / s"
-        figures["time-to-target"] = figure_by_density(results, "seconds_to_target", label, "not reached")
+        figures["time-to-target"] = metric_by_density_figure(results, "seconds_to_target", label, "not reached")
     for name, figure in figures.items():
         if figure is not None:
-            save(figure, out / f"{name}.png")
+            save(figure, output_dir / f"{name}.png")

@@ -1,11 +1,11 @@
-"""Prints a comparison: a line after each run, and at the end a table for each link and density."""
+"""Prints a comparison: a line after each run, and finally a table for each link and density."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 from types import TracebackType
-from typing import IO, Any, Self
+from typing import IO, Any, NamedTuple, Self
 
 from rich.console import Console
 from rich.status import Status
@@ -16,78 +16,83 @@ from loscar_lab.compare.comparison import DIVERGED, Case, Row
 from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
 NOT_REACHED = "not reached"
-SPREAD = ("seconds_to_target", "loss")
-"""The figures that are shown with their deviation; compare.json has it for all."""
+_BYTE_UNITS = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
+METRICS_WITH_DEVIATION = ("seconds_to_target", "loss")
+"""The metrics that the table shows with a standard deviation. compare.json has the deviation of every metric."""
 
 LEGEND = """
-Mean ± standard deviation; (2/3): of the 2 of 3 runs that have a value.
-speedup: time of the fastest machine alone to the same loss, over the variant's.
+Mean ± standard deviation; (2/3): only 2 of 3 runs have a value.
+speedup: time of the fastest machine alone to the same loss / the variant's.
 loss, accuracy: on the test data, median over the last tenth of each run.
-idle: share of the time in which the worker that waited most did so."""
+idle: largest fraction of the run time that any worker spent waiting."""
 
 
 class Progress:
-    """Prints the outcome of each run, and on a terminal also the present run.
+    """Prints the outcome of each run. On a terminal, it also shows a spinner for the current run.
 
     Args:
-        cases: all runs, in their order.
-        stream: the output.
+        cases: All runs, in the order of execution.
+        stream: The stream to print to.
     """
 
     def __init__(self, cases: Sequence[Case], stream: IO[str]) -> None:
         self._cases = cases
         self._console = make_console(stream)
         self._status: Status | None = None
-        self._done = 0
+        self._num_done = 0
 
     def __enter__(self) -> Self:
         if self._console.is_terminal:
-            self._status = self._console.status(self._going())
+            self._status = self._console.status(self._current_run())
             self._status.start()
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._status is not None:
             self._status.stop()
 
-    def done(self, row: Row, target_loss: float | None) -> None:
-        self._done += 1
-        self.say(f"{self._done:>3}/{len(self._cases)}  {describe(row, target_loss)}")
-        if self._status is not None and self._done < len(self._cases):
-            self._status.update(self._going())
+    def report_run(self, row: Row, target_loss: float | None) -> None:
+        self._num_done += 1
+        self.print_line(f"{self._num_done:>3}/{len(self._cases)}  {describe(row, target_loss)}")
+        if self._status is not None and self._num_done < len(self._cases):
+            self._status.update(self._current_run())
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         self._console.print(text, highlight=False, markup=False, soft_wrap=not self._console.is_terminal)
 
-    def _going(self) -> str:
-        case = self._cases[self._done]
-        return f"run {self._done + 1} of {len(self._cases)}: {case.name}"
+    def _current_run(self) -> str:
+        case = self._cases[self._num_done]
+        return f"run {self._num_done + 1} of {len(self._cases)}: {case.name}"
 
 
 def describe(row: Row, target_loss: float | None) -> str:
-    """One run in one line."""
-    pieces = [f"{row.variant:<10}  density {row.density}  link {row.link}  seed {row.seed}:"]
+    """Return a one-line summary of a run."""
+    phrases = [f"{row.variant:<10}  density {row.density}  link {row.link}  seed {row.seed}:"]
     if target_loss is not None:
-        reached = row.seconds_to_target
-        pieces.append(f"target {NOT_REACHED}," if reached is None else f"target at {reached:.2f} s,")
-    pieces.append(DIVERGED if row.loss is None else f"loss {row.loss:.4f} after {row.seconds:.1f} s")
-    if row.idle_max is not None:
-        pieces.append(f"(idle ≤ {row.idle_max:.1%})")
+        reached = row.metrics.seconds_to_target
+        phrases.append(f"target {NOT_REACHED}," if reached is None else f"target at {reached:.2f} s,")
+    phrases.append(
+        DIVERGED if row.metrics.loss is None else f"loss {row.metrics.loss:.4f} after {row.metrics.seconds:.1f} s"
+    )
+    if row.metrics.idle_max is not None:
+        phrases.append(f"(idle ≤ {row.metrics.idle_max:.1%})")
     if row.lost:
-        pieces.append(f"[{row.lost} workers lost]")
-    return " ".join(pieces)
+        phrases.append(f"[{row.lost} workers lost]")
+    return " ".join(phrases)
 
 
 def print_tables(console: Console, results: Sequence[dict[str, Any]], target_loss: float | None) -> None:
-    """One table for each link and density, for terminals of 80 columns."""
+    """Print one table for each link and density, at most 80 columns wide."""
     settings = list(dict.fromkeys((r["link"], r["density"]) for r in results))
     for link, density in settings:
-        own = [r for r in results if (r["link"], r["density"]) == (link, density)]
-        console.print(f"\ndensity {density} · link {link} · {own[0]['runs']} × each", highlight=False, soft_wrap=True)
-        console.print(_table(own, target_loss))
-        for entry in own:
+        entries = [r for r in results if (r["link"], r["density"]) == (link, density)]
+        console.print(
+            f"\ndensity {density} · link {link} · {entries[0]['runs']} × each", highlight=False, soft_wrap=True
+        )
+        console.print(_table(entries, target_loss))
+        for entry in entries:
             if entry["variant"] == "overlapped" and entry["speedup"] and (speedup := entry["speedup"]["mean"]):
                 advice = "; more machines do not help here" if speedup < MIN_USEFUL_SPEEDUP else ""
                 console.print(
@@ -100,42 +105,58 @@ def print_tables(console: Console, results: Sequence[dict[str, Any]], target_los
     console.print(LEGEND, highlight=False, soft_wrap=True)
 
 
+class _Column(NamedTuple):
+    """A table column that shows the mean of `metric` divided by `unit`, or `missing` if no run has a value."""
+
+    heading: str
+    metric: str
+    format_spec: str
+    missing: str = "–"
+    unit: float = 1.0
+
+
 def _table(entries: Sequence[dict[str, Any]], target_loss: float | None) -> Table:
-    """Columns that nobody has a value for are left out."""
-    fewest = min(e["bytes"]["mean"] for e in entries)
-    factor, size = next(((f, u) for f, u in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")) if fewest >= f), (1.0, "bytes"))
-    least = min((e["loss"]["mean"] for e in entries if e["loss"]["mean"]), default=1.0)
-    places = min(9, max(3, 2 - math.floor(math.log10(abs(least)))))
-    columns: list[tuple[str, str, float, str, str]] = [
-        ("loss", "loss", 1, f".{places}f", "diverged"),
-        ("accuracy", "accuracy", 1, ".1%", "–"),
-        (size, "bytes", factor, ".1f", "–"),
-        ("idle", "idle_max", 1, ".1%", "–"),
+    """Return the table for one link and density. Optional columns without any value are omitted."""
+    min_bytes = min(entry["bytes"]["mean"] for entry in entries)
+    unit, unit_name = next((unit for unit in _BYTE_UNITS if min_bytes >= unit[0]), (1.0, "bytes"))
+    min_loss = min((entry["loss"]["mean"] for entry in entries if entry["loss"]["mean"]), default=1.0)
+    decimals = min(9, max(3, 2 - math.floor(math.log10(abs(min_loss)))))
+    columns = [
+        _Column("loss", "loss", f".{decimals}f", missing="diverged"),
+        _Column("accuracy", "accuracy", ".1%"),
+        _Column(unit_name, "bytes", ".1f", unit=unit),
+        _Column("idle", "idle_max", ".1%"),
     ]
     if target_loss is None:
-        columns.insert(1, ("× overlapped", "loss_ratio", 1, ".2f", "–"))
+        columns.insert(1, _Column("× overlapped", "loss_ratio", ".2f"))
     else:
-        columns.insert(0, (f"s to {target_loss:g}", "seconds_to_target", 1, ".2f", "never"))
-        if not any(entry["speedup"] for entry in entries):  # A terminal of 80 columns has room for one ratio.
-            columns.insert(1, ("× blocking", "time_ratio", 1, ".2f", "–"))
-    columns.insert(1, ("speedup", "speedup", 1, ".2f", "–"))
+        columns.insert(0, _Column(f"s to {target_loss:g}", "seconds_to_target", ".2f", missing="never"))
+        if not any(entry["speedup"] for entry in entries):  # Only one ratio fits into 80 columns.
+            columns.insert(1, _Column("× blocking", "time_ratio", ".2f"))
+    columns.insert(1, _Column("speedup", "speedup", ".2f"))
+
+    def has_value(metric: str) -> bool:
+        return any(entry[metric] and entry[metric]["mean"] is not None for entry in entries)
+
+    columns = [column for column in columns if column.metric in METRICS_WITH_DEVIATION or has_value(column.metric)]
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("variant", overflow="fold", min_width=10)
-    kept = [c for c in columns if c[1] in SPREAD or any(e[c[1]] and e[c[1]]["mean"] is not None for e in entries)]
-    for heading, *_ in kept:
-        table.add_column(heading, justify="right", no_wrap=True)
+    for column in columns:
+        table.add_column(column.heading, justify="right", no_wrap=True)
     for entry in entries:
-        cells = [_cell(entry[name], name in SPREAD, factor, how, missing) for _, name, factor, how, missing in kept]
-        table.add_row(entry["variant"], *cells)
+        table.add_row(entry["variant"], *(_format_cell(entry[column.metric], column) for column in columns))
     return table
 
 
-def _cell(found: dict[str, Any] | None, spread: bool, unit: float, how: str, missing: str) -> str:
-    """The mean, with its deviation if there is room for it; or how many runs have a value if not all have."""
-    if found is None or found["mean"] is None:
-        return missing
-    text = format(found["mean"] / unit, how)
-    known, count = sum(v is not None for v in found["values"]), len(found["values"])
-    if known < count:
-        return f"{text} ({known}/{count})"
-    return f"{text} ± {format(found['deviation'] / unit, how)}" if spread and known > 1 else text
+def _format_cell(spread: dict[str, Any] | None, column: _Column) -> str:
+    """Format a mean, followed by the number of runs that have a value if some do not, or else by its deviation."""
+    if spread is None or spread["mean"] is None:
+        return column.missing
+    mean = format(spread["mean"] / column.unit, column.format_spec)
+    num_runs = len(spread["values"])
+    num_known = sum(value is not None for value in spread["values"])
+    if num_known < num_runs:
+        return f"{mean} ({num_known}/{num_runs})"
+    if column.metric in METRICS_WITH_DEVIATION and num_known > 1:
+        return f"{mean} ± {format(spread['deviation'] / column.unit, column.format_spec)}"
+    return mean

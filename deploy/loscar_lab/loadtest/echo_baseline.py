@@ -1,4 +1,4 @@
-"""A bare gRPC echo in a separate process: measures the cost of the same bytes without the protocol."""
+"""A plain gRPC echo server in a separate process, as a baseline for the cost of moving the bytes of a round."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import uvloop
 from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
 
 METHOD = "/loscar.v1.Echo/Echo"
-ENDS_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 
 
 async def _echo(_: Any, context: Any) -> None:
@@ -24,7 +24,7 @@ async def _echo(_: Any, context: Any) -> None:
 
 
 async def serve_streams(handler: Callable[[Any, Any], Awaitable[None]]) -> None:
-    """Print a port, and serve `METHOD` there with a handler of gRPC until standard input is closed."""
+    """Serve `METHOD` with a bidirectional stream handler until standard input closes. Prints the port first."""
     handlers = {"Echo": grpc.stream_stream_rpc_method_handler(handler)}
     server = grpc.aio.server(options=SERVER_OPTIONS)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("loscar.v1.Echo", handlers),))
@@ -35,8 +35,8 @@ async def serve_streams(handler: Callable[[Any, Any], Awaitable[None]]) -> None:
     await server.stop(grace=None)
 
 
-async def there_and_back(call: Any, payloads: Sequence[bytes]) -> None:
-    """Send messages to the echo, and read until all have come back."""
+async def round_trip(call: Any, payloads: Sequence[bytes]) -> None:
+    """Write the payloads to an echo stream, and wait until all of them have come back."""
 
     async def send() -> None:
         for payload in payloads:
@@ -48,18 +48,20 @@ async def there_and_back(call: Any, payloads: Sequence[bytes]) -> None:
     await sending
 
 
-async def echo_cost(streams: int, messages: list[int], rounds: int, round_s: float) -> tuple[float, list[float]]:
-    """Measure the echo with the same messages as in a round, on all streams, round after round.
+async def measure_echo(
+    streams: int, message_sizes: list[int], rounds: int, round_s: float
+) -> tuple[float, list[float]]:
+    """Start an echo server, and measure it with the traffic of a load test.
 
     Args:
-        streams: their number; each has its own connection.
-        messages: sizes in bytes of a stream's messages in a round.
-        rounds: their number.
-        round_s: how long a round takes. The streams begin one after another within it, as contributions come in: a
-            message that finds the process asleep costs more than one in a burst.
+        streams: Number of streams, each on its own connection.
+        message_sizes: Sizes in bytes of the messages that each stream sends per round.
+        rounds: Number of rounds to measure.
+        round_s: Duration of a round. The streams are staggered over it, as contributions are, because a message that
+            wakes the process costs more than a message in a burst.
 
     Returns:
-        Processor seconds of the echo per stream and round, and the duration of each round trip in seconds.
+        The echo server's CPU seconds per stream and round, and the duration of every round trip in seconds.
     """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -76,34 +78,34 @@ async def echo_cost(streams: int, messages: list[int], rounds: int, round_s: flo
         for _ in range(streams):
             channels.append(grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS))
             calls.append(channels[-1].stream_stream(METHOD)())
-        payloads = [bytes(size) for size in messages]
+        payloads = [bytes(size) for size in message_sizes]
 
-        async def one(number: int, call: Any) -> float:
-            await asyncio.sleep(round_s * number / streams)
+        async def timed_round_trip(index: int, call: Any) -> float:
+            await asyncio.sleep(round_s * index / streams)
             started = time.perf_counter()
-            await there_and_back(call, payloads)
+            await round_trip(call, payloads)
             return time.perf_counter() - started
 
-        await asyncio.gather(*starmap(one, enumerate(calls)))  # warms up connections and buffers
+        await asyncio.gather(*starmap(timed_round_trip, enumerate(calls)))  # Warm up connections and buffers.
         import psutil
 
-        measured = psutil.Process(process.pid)
-        before = measured.cpu_times()
+        echo_process = psutil.Process(process.pid)
+        before = echo_process.cpu_times()
         seconds: list[float] = []
         for _ in range(rounds):
-            seconds += await asyncio.gather(*starmap(one, enumerate(calls)))
-        after = measured.cpu_times()
-        spent = after.user + after.system - before.user - before.system
+            seconds += await asyncio.gather(*starmap(timed_round_trip, enumerate(calls)))
+        after = echo_process.cpu_times()
+        cpu_s = after.user + after.system - before.user - before.system
         for call in calls:
             call.cancel()
-        return spent / (rounds * streams), seconds
+        return cpu_s / (rounds * streams), seconds
     finally:
         for channel in channels:
             await channel.close()
         assert process.stdin is not None
         process.stdin.close()
         try:
-            await asyncio.wait_for(process.wait(), ENDS_S)
+            await asyncio.wait_for(process.wait(), EXIT_TIMEOUT_S)
         except TimeoutError:
             process.kill()
             await process.wait()

@@ -1,4 +1,4 @@
-"""The links of a load test, in a process of their own: to carry the bytes costs more than the synthetic workers do."""
+"""Runs the emulated links of a load test in a separate process, because they need more CPU than the workers do."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from loscar_netem.proxy import LinkFarm
 
 
 async def _serve(host: str, port: int, link: str, workers: int) -> None:
-    """Print the links' ports, and carry bytes until this process is ended."""
+    """Print the ports of the links as JSON, and forward traffic until the process is terminated."""
     async with LinkFarm(host, port, [LinkSpec.parse(link)] * workers) as farm:
-        print(json.dumps([each.address[1] for each in farm.links]), flush=True)
+        print(json.dumps([proxy.address[1] for proxy in farm.links]), flush=True)
         await asyncio.Event().wait()
 
 

@@ -1,4 +1,4 @@
-"""The options of the lab's commands; separate from them, so that their help does not need the extra `loscar[lab]`."""
+"""The options of `loscar loadtest`, in a separate module so that `--help` works without the extra `loscar[lab]`."""
 
 from __future__ import annotations
 
@@ -11,23 +11,25 @@ from loscar_netem.link_spec import LinkSpec
 
 
 @dataclass(frozen=True, slots=True)
-class LoadPlan:
-    """The options of `loscar loadtest`. Before the measured rounds come a tenth as many, to warm up."""
+class LoadTestOptions:
+    """The options of one load test. The measured rounds are preceded by a tenth as many warm-up rounds."""
 
-    workers: int = option(16, "synthetic workers, all in this process", "N", minimum=1, maximum=1024)
-    dimension: int = option(25_000_000, "coordinates of the model", "N", name="params", minimum=1)
-    density: float = option(0.001, "share of them that a round carries", "F", exclusive_minimum=0, maximum=1)
+    workers: int = option(16, "number of synthetic workers, all in this process", "N", minimum=1, maximum=1024)
+    num_parameters: int = option(25_000_000, "number of parameters of the model", "N", name="params", minimum=1)
+    density: float = option(0.001, "fraction of the parameters sent per round", "F", exclusive_minimum=0, maximum=1)
     selection: SelectionKind = option(SelectionKind.SWEEP, "sweep, random or all", "NAME")
     rounds: int = option(200, "rounds to measure", "N", minimum=1)
-    link: LinkSpec = option(LinkSpec(), "what lies between each worker and the server", "SPEC", parse=LinkSpec.parse)
-    pause_s: float = option(0.0, "from a commit to a worker's next contribution", "TIME")
+    link: LinkSpec = option(
+        LinkSpec(), "emulated link between each worker and the server", "SPEC", parse=LinkSpec.parse
+    )
+    pause_s: float = option(0.0, "delay from a commit to a worker's next contribution", "TIME")
     server: str | None = option(
         None,
-        "a fresh server of this machine or a private network, in place of one that is started here; started with "
-        "--min-workers N, it waits for all of them",
+        "use this fresh server, on this machine or a private network, instead of starting one; start it with "
+        "--min-workers N so that it waits for all workers",
         "HOST:PORT",
     )
-    no_reference: bool = option(False, "leave out the bare echo of the same messages")
+    no_reference: bool = option(False, "skip the gRPC echo baseline")
 
     def __post_init__(self) -> None:
         if self.selection in TOP_K_SELECTIONS:

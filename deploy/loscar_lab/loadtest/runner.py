@@ -1,9 +1,9 @@
-"""`loscar loadtest`: measures the cost of a round with many synthetic workers on one server.
+"""Measures the cost of a round with many synthetic workers on one server.
 
-A synthetic worker has a worker's engine and connection, but no model. Its anchor is all zeros and shared by all
-workers, its contributions are zeros of the real size, and it checks every answer and digest. Several hundred of them
-fit into one process. The test measures the time from a round's opening to its commit, as each worker sees it, and the
-server's processor time and memory. It needs no PyTorch, and without psutil it leaves the latter out.
+A synthetic worker has a real protocol engine and connection, but no model. All workers share one anchor of zeros, send
+zeros at full size, and verify every aggregate and digest. Several hundred workers fit into one process. The test
+measures the time from the opening of a round to its commit as each worker sees it, and, if psutil is installed, the
+server's CPU time and memory. It does not need PyTorch.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ from loscar_core.protocol.replica import state_checksum
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.loadtest.echo_baseline import echo_cost
-from loscar_lab.loadtest.options import LoadPlan
+from loscar_lab.loadtest.echo_baseline import measure_echo
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.window import Counters, MeasurementWindow
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.address import format_address, parse_address, parse_server
 from loscar_proto.rpc.auth import ClientSecurity
@@ -47,70 +48,69 @@ from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES
 if TYPE_CHECKING:
     import psutil
 
-MOST_WORKERS = 1024
-WARM_UP = 0.1
+MAX_WORKERS = 1024
 PERCENTILES = (50, 95, 99)
-HOPELESS, BEFORE = 2.0, 10
-"""Measuring ends early when so many rounds have taken so many times the limit on average."""
-SAMPLE_S = 0.1
-NOTHING = np.empty(0, np.float32)
+SAMPLE_INTERVAL_S = 0.1
+NO_BUFFERS = np.empty(0, np.float32)
 
 
-def check_near(server: str) -> None:
-    """Raises ConfigError for public addresses, so that a load test cannot attack a foreign server."""
+def check_private_address(server: str) -> None:
+    """Raise ConfigError if `server` has a public address, so that a load test cannot flood someone else's server."""
     host, port = parse_address(parse_server(server, "--server"), "--server")
     try:
-        found = {str(entry[4][0]) for entry in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
+        addresses = {str(entry[4][0]) for entry in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
     except OSError as error:
         raise ConfigError(f"--server {server}: {error.strerror or error}") from None
-    far = [text for text in sorted(found) if not ipaddress.ip_address(text.partition("%")[0]).is_private]
-    if far:
-        raise ConfigError(f"--server {server} is {far[0]}, a public address: load tests stay in one's own network")
+    public = [text for text in sorted(addresses) if not ipaddress.ip_address(text.partition("%")[0]).is_private]
+    if public:
+        raise ConfigError(
+            f"--server {server} is {public[0]}, a public address: load tests are limited to private networks"
+        )
 
 
 def message_sizes(selected: int, message_bytes: int) -> Iterator[tuple[int, int, int]]:
-    """How a contribution of so many values is sent: part, offset and number of values of each message."""
-    for part in make_buckets(selected):
-        for offset, length in chunk_ranges(part, message_bytes // 4):
-            yield part.index, offset, length
+    """Yield (bucket, offset, number of values) for each message of a float32 contribution of `selected` values."""
+    for bucket in make_buckets(selected):
+        for offset, length in chunk_ranges(bucket, message_bytes // 4):
+            yield bucket.index, offset, length
 
 
 class SyntheticWorker:
-    """One synthetic worker; takes part until the run is over or enough rounds are measured.
+    """A worker without a model that contributes zeros until the run ends or enough rounds have been measured.
 
     Attributes:
-        seconds: from opening to commit, of each round after the warm-up.
+        seconds: Time from opening to commit of each round after the warm-up.
     """
 
-    def __init__(self, test: LoadTest, number: int) -> None:
-        plan = test.plan
+    def __init__(self, test: LoadTest, index: int) -> None:
+        options = test.options
         self.seconds: list[float] = []
         self._test = test
-        layout = Layout((TensorSpec("w", (plan.dimension,), "float32"),), ())
-        name = f"load-{os.getpid()}-{number}"
-        self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NOTHING)
-        self._engine.anchor = Anchor(test.zeros, NOTHING, digest=test.digest)
-        self._opened = (0, 0.0)
+        layout = Layout((TensorSpec("w", (options.num_parameters,), "float32"),), ())
+        name = f"load-{os.getpid()}-{index}"
+        self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
+        self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
+        self._open_round = (0, 0.0)
         self._connection: Connection | None = None
-        self._later: asyncio.TimerHandle | None = None
-        self._buffers = ArrayPool()
+        self._contribution_timer: asyncio.TimerHandle | None = None
+        self._pool = ArrayPool()
 
-    async def live(self, address: str) -> None:
+    async def run(self, address: str) -> None:
         options = ConnectionOptions((address,), self._test.security)
         self._connection = Connection(self._engine, options, WorkerReport)
         running = asyncio.create_task(self._connection.run(self._deliver))
-        over = asyncio.create_task(self._test.over.wait())
+        done_event = asyncio.create_task(self._test.done_event.wait())
         try:
-            await asyncio.wait({running, over}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({running, done_event}, return_when=asyncio.FIRST_COMPLETED)
             if not running.done():
                 self._connection.leave(Reason.FINISHED)
             await running
         finally:
-            for task in (running, over):
+            for task in (running, done_event):
                 task.cancel()
-            await asyncio.gather(running, over, return_exceptions=True)
-            if self._later is not None:
-                self._later.cancel()
+            await asyncio.gather(running, done_event, return_exceptions=True)
+            if self._contribution_timer is not None:
+                self._contribution_timer.cancel()
 
     def _deliver(self, effects: Sequence[WorkerEffect]) -> None:
         for effect in effects:
@@ -119,92 +119,77 @@ class SyntheticWorker:
     def _on_effect(self, effect: WorkerEffect) -> None:
         match effect:
             case RoundOpened():
-                self._opened = effect.plan.round, time.perf_counter()
+                self._open_round = effect.plan.round, time.perf_counter()
                 if not effect.contributed:
-                    pause = self._test.plan.pause_s
-                    self._later = asyncio.get_running_loop().call_later(pause, self._contribute, effect)
-            case AggregateUpdate(new_anchor=average) if average.any():
+                    pause = self._test.options.pause_s
+                    self._contribution_timer = asyncio.get_running_loop().call_later(pause, self._contribute, effect)
+            case AggregateUpdate(new_anchor=aggregate) if aggregate.any():
                 raise WorkerFailedError("another worker trains in this run: a load test needs its own run")
             case AggregateUpdate(plan=plan):
-                if plan.round == self._opened[0]:
-                    self._test.note(self, plan.round, time.perf_counter() - self._opened[1])
+                if plan.round == self._open_round[0]:
+                    self._test.record_round(self, plan.round, time.perf_counter() - self._open_round[1])
             case RunEnded():
-                self._test.over.set()
+                self._test.done_event.set()
             case _:
                 pass
 
     def _contribute(self, opened: RoundOpened) -> None:
         assert self._connection is not None
-        zeros = self._buffers.allocate(opened.size)
+        zeros = self._pool.allocate(opened.size)
         zeros.fill(0.0)
-        messages = self._engine.make_contribution(opened, zeros, NOTHING, 1, 0)
+        messages = self._engine.make_contribution(opened, zeros, NO_BUFFERS, 1, 0)
         if messages:
             self._test.contributions += 1
-            # The engine leaves values out where all are 0. Those of a trained model travel.
-            kind, cut = opened.plan.wire_dtype, message_sizes(opened.size, self._engine.message_bytes)
+            # The engine omits values that are all zero, so build full-size messages as a real model would send.
+            dtype = opened.plan.wire_dtype
+            chunks = message_sizes(opened.size, self._engine.message_bytes)
             self._connection.send(
-                replace(messages[0], bucket=part, offset=offset, values=encode_view(self._test.zeros[:length], kind))
-                for part, offset, length in cut
+                replace(messages[0], bucket=bucket, offset=offset, values=encode_view(self._test.zeros[:length], dtype))
+                for bucket, offset, length in chunks
             )
 
 
 class LoadTest:
     """Runs one load test.
 
+    Args:
+        options: Number of workers, model size, link and number of rounds.
+        security: Token and certificates for the server.
+        limit_s: Acceptable duration of a round. The test ends early if the rounds are clearly slower.
+
     Attributes:
-        plan: the options.
-        security: token and certificates for the server.
-        limit_s: the longest time that a round should take, if there is one.
-        over: set when enough rounds are measured.
-        contributions: sent by all workers.
-        measured: rounds so far.
-        zeros, digest: the model, which is the anchor of all workers; rounds of zeros do not change it.
+        window: Tracks the warm-up and the measured rounds.
+        done_event: Set when the workers should leave the run.
+        contributions: Number of contributions that all workers have sent, including the warm-up.
+        zeros, digest: The anchor that all workers share, and its checksum. Rounds of zeros do not change it.
     """
 
-    def __init__(self, plan: LoadPlan, security: ClientSecurity = ClientSecurity(), limit_s: float = math.inf) -> None:
-        if plan.server is not None:
-            check_near(plan.server)
-        self.plan = plan
+    def __init__(
+        self, options: LoadTestOptions, security: ClientSecurity = ClientSecurity(), limit_s: float = math.inf
+    ) -> None:
+        if options.server is not None:
+            check_private_address(options.server)
+        self.options = options
         self.security = security
-        self.limit_s = limit_s
-        self.over = asyncio.Event()
+        self.window = MeasurementWindow(options.rounds, limit_s, self._read_counters)
+        self.done_event = asyncio.Event()
         self.contributions = 0
-        self.measured = 0
-        self.zeros = np.zeros(plan.dimension, np.float32)
-        self.digest = state_checksum(self.zeros, NOTHING)
-        self._warm = max(1, int(plan.rounds * WARM_UP))
-        self._first = 0
-        self._round = 0
-        self._started = 0.0
-        self._ended = 0.0
-        self._contributions_before = 0
-        self._cpu: tuple[float, float] = (0.0, 0.0)
-        self._own_cpu_s = 0.0
+        self.zeros = np.zeros(options.num_parameters, np.float32)
+        self.digest = state_checksum(self.zeros, NO_BUFFERS)
         self._peak_bytes = 0
         self._server: psutil.Process | None = None
         self._workers: list[SyntheticWorker] = []
 
-    def note(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
-        """Record the time of a round, from its opening to its commit, as one worker saw it."""
-        self._first = self._first or round_
-        if round_ >= self._first + self._warm:
+    def record_round(self, worker: SyntheticWorker, round_: int, seconds: float) -> None:
+        """Record the time from the opening of a round to its commit, as one worker saw it."""
+        self.window.on_commit(round_)
+        if self.window.is_past_warmup(round_):
             worker.seconds.append(seconds)
-        if round_ <= self._round:
-            return
-        self._round = round_
-        if round_ == self._first + self._warm - 1:
-            self._started, self._contributions_before = time.perf_counter(), self.contributions
-            self._cpu, self._own_cpu_s = (self._server_cpu_s(), 0.0), time.process_time()
-        elif round_ >= self._first + self._warm and not self._ended:
-            self.measured = round_ - self._first - self._warm + 1
-            mean_s = (time.perf_counter() - self._started) / self.measured
-            if self.measured < self.plan.rounds and (self.measured < BEFORE or mean_s < HOPELESS * self.limit_s):
-                return
-            self._ended = time.perf_counter()
-            self._cpu = self._cpu[0], self._server_cpu_s()
-            self._own_cpu_s = time.process_time() - self._own_cpu_s
-            self.contributions -= self._contributions_before
-            self.over.set()
+        if self.window.end is not None:
+            self.done_event.set()
+
+    def _read_counters(self) -> Counters:
+        return Counters(time.perf_counter(), self.contributions, self._server_cpu_s(), time.process_time())
 
     def _server_cpu_s(self) -> float:
         if self._server is None:
@@ -213,68 +198,68 @@ class LoadTest:
         return times.user + times.system
 
     async def run(self) -> dict[str, Any]:
-        """Run the test; returns the result in the form of the command's JSON.
+        """Run the test, and return the result as `loscar loadtest --json` prints it.
 
         Raises:
-            LoscarError: the error of the server or of a worker.
+            LoscarError: If the server or a worker fails.
         """
         children = ChildProcesses()
         with tempfile.TemporaryDirectory(prefix="loscar-load-") as scratch:
             try:
-                if self.plan.server is None:
+                if self.options.server is None:
                     address = await self._start_server(children, Path(scratch))
                 else:
-                    address = parse_server(self.plan.server, "--server")
-                await self._drive(await self._targets(address, children, Path(scratch)))
+                    address = parse_server(self.options.server, "--server")
+                await self._run_workers(await self._start_links(address, children, Path(scratch)))
             finally:
                 await children.stop_all()
-        reference = None
-        if not self.plan.no_reference:
+        baseline = None
+        if not self.options.no_reference:
             sizes = [4 * length for _, _, length in message_sizes(self._coordinates, MAX_MESSAGE_BYTES)]
-            round_s = (self._ended - self._started) / self.measured
-            reference = await echo_cost(self.plan.workers, sizes, self.measured, round_s)
-        return self._result(reference)
+            round_s = self.window.totals.seconds / self.window.rounds
+            baseline = await measure_echo(self.options.workers, sizes, self.window.rounds, round_s)
+        return self._build_result(baseline)
 
-    async def _start_server(self, children: ChildProcesses, folder: Path) -> str:
-        plan = self.plan
+    async def _start_server(self, children: ChildProcesses, directory: Path) -> str:
+        options = self.options
         settings = {
             "listen": "127.0.0.1:0",
             "json": True,
             "log_level": "warning",
             "final_round": "none",
-            "min_workers": plan.workers,
-            "density": plan.density,
-            "selection": plan.selection.value,
+            "min_workers": options.workers,
+            "density": options.density,
+            "selection": options.selection.value,
             "wire_dtype": "float32",
             "linger": "1s",
-            "streams_per_host": 2 * MOST_WORKERS,
+            "streams_per_host": 2 * MAX_WORKERS,
             "joins_per_second": 10_000,
         }
-        child, said = await _started(children, "loscar_cli server", settings, folder / "server.log")
+        child, announcement = await _start_child(children, "loscar_cli server", settings, directory / "server.log")
         with contextlib.suppress(ImportError):
             import psutil
 
             self._server = psutil.Process(child.process.pid)
-        address: str = said["listening"]
+        address: str = announcement["listening"]
         return address
 
-    async def _targets(self, address: str, children: ChildProcesses, folder: Path) -> list[str]:
-        """Where each worker connects to: the server, or a link to it."""
-        plan = self.plan
-        if plan.link == LinkSpec():
-            return [address] * plan.workers
+    async def _start_links(self, address: str, children: ChildProcesses, directory: Path) -> list[str]:
+        """Start the emulated links, if there are any, and return the address that each worker connects to."""
+        options = self.options
+        if options.link == LinkSpec():
+            return [address] * options.workers
         host, port = parse_address(address, "--server")
-        settings = {"host": host, "port": port, "link": str(plan.link), "workers": plan.workers}
-        _, ports = await _started(children, "loscar_lab.loadtest.link_process", settings, folder / "links.log")
+        settings = {"host": host, "port": port, "link": str(options.link), "workers": options.workers}
+        _, ports = await _start_child(children, "loscar_lab.loadtest.link_process", settings, directory / "links.log")
         targets = [format_address("127.0.0.1", port) for port in ports]
         if isinstance(address, JoinUrl):
             return [JoinUrl(target, address.fingerprint, address.token) for target in targets]
         return targets
 
-    async def _drive(self, targets: Sequence[str]) -> None:
-        sampling = asyncio.create_task(self._sample())
+    async def _run_workers(self, targets: Sequence[str]) -> None:
+        sampling = asyncio.create_task(self._sample_memory())
         self._workers = [SyntheticWorker(self, i) for i in range(len(targets))]
-        tasks = [asyncio.create_task(w.live(t)) for w, t in zip(self._workers, targets, strict=True)]
+        tasks = [asyncio.create_task(w.run(t)) for w, t in zip(self._workers, targets, strict=True)]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
             for task in done:
@@ -283,54 +268,54 @@ class LoadTest:
             for task in (*tasks, sampling):
                 task.cancel()
             await asyncio.gather(*tasks, sampling, return_exceptions=True)
-        if not self._ended:
-            raise WorkerFailedError(f"the run was over after {self._round} rounds, before enough were measured")
+        if self.window.end is None:
+            raise WorkerFailedError(f"the run ended after {self.window.last_round} rounds, before enough were measured")
 
-    async def _sample(self) -> None:
+    async def _sample_memory(self) -> None:
         while self._server is not None:
             self._peak_bytes = max(self._peak_bytes, self._server.memory_info().rss)
-            await asyncio.sleep(SAMPLE_S)
-
-    # --- the result -----------------------------------------------------------------------------------------
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     @property
     def _coordinates(self) -> int:
-        return max(1, round(self.plan.density * self.plan.dimension))
+        return max(1, round(self.options.density * self.options.num_parameters))
 
-    def _result(self, reference: tuple[float, list[float]] | None) -> dict[str, Any]:
-        plan, seconds = self.plan, self._ended - self._started
+    def _build_result(self, baseline: tuple[float, list[float]] | None) -> dict[str, Any]:
+        options = self.options
+        totals = self.window.totals
+        seconds = totals.seconds
         times = np.concatenate([np.asarray(w.seconds) for w in self._workers]) * 1e3
-        payload = 4 * self._coordinates * (self.contributions + self.measured * plan.workers)
+        payload = 4 * self._coordinates * (totals.contributions + self.window.rounds * options.workers)
         cpu_ms = echo_ms = None
         if self._server is not None:
-            cpu_ms = round((self._cpu[1] - self._cpu[0]) / max(1, self.contributions) * 1e3, 4)
-        if reference is not None:
-            echo_ms = round(1e3 * reference[0], 4)
+            cpu_ms = round(totals.server_cpu_s / max(1, totals.contributions) * 1e3, 4)
+        if baseline is not None:
+            echo_ms = round(1e3 * baseline[0], 4)
         return {
-            "workers": plan.workers,
-            "dimension": plan.dimension,
+            "workers": options.workers,
+            "num_parameters": options.num_parameters,
             "coordinates": self._coordinates,
-            "link": str(plan.link),
-            "rounds": self.measured,
+            "link": str(options.link),
+            "rounds": self.window.rounds,
             "seconds": round(seconds, 3),
-            "rounds_per_s": round(self.measured / seconds, 3),
-            "contributions": self.contributions,
+            "rounds_per_s": round(self.window.rounds / seconds, 3),
+            "contributions": totals.contributions,
             "round_ms": _percentiles(times),
             "payload_bytes_per_s": round(payload / seconds),
             "server_cpu_ms_per_contribution": cpu_ms,
             "server_peak_bytes": self._peak_bytes or None,
-            "workers_cpu": round(self._own_cpu_s / seconds, 3),
-            "model_bytes": 4 * plan.dimension,
+            "workers_cpu": round(totals.workers_cpu_s / seconds, 3),
+            "model_bytes": 4 * options.num_parameters,
             "echo_cpu_ms_per_contribution": echo_ms,
-            "echo_ms": None if reference is None else _percentiles(np.asarray(reference[1]) * 1e3),
+            "echo_ms": None if baseline is None else _percentiles(np.asarray(baseline[1]) * 1e3),
             "cpu_ratio": round(cpu_ms / echo_ms, 3) if cpu_ms and echo_ms else None,
         }
 
 
-async def _started(
+async def _start_child(
     children: ChildProcesses, program: str, settings: dict[str, Any], log: Path
 ) -> tuple[ChildProcess, Any]:
-    """Start a child of the load test, and read its first line, which is JSON."""
+    """Start a child process, and return it together with its first line of output, parsed as JSON."""
     child = await children.start(program, settings, log, read_stdout=True)
     line = await child.process.stdout.readline() if child.process.stdout is not None else b""
     if not line:

@@ -1,7 +1,7 @@
-"""`loscar plan`: the settings that a run will choose for given links, and its cost.
+"""Predicts the settings that a run will choose for given links, and its cost.
 
-The run is simulated with the real state machines until its settings have settled. A small model
-stands for the large one: its values take as many bytes on the links as the large one's.
+The run is simulated with the real state machines until auto-tuning has converged. A small proxy model stands in for the
+real model; its messages are scaled so that they occupy the links as long as the real ones would.
 """
 
 from __future__ import annotations
@@ -32,22 +32,24 @@ from loscar_netem.link_spec import DirectionSpec, LinkSpec
 
 DAY_S = 86_400.0
 
-HEARTBEATS_PER_DAY = 101 * DAY_S / 2, 29 * DAY_S / 2
-"""Bytes of a worker's heartbeats in a day, and of the replies."""
+HEARTBEAT_BYTES_PER_DAY = 101 * DAY_S / 2, 29 * DAY_S / 2
+"""Bytes per day of one worker's heartbeats, and of the server's replies."""
 
-SETTLING, COUNTED = 300, 50
-"""Simulated rounds until the settings have settled, and those that are measured."""
+TUNING_ROUNDS = 300
+"""Rounds that are simulated to let auto-tuning converge."""
 
-SMALL = 1 << 13
-"""Size of the small model."""
+MEASURED_ROUNDS = 50
+"""Rounds that are simulated after tuning. The second half of them is averaged."""
 
-_PART = 64
-"""Fewest positions in one of its parts."""
+MAX_PROXY_SIZE = 1 << 13
+"""Maximum number of parameters of the proxy model."""
+
+_MIN_PROXY_BUCKET_SIZE = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
-    """A group of equal workers: seconds per step, link to the server, and number."""
+class WorkerGroup:
+    """A group of `count` workers with the same step time in seconds and the same link to the server."""
 
     step_s: float
     link: LinkSpec
@@ -55,19 +57,18 @@ class Seat:
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
-    """What to plan.
+class Scenario:
+    """The input of the planner.
 
     Attributes:
-        dimension: trainable parameters.
-        seats: the groups of workers.
-        config: what is decided already.
-        server_link: the server's own link, from its side; the seats' links are no faster than their share of it. None
-            for one that is fast enough.
+        num_parameters: Number of trainable parameters of the model.
+        groups: The workers.
+        config: The settings that the user has fixed.
+        server_link: The server's own link, or None if it is unlimited. The links in `groups` already include it.
     """
 
-    dimension: int
-    seats: tuple[Seat, ...]
+    num_parameters: int
+    groups: tuple[WorkerGroup, ...]
     config: RunConfig
     server_link: LinkSpec | None = None
 
@@ -77,168 +78,178 @@ class Question:
 
     @property
     def workers(self) -> int:
-        return sum(seat.count for seat in self.seats)
+        return sum(group.count for group in self.groups)
 
 
-def shared(link: LinkSpec, server: LinkSpec, workers: int) -> LinkSpec:
-    """A worker's link as it is when all workers use the server's at the same time."""
+def share_server_link(link: LinkSpec, server: LinkSpec, workers: int) -> LinkSpec:
+    """Return a worker's effective link when `workers` workers use the server's link at the same time."""
 
-    def through(own: DirectionSpec, other: DirectionSpec) -> DirectionSpec:
-        share = math.inf if other.rate_bytes_per_s is None else other.rate_bytes_per_s / workers
-        rate = min(share, own.rate_bytes_per_s or math.inf)
-        delay_s, jitter_s = own.delay_s + other.delay_s, own.jitter_s + other.jitter_s
-        return replace(own, delay_s=delay_s, jitter_s=jitter_s, rate_bytes_per_s=None if rate == math.inf else rate)
+    def combine(worker_side: DirectionSpec, server_side: DirectionSpec) -> DirectionSpec:
+        server_rate = math.inf if server_side.rate_bytes_per_s is None else server_side.rate_bytes_per_s / workers
+        rate = min(server_rate, worker_side.rate_bytes_per_s or math.inf)
+        delay_s, jitter_s = worker_side.delay_s + server_side.delay_s, worker_side.jitter_s + server_side.jitter_s
+        return replace(
+            worker_side, delay_s=delay_s, jitter_s=jitter_s, rate_bytes_per_s=None if rate == math.inf else rate
+        )
 
-    return replace(link, up=through(link.up, server.down), down=through(link.down, server.up))
+    return replace(link, up=combine(link.up, server.down), down=combine(link.down, server.up))
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
-    """An average round of one group of workers, once the settings have settled.
+class RoundProfile:
+    """The average round of one worker of a group, after auto-tuning has converged.
 
     Attributes:
-        steps: from a merge to the next.
-        overlap_steps: from the values that were sent to their merge.
-        idle: share of the time in which training waits.
-        wire_up, wire_down: bytes of a round on the wire.
-        up, down: share of the time in which the link is busy; 0 for an unlimited one.
-        round_s: seconds from one of its rounds to the next.
-        aside: the rounds go on without this group, which exchanges its progress beside them. Then all this is about
-            rounds of its own.
+        steps: Optimizer steps between two merges.
+        overlap_steps: Optimizer steps between a snapshot and the merge of its aggregate.
+        idle_fraction: Fraction of the time in which training is blocked.
+        wire_up, wire_down: Bytes sent and received on the link per round.
+        uplink_utilization, downlink_utilization: Fraction of the time in which the link is busy; 0 if it is unlimited.
+        round_s: Seconds between two rounds.
+        is_straggler: Whether the worker is a straggler. The other fields then describe its asynchronous rounds.
     """
 
     steps: float
     overlap_steps: float
-    idle: float
+    idle_fraction: float
     wire_up: float
     wire_down: float
-    up: float
-    down: float
+    uplink_utilization: float
+    downlink_utilization: float
     round_s: float
-    aside: bool = False
+    is_straggler: bool = False
 
     @property
     def bytes_per_day(self) -> tuple[float, float]:
-        """Bytes on the wire of one worker of the group, up and down, with heartbeats."""
+        """Bytes that one worker sends and receives on its link per day, including heartbeats."""
         rounds = DAY_S / self.round_s
-        return rounds * self.wire_up + HEARTBEATS_PER_DAY[0], rounds * self.wire_down + HEARTBEATS_PER_DAY[1]
+        return rounds * self.wire_up + HEARTBEAT_BYTES_PER_DAY[0], rounds * self.wire_down + HEARTBEAT_BYTES_PER_DAY[1]
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A run's settings and its rounds, in which all groups take part that are not aside.
+    """The predicted settings and timing of a run's synchronous rounds.
 
     Attributes:
-        count: coordinates that a round carries.
-        wire_dtype: of its values.
-        pause_s: from its opening to the contributions.
-        round_s: from a round to the next.
-        flight_s: from the contribution until the answer has arrived, for the slowest group.
-        courses: one for each seat.
-        start_s: longest time until all workers have the initial model.
-        final_s: duration of the final rounds together.
+        coordinates: Number of coordinates that a round sends.
+        wire_dtype: Dtype of the values on the wire.
+        sync_interval_s: Seconds from the opening of a round until the workers contribute.
+        round_s: Seconds between two rounds.
+        flight_s: Seconds from a contribution until its aggregate arrives, for the slowest synchronous group.
+        profiles: The average round of each group in `scenario.groups`.
+        start_s: Upper bound for the seconds until all workers have the initial model.
+        final_s: Total seconds of the final rounds.
     """
 
-    question: Question
-    count: int
+    scenario: Scenario
+    coordinates: int
     wire_dtype: WireDtype
-    pause_s: float
+    sync_interval_s: float
     round_s: float
     flight_s: float
-    courses: tuple[Course, ...]
+    profiles: tuple[RoundProfile, ...]
     start_s: float
     final_s: float
 
     @property
     def payload(self) -> int:
-        """Bytes of values each way, as `bytes_up` and `bytes_down` of a run count them."""
-        return payload_size(self.wire_dtype, self.count)
+        """Payload bytes per worker, round and direction, as counted by `bytes_up` and `bytes_down` of a run."""
+        return payload_size(self.wire_dtype, self.coordinates)
 
     @property
     def rounds_per_coordinate(self) -> float:
-        return self.question.dimension / self.count
+        return self.scenario.num_parameters / self.coordinates
 
     @property
-    def together(self) -> list[Course]:
-        """Those of the groups that take part in the rounds."""
-        return [course for course in self.courses if not course.aside]
+    def synchronous_profiles(self) -> list[RoundProfile]:
+        """The profiles of the groups that are not stragglers."""
+        return [profile for profile in self.profiles if not profile.is_straggler]
 
     @property
-    def workers_aside(self) -> int:
-        """The number of workers without which the rounds go on."""
-        return sum(seat.count for seat, c in zip(self.question.seats, self.courses, strict=True) if c.aside)
+    def num_stragglers(self) -> int:
+        return sum(group.count for group, c in zip(self.scenario.groups, self.profiles, strict=True) if c.is_straggler)
 
     @property
     def steps_per_coordinate(self) -> float:
-        """From one average of a coordinate to the next, for the fastest group."""
-        return self.rounds_per_coordinate * max(c.steps for c in self.together)
+        """Steps of the fastest group between two averages of the same coordinate."""
+        return self.rounds_per_coordinate * max(c.steps for c in self.synchronous_profiles)
 
     @property
     def speedup(self) -> tuple[float, float]:
         """Lowest and highest expected speedup over the fastest machine. Stragglers count only for the highest."""
-        everybody, synchronous = [], []
-        for seat, course in zip(self.question.seats, self.courses, strict=True):
-            speeds = [(1 - course.idle) / seat.step_s] * seat.count
-            everybody += speeds
-            synchronous += [] if course.aside else speeds
-        fastest = max(everybody)
+        all_speeds, synchronous_speeds = [], []
+        for group, profile in zip(self.scenario.groups, self.profiles, strict=True):
+            speeds = [(1 - profile.idle_fraction) / group.step_s] * group.count
+            all_speeds += speeds
+            if not profile.is_straggler:
+                synchronous_speeds += speeds
+        fastest = max(all_speeds)
         # Waiting for the link, as blocking rounds do, is a loss against a machine that trains alone.
-        busy = fastest * min(seat.step_s for seat in self.question.seats)
-        low, _ = expected_speedup(synchronous if fastest in synchronous else [fastest], self.steps_per_coordinate)
-        _, high = expected_speedup(everybody, self.steps_per_coordinate)
+        busy = fastest * min(group.step_s for group in self.scenario.groups)
+        low, _ = expected_speedup(
+            synchronous_speeds if fastest in synchronous_speeds else [fastest], self.steps_per_coordinate
+        )
+        _, high = expected_speedup(all_speeds, self.steps_per_coordinate)
         return busy * low, busy * high
 
     @property
-    def by_worker(self) -> list[Course]:
-        """The course of each worker, by slot."""
-        return [c for c, seat in zip(self.courses, self.question.seats, strict=True) for _ in range(seat.count)]
+    def profiles_by_slot(self) -> list[RoundProfile]:
+        """The profile of each worker, indexed by slot."""
+        return [c for c, group in zip(self.profiles, self.scenario.groups, strict=True) for _ in range(group.count)]
 
     @property
     def server_bytes_per_day(self) -> tuple[float, float]:
-        """Bytes on the wire that the server receives and sends."""
-        traffic = [course.bytes_per_day for course in self.by_worker]
+        """Bytes that the server receives and sends on its link per day."""
+        traffic = [profile.bytes_per_day for profile in self.profiles_by_slot]
         return sum(up for up, _ in traffic), sum(down for _, down in traffic)
 
     def memory(self) -> tuple[int, int]:
-        """Approximate peak memory of a worker and of the server, in bytes, without model, optimizer and libraries.
+        """Estimate the peak memory in bytes of a worker and of the server, excluding model, optimizer and libraries.
 
-        A worker has the anchor, some rounds' coordinates, values and payloads, and the averages that arrive during a
-        step. The server has the consensus, a copy for downloads, and a round's buffers with all contributions. With a
-        small model, a worker has the sum of its contributions to a new server term, and the server the rounding errors
-        of narrow value types.
+        A worker holds the anchor, the indices, values and payloads of a few rounds, and the aggregates that arrive
+        during one step. The server holds the global model, a copy for downloads, and the accumulator with all
+        contributions of a round. Depending on the memory policy, a worker also holds the sum of its unconfirmed
+        contributions, and the server holds the error-feedback residual and the stragglers' replicas.
         """
-        d, k = self.question.dimension, self.count
+        d, k = self.scenario.num_parameters, self.coordinates
         policy = MemoryPolicy.for_model(d)
-        narrow = self.question.config.wire_dtype is not WireDtype.FLOAT32
-        making = 19 * k if self.question.config.selection is SelectionKind.RANDOM else 0
-        arriving = min(d, k * max(seat.step_s for seat in self.question.seats) / self.round_s)
-        if policy.spills_to_disk:  # in two bytes each, and the rest in files
-            arriving = min(arriving, MAX_PENDING_FRACTION * d) / 2
+        low_precision = self.scenario.config.wire_dtype is not WireDtype.FLOAT32
+        selection_bytes = 19 * k if self.scenario.config.selection is SelectionKind.RANDOM else 0
+        pending_values = min(d, k * max(group.step_s for group in self.scenario.groups) / self.round_s)
+        if policy.spills_to_disk:  # Pending values take two bytes each, and the excess goes to disk.
+            pending_values = min(pending_values, MAX_PENDING_FRACTION * d) / 2
         worker = (
-            (8 if policy.keeps_unconfirmed_sum else 4) * d + 36 * k + round(4 * arriving) + 3 * self.payload + making
+            (8 if policy.keeps_unconfirmed_sum else 4) * d
+            + 36 * k
+            + round(4 * pending_values)
+            + 3 * self.payload
+            + selection_bytes
         )
         server = (
-            (12 if narrow and not policy.residual_on_disk else 8) * d
-            + (16 if narrow else 12) * k
+            (12 if low_precision and not policy.residual_on_disk else 8) * d
+            + (16 if low_precision else 12) * k
             + 2 * self.payload
-            + making
+            + selection_bytes
         )
-        replicas = min(self.workers_aside, policy.max_stragglers_in_memory)  # Further ones are kept in files.
-        return worker, server + 4 * k * self.question.workers + 4 * d * replicas
+        replicas = min(self.num_stragglers, policy.max_stragglers_in_memory)  # The others are on disk.
+        return worker, server + 4 * k * self.scenario.workers + 4 * d * replicas
 
 
-class _SmallModel(Task):
-    """A vector that changes with every step: without progress nothing would be sent."""
+class _ProxyTask(Task):
+    """A task whose model is one vector that changes in every step, so that there is always progress to send."""
 
-    def __init__(self, size: int, workers: int, *, alike: bool) -> None:
-        nothing = ArrayDataset(torch.zeros(workers, 1), torch.zeros(workers))
-        super().__init__("plan", nothing, nothing, batch_size=1, lr=1e-3)
-        self._size, self._alike, self._copies = size, alike, 0
+    def __init__(self, size: int, workers: int, *, identical_models: bool) -> None:
+        dataset = ArrayDataset(torch.zeros(workers, 1), torch.zeros(workers))
+        super().__init__("plan", dataset, dataset, batch_size=1, lr=1e-3)
+        self._size = size
+        self._identical_models = identical_models
+        self._initial_value = 0
 
     def build_model(self) -> nn.Module:
         model = nn.Module()
-        self._copies += not self._alike  # unequal ones are sent the initial model
-        model.vector = nn.Parameter(torch.full((self._size,), float(self._copies)))
+        if not self._identical_models:
+            self._initial_value += 1  # Workers with different models must download one.
+        model.vector = nn.Parameter(torch.full((self._size,), float(self._initial_value)))
         return model
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
@@ -246,110 +257,112 @@ class _SmallModel(Task):
 
 
 Merges = list[list[tuple[RoundRecord, int, int]]]
-"""For each worker its merges, with the bytes on the wire so far, up and down."""
+"""For each worker, the record of every merge with the total bytes sent and received on its link until then."""
 
 
-def _simulate(seats: tuple[Seat, ...], config: RunConfig, size: int, *, alike: bool) -> tuple[SimulationResult, Merges]:
-    """Simulate a run with a model of `size` values. Its parts are as many as the large model's, as far as possible."""
-    small = min(size, SMALL)
+def _simulate(
+    groups: tuple[WorkerGroup, ...], config: RunConfig, size: int, *, identical_models: bool
+) -> tuple[SimulationResult, Merges]:
+    """Simulate a run for a model of `size` parameters, using a proxy model with about as many buckets."""
+    proxy_size = min(size, MAX_PROXY_SIZE)
 
-    def steady(direction: DirectionSpec) -> DirectionSpec:
-        """With the chunks' largest delay, since they arrive in order."""
+    def without_jitter(direction: DirectionSpec) -> DirectionSpec:
+        """Add the jitter to the delay: chunks arrive in order, so the slowest chunk determines the latency."""
         return replace(direction, delay_s=direction.delay_s + direction.jitter_s, jitter_s=0.0)
 
-    usual = Sizes()
-    part, large = (
-        max(_PART, usual.max_bucket_size * small // size),
-        max(1, usual.memory.large_model_size * small // size),
-    )
+    defaults = Sizes()
+    bucket_size = max(_MIN_PROXY_BUCKET_SIZE, defaults.max_bucket_size * proxy_size // size)
+    large_model_size = max(1, defaults.memory.large_model_size * proxy_size // size)
     sizes = replace(
-        usual,
-        max_bucket_size=part,
+        defaults,
+        max_bucket_size=bucket_size,
         memory=replace(
-            usual.memory,
-            large_model_size=large,
-            very_large_model_size=small if MemoryPolicy.for_model(size).spills_to_disk else small + 1,
+            defaults.memory,
+            large_model_size=large_model_size,
+            very_large_model_size=proxy_size if MemoryPolicy.for_model(size).spills_to_disk else proxy_size + 1,
         ),
     )
     plan = SimulationPlan(
-        _SmallModel(small, len(seats), alike=alike),
+        _ProxyTask(proxy_size, len(groups), identical_models=identical_models),
         config,
-        len(seats),
-        tuple(LinkSpec(steady(seat.link.up), steady(seat.link.down)) for seat in seats),
-        tuple(seat.step_s for seat in seats),
-        limits=ServerLimits(min_workers=len(seats), worker_timeout_s=1e12, round_timeout_s=1e12, sizes=sizes),
+        len(groups),
+        tuple(LinkSpec(without_jitter(group.link.up), without_jitter(group.link.down)) for group in groups),
+        tuple(group.step_s for group in groups),
+        limits=ServerLimits(min_workers=len(groups), worker_timeout_s=1e12, round_timeout_s=1e12, sizes=sizes),
         max_virtual_s=1e12,
-        payload_scale=size / small,
+        payload_scale=size / proxy_size,
     )
-    merges: Merges = [[] for _ in seats]
+    merges: Merges = [[] for _ in groups]
     return Simulation(plan, on_merge=lambda worker, *merge: merges[worker].append(merge)).run(), merges
 
 
-def make_plan(question: Question) -> Plan:
-    """Simulate the run. Raises ConfigError for impossible values."""
-    dimension, seats = question.dimension, question.seats
-    rounds = COUNTED if question.config.has_fixed_schedule else SETTLING + COUNTED
-    config = replace(question.config, rounds=rounds, final_round=FinalRound.NONE)
-    told, merges = _simulate(seats, config, dimension, alike=True)
-    tuning = told.tuner
-    assert tuning is not None
-    count = resolve_count(question.config, dimension, Sizes()) or -(-dimension // tuning.sweep_length)
-    courses, flights_s = [], []
-    for seat, merged in zip(seats, merges, strict=True):
-        course = _course(seat, merged)
-        courses.append(course)
-        if not course.aside:
-            records = [record for record, *_ in merged[-COUNTED // 2 :]]
-            since_copy_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
-            # With automatic pace, values are copied at the last step boundary and wait there for their round.
-            flights_s.append(min(since_copy_s, course.round_s - (0.0 if config.has_fixed_schedule else tuning.pause_s)))
+def make_plan(scenario: Scenario) -> Plan:
+    """Simulate the scenario and return the plan. Raises ConfigError if its settings are invalid."""
+    num_parameters, groups = scenario.num_parameters, scenario.groups
+    rounds = MEASURED_ROUNDS if scenario.config.has_fixed_schedule else TUNING_ROUNDS + MEASURED_ROUNDS
+    config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE)
+    result, merges = _simulate(groups, config, num_parameters, identical_models=True)
+    tuner = result.tuner
+    assert tuner is not None
+    count = resolve_count(scenario.config, num_parameters, Sizes()) or math.ceil(num_parameters / tuner.sweep_length)
+    profiles, flights_s = [], []
+    for group, merged in zip(groups, merges, strict=True):
+        profile = _measure_profile(group, merged)
+        profiles.append(profile)
+        if not profile.is_straggler:
+            records = [record for record, *_ in merged[-MEASURED_ROUNDS // 2 :]]
+            since_snapshot_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
+            # With an automatic schedule, a snapshot is taken early and then waits for its round to open.
+            flights_s.append(
+                min(since_snapshot_s, profile.round_s - (0.0 if config.has_fixed_schedule else tuner.pause_s))
+            )
     return Plan(
-        question,
+        scenario,
         count,
-        tuning.wire_dtype,
-        tuning.pause_s,
-        max(course.round_s for course in courses if not course.aside),
+        tuner.wire_dtype,
+        tuner.pause_s,
+        max(profile.round_s for profile in profiles if not profile.is_straggler),
         max(flights_s),
-        tuple(courses),
-        *_start_and_end(question),
+        tuple(profiles),
+        *_start_and_final_seconds(scenario),
     )
 
 
-def _course(seat: Seat, merges: list[tuple[RoundRecord, int, int]]) -> Course:
+def _measure_profile(group: WorkerGroup, merges: list[tuple[RoundRecord, int, int]]) -> RoundProfile:
     """Return the average of a simulated worker's last rounds."""
-    counted = min(COUNTED // 2, len(merges) - 1)
-    records = [record for record, *_ in merges[-counted:]]
-    last_answer_s = records[-1].received_s
-    round_s = max(1e-9, (last_answer_s - merges[-counted - 1][0].received_s) / counted)
+    window = min(MEASURED_ROUNDS // 2, len(merges) - 1)
+    records = [record for record, *_ in merges[-window:]]
+    last_aggregate_s = records[-1].received_s
+    round_s = max(1e-9, (last_aggregate_s - merges[-window - 1][0].received_s) / window)
     # Steps and bytes are counted at merges. A slow worker merges many rounds at once, and the last ones after the end.
-    in_run = [merge for merge in merges if merge[0].merged_s <= last_answer_s] or merges
-    last, last_up, last_down = in_run[-1]
-    earlier = [merge for merge in in_run[:-counted] if merge[0].merged_s < last.merged_s]
+    during_run = [merge for merge in merges if merge[0].merged_s <= last_aggregate_s] or merges
+    last, last_up, last_down = during_run[-1]
+    earlier = [merge for merge in during_run[:-window] if merge[0].merged_s < last.merged_s]
     first, first_up, first_down = earlier[-1] if earlier else (replace(last, steps=0, merged_s=0.0), 0, 0)
     num_rounds = max(1e-9, last.merged_s - first.merged_s) / round_s
     up, down = (last_up - first_up) / num_rounds, (last_down - first_down) / num_rounds
-    return Course(
+    return RoundProfile(
         steps=(last.steps - first.steps) / num_rounds,
         overlap_steps=fmean(record.overlap_steps for record in records),
-        idle=fmean(record.waited_s for record in records) / round_s,
+        idle_fraction=fmean(record.waited_s for record in records) / round_s,
         wire_up=up,
         wire_down=down,
-        up=_seconds(up, seat.link.up) / round_s,
-        down=_seconds(down, seat.link.down) / round_s,
+        uplink_utilization=_transfer_seconds(up, group.link.up) / round_s,
+        downlink_utilization=_transfer_seconds(down, group.link.down) / round_s,
         round_s=round_s,
-        aside=RoundKind[records[-1].kind.upper()].is_async,
+        is_straggler=RoundKind[records[-1].kind.upper()].is_async,
     )
 
 
-def _seconds(size: float, direction: DirectionSpec) -> float:
+def _transfer_seconds(size: float, direction: DirectionSpec) -> float:
     return 0.0 if direction.rate_bytes_per_s is None else size / direction.rate_bytes_per_s
 
 
-def _start_and_end(question: Question) -> tuple[float, float]:
-    """Seconds until all workers have the initial model, and seconds of the final rounds together."""
-    seats = question.seats if len(question.seats) > 1 else question.seats * 2
-    wire_dtype = question.config.wire_dtype or WireDtype.INT8
+def _start_and_final_seconds(scenario: Scenario) -> tuple[float, float]:
+    """Return the seconds until all workers have the initial model, and the total seconds of the final rounds."""
+    groups = scenario.groups if len(scenario.groups) > 1 else scenario.groups * 2
+    wire_dtype = scenario.config.wire_dtype or WireDtype.INT8
     config = RunConfig(rounds=1, local_steps=1, selection=SelectionKind.ALL, wire_dtype=wire_dtype)
-    result, merges = _simulate(seats, config, question.dimension, alike=False)
+    result, merges = _simulate(groups, config, scenario.num_parameters, identical_models=False)
     finals = [[record for record, *_ in merged if record.kind == "final"] for merged in merges]
-    return result.started_s, max(each[-1].merged_s - (each[0].snapshot_s or 0.0) for each in finals)
+    return result.started_s, max(records[-1].merged_s - (records[0].snapshot_s or 0.0) for records in finals)

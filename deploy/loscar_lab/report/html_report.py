@@ -1,4 +1,4 @@
-"""`loscar report`: writes a self-contained page about one or several runs, its plots, and a timeline."""
+"""Writes a self-contained HTML report about one or several runs, together with its plots and a timeline."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from loscar_proto.system.atomic_files import write_atomic
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-WORKERS_LISTED = 64
+MAX_LISTED_WORKERS = 64
 
 _PAGE = """<!DOCTYPE html>
 <html lang="en"><head><meta charset="utf-8"><title>{title}</title>
@@ -52,19 +52,19 @@ th:first-child, td:first-child {{ text-align: left }} thead th {{ border-bottom:
 </body></html>
 """
 
-_PICTURES = {
+_PLOT_CAPTIONS = {
     "loss-seconds": ("Loss against time", ""),
     "loss-steps": ("Loss against steps", ""),
     "loss-bytes": (
         "Loss against bytes",
-        "Payload: the values in contributions and answers, without headers, heartbeats and catch-ups.",
+        "Payload: the values in contributions and aggregates, without headers, heartbeats and catch-ups.",
     ),
     "staleness": (
         "Staleness",
-        "Q, the optimizer steps that a worker took between a snapshot and the merge of its answer; in a long run the "
-        "means of neighbouring rounds. Blocking runs have none.",
+        "Q, the optimizer steps that a worker took between a snapshot and the merge of its aggregate. Long runs show "
+        "means over adjacent rounds. Q is 0 in blocking runs.",
     ),
-    "traffic": ("Traffic", "A dense final round is the step at the end."),
+    "traffic": ("Traffic", "The jump at the end is the dense final round."),
 }
 
 _OPTIONS = (
@@ -73,88 +73,96 @@ _OPTIONS = (
     *("target_loss", "rounds", "duration", "max_steps", "final_round"),
 )
 
-_SETTLED = ("method", "merge", "density", "selection", "wire_dtype", "local_steps", "overlap_steps", "seed")
-"""Those that the summary has as well."""
+_RESOLVED_OPTIONS = ("method", "merge", "density", "selection", "wire_dtype", "local_steps", "overlap_steps", "seed")
+"""The options whose effective values are in a run's summary."""
 
 
-def write_report(runs: Sequence[RunData], folder: Path) -> dict[str, Any]:
-    """Write the page, the plots and the timeline.
+def write_report(runs: Sequence[RunData], directory: Path) -> dict[str, Any]:
+    """Write report.html, its plots and timeline.json.
 
     Args:
-        runs: in the order of panels and legends.
-        folder: created if it does not exist; files of an earlier report are replaced.
+        runs: The runs, in the order of panels and legends.
+        directory: Output directory, which is created if necessary. An earlier report in it is replaced.
 
     Returns:
-        {"page", "timeline", "figures": [paths], "runs": [{"label", "path", "workers": [figures], …}]}
+        The paths of the written files under "page", "timeline" and "figures", and a summary of each run under "runs".
 
     Raises:
-        ConfigError: nothing can be drawn, the folder cannot be written, or matplotlib is missing.
+        ConfigError: If there is nothing to plot, the directory cannot be written, or matplotlib is not installed.
     """
     require_package("matplotlib", "lab")
-    figures = draw(runs)
+    figures = make_figures(runs)
     if not figures:
-        raise ConfigError(f"{runs[0].path} holds no rounds and no losses yet: there is nothing to draw")
-    page = folder / "report.html"
+        raise ConfigError(f"{runs[0].path} contains no rounds or losses yet: there is nothing to plot")
+    page = directory / "report.html"
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        timeline = write_trace(runs, folder / "timeline.json")
-        files = {name: plots.save(figure, folder / f"{name}.png") for name, figure in figures.items()}
-        write_atomic(page, page_of(runs, files))
+        directory.mkdir(parents=True, exist_ok=True)
+        timeline = write_trace(runs, directory / "timeline.json")
+        files = {name: plots.save(figure, directory / f"{name}.png") for name, figure in figures.items()}
+        write_atomic(page, render_page(runs, files))
     except OSError as error:
-        raise ConfigError(f"--output {folder} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"--output {directory} cannot be written: {error.strerror or error}") from None
     written = {"page": str(page), "timeline": str(timeline), "figures": [str(p) for p in files.values()]}
-    return {**written, "runs": [_told(run, runs) for run in runs]}
+    return {**written, "runs": [_summarize_run(run, runs) for run in runs]}
 
 
-def draw(runs: Sequence[RunData]) -> dict[str, Figure]:
-    """Make the plots for which the runs have data; by file name."""
+def make_figures(runs: Sequence[RunData]) -> dict[str, Figure]:
+    """Return the plots for which the runs have data, keyed by file name without suffix."""
     series = {"": [(run.label, run, number) for number, run in enumerate(runs)]}
     targets = {run.target_loss for run in runs} - {None}
     target = targets.pop() if len(targets) == 1 else None
-    found = {
+    figures = {
         "loss-seconds": plots.loss_figure(series, "seconds", target),
         "loss-steps": plots.loss_figure(series, "steps", target),
         "loss-bytes": plots.loss_figure(series, "bytes", target),
         "traffic": plots.traffic_figure(runs),
         "staleness": plots.staleness_figure(runs),
     }
-    return {name: figure for name, figure in found.items() if figure is not None}
+    return {name: figure for name, figure in figures.items() if figure is not None}
 
 
-def page_of(runs: Sequence[RunData], pictures: dict[str, Path]) -> str:
-    """The page as HTML, with the plots embedded."""
-    pieces = [
-        _table([_result(run, _told(run, runs)) for run in runs]),
+def render_page(runs: Sequence[RunData], plot_files: dict[str, Path]) -> str:
+    """Return the HTML of the report, with the plots embedded."""
+    sections = [
+        _table([_run_cells(run, _summarize_run(run, runs)) for run in runs]),
         f"<p>{escape(_speedup_note(runs))}</p>",
-        "<p>Loss and accuracy are of the saved model on the task's test data; steps and payload up and down are sums "
-        "over the workers. What each worker did when is in timeline.json beside this page: open it at ui.perfetto.dev."
+        "<p>Loss and accuracy refer to the saved model on the test data. Steps and payload up and down are sums "
+        "over the workers. For a timeline of each worker, open timeline.json from this directory at ui.perfetto.dev."
         "</p>",
         '<div class="charts">',
     ]
-    for name, path in pictures.items():
-        heading, caption = _PICTURES[name]
+    for name, path in plot_files.items():
+        heading, caption = _PLOT_CAPTIONS[name]
         data = base64.b64encode(path.read_bytes()).decode()
         image = f'<img alt="{heading}" src="data:image/png;base64,{data}">'
-        pieces.append(f"<section><h2>{heading}</h2>\n{image}<p>{caption}</p></section>")
-    pieces.append("</div>")
-    pieces.append(
+        sections.append(f"<section><h2>{heading}</h2>\n{image}<p>{caption}</p></section>")
+    sections.append("</div>")
+    sections.append(
         "<h2>Workers</h2><p>Steps per round: from one merge to the next, N + Q. N: from a merge to the next snapshot. "
-        "Staleness Q: from the snapshot to the merge of its answer. These are medians over the rounds without the "
-        "final one. Idle: share of its run in which the training thread waited for the service. Missed: rounds that "
+        "Staleness Q: from the snapshot to the merge of its aggregate. These are medians over the rounds without the "
+        "final one. Idle: fraction of the run time in which training was blocked by a round. Missed: rounds that "
         "were closed without the worker's contribution. Up, down: payload.</p>"
     )
     for run in runs:
         workers = run.workers()
-        more = f"<p>… and {len(workers) - WORKERS_LISTED} more workers.</p>" if len(workers) > WORKERS_LISTED else ""
-        pieces.append(f"<h3>{escape(run.label)}</h3>{_table([_worker(w) for w in workers[:WORKERS_LISTED]])}{more}")
+        more = (
+            f"<p>… and {len(workers) - MAX_LISTED_WORKERS} more workers.</p>"
+            if len(workers) > MAX_LISTED_WORKERS
+            else ""
+        )
+        sections.append(
+            f"<h3>{escape(run.label)}</h3>{_table([_worker_cells(worker) for worker in workers[:MAX_LISTED_WORKERS]])}{more}"
+        )
     differ = " Bold rows differ between the runs." if len(runs) > 1 else ""
-    pieces.append(f"<h2>Options</h2><p>As the runs used them; a dash: not given, or without effect.{differ}</p>")
-    pieces.append(_options(runs))
-    title = f"Report of {len(runs)} runs" if len(runs) > 1 else f"Report of the run {runs[0].label}"
-    return _PAGE.format(title=escape(title), body="\n".join(pieces))
+    sections.append(
+        f"<h2>Options</h2><p>The values that the runs used. A dash marks an option that was not given or had no effect.{differ}</p>"
+    )
+    sections.append(_options_table(runs))
+    title = f"Report for {len(runs)} runs" if len(runs) > 1 else f"Report for run {runs[0].label}"
+    return _PAGE.format(title=escape(title), body="\n".join(sections))
 
 
-def _baseline_of(run: RunData, runs: Sequence[RunData]) -> RunData | None:
+def _find_baseline(run: RunData, runs: Sequence[RunData]) -> RunData | None:
     """Return the run of a single machine to compare with: of the same task, and of the same seed if possible."""
     alone = [other for other in runs if len(other.rounds) == 1 and other.config.get("task") == run.config.get("task")]
     return min(alone, key=lambda other: other.config.get("seed") != run.config.get("seed"), default=None)
@@ -162,7 +170,7 @@ def _baseline_of(run: RunData, runs: Sequence[RunData]) -> RunData | None:
 
 def _speedup_note(runs: Sequence[RunData]) -> str:
     """Explain the speedup column, or give the expected speedup if no run of a single machine is in the report."""
-    if any(_baseline_of(run, runs) for run in runs):
+    if any(_find_baseline(run, runs) for run in runs):
         return (
             "Speedup: the time that the run of one machine needed to reach the same loss, divided by this run's time."
         )
@@ -171,93 +179,100 @@ def _speedup_note(runs: Sequence[RunData]) -> str:
     if any(steps):
         expected = f" The benchmark suggests for {runs[0].label}: {describe_expected(*expected_speedup(steps))}."
     return (
-        f"The speedup was not measured.{expected} To measure it, add the folder of a run of the fastest machine alone "
+        f"The speedup was not measured.{expected} To measure it, add the directory of a run of the fastest machine alone "
         "to the report; loscar compare makes such a run."
     )
 
 
 def _table(rows: Sequence[dict[str, str]], bold: Sequence[bool] = ()) -> str:
-    """An HTML table; `bold` marks the rows to emphasise. On a phone each row of a wide one is a block with labels."""
+    """Render an HTML table, emphasizing the rows flagged in `bold`. On a phone, wide rows become labeled blocks."""
 
-    def line(row: dict[str, str], stands_out: bool) -> str:
-        before, after = ("<b>", "</b>") if stands_out else ("", "")
+    def line(row: dict[str, str], is_bold: bool) -> str:
+        before, after = ("<b>", "</b>") if is_bold else ("", "")
         cells = (f'<td data-label="{escape(k)}">{before}{escape(v)}{after}</td>' for k, v in row.items())
         return f"<tr>{''.join(cells)}</tr>"
 
-    lines = [line(row, stands_out) for row, stands_out in zip(rows, bold or [False] * len(rows), strict=True)]
+    lines = [line(row, is_bold) for row, is_bold in zip(rows, bold or [False] * len(rows), strict=True)]
     names = list(rows[0]) if rows else []
     head = "".join(f"<th>{escape(name)}</th>" for name in names)
-    kind = "" if len(names) <= 2 else ' class="wide options"' if bold else ' class="wide"'
-    return "\n".join([f"<div><table{kind}><thead><tr>{head}</tr></thead><tbody>", *lines, "</tbody></table></div>"])
+    css_class = "" if len(names) <= 2 else ' class="wide options"' if bold else ' class="wide"'
+    return "\n".join(
+        [f"<div><table{css_class}><thead><tr>{head}</tr></thead><tbody>", *lines, "</tbody></table></div>"]
+    )
 
 
-def _result(run: RunData, told: dict[str, Any]) -> dict[str, str]:
+def _run_cells(run: RunData, summary: dict[str, Any]) -> dict[str, str]:
     workers = run.workers()
-    idle = [w.idle_fraction for w in workers if w.idle_fraction is not None]
-    target, reached = told["target_loss"], told["seconds_to_target"]
+    idle = [worker.idle_fraction for worker in workers if worker.idle_fraction is not None]
+    target = summary["target_loss"]
+    reached_s = summary["seconds_to_target"]
+    if target is None:
+        time_to_target = "–"
+    elif reached_s:
+        time_to_target = f"{reached_s:.1f} s to {target:g}"
+    else:
+        time_to_target = f"{target:g} not reached"
     return {
         "run": run.label,
-        "run time": f"{told['seconds']:.1f} s" + (" (virtual)" if run.simulated else ""),
-        "to the target": "–"
-        if target is None
-        else f"{reached:.1f} s to {target:g}"
-        if reached
-        else f"{target:g} not reached",
-        "speedup": "–" if told["speedup"] is None else f"{told['speedup']:.2f}×",
-        "rounds": _number(told["rounds"], ",d"),
-        "steps": f"{sum(w.steps for w in workers):,d}",
-        "test loss": _number(told["loss"], ".4f"),
-        "accuracy": _number(told["accuracy"], ".4f"),
-        "up": size(sum(w.bytes_up for w in workers)),
-        "down": size(sum(w.bytes_down for w in workers)),
-        "idle ≤": _number(max(idle, default=None), ".1%"),
-        "end": told["stopped"] or "did not end in order",
+        "run time": f"{summary['seconds']:.1f} s" + (" (virtual)" if run.simulated else ""),
+        "to the target": time_to_target,
+        "speedup": "–" if summary["speedup"] is None else f"{summary['speedup']:.2f}×",
+        "rounds": _format_number(summary["rounds"], ",d"),
+        "steps": f"{sum(worker.steps for worker in workers):,d}",
+        "test loss": _format_number(summary["loss"], ".4f"),
+        "accuracy": _format_number(summary["accuracy"], ".4f"),
+        "up": size(sum(worker.bytes_up for worker in workers)),
+        "down": size(sum(worker.bytes_down for worker in workers)),
+        "idle ≤": _format_number(max(idle, default=None), ".1%"),
+        "end": summary["stopped"] or "did not finish",
     }
 
 
-def _worker(w: WorkerStats) -> dict[str, str]:
+def _worker_cells(worker: WorkerStats) -> dict[str, str]:
     return {
-        "worker": w.name,
-        "steps": f"{w.steps:,d}",
-        "rounds": f"{w.rounds:,d}",
-        "steps per round": _number(w.steps_per_round, "g"),
-        "N": _number(w.local_steps, "g"),
-        "staleness Q": _number(w.overlap_steps, "g"),
-        "largest Q": _number(w.max_overlap_steps, "g"),
-        "idle": _number(w.idle_fraction, ".1%"),
-        "missed": _number(w.missed, ",d"),
-        "up": size(w.bytes_up),
-        "down": size(w.bytes_down),
-        "end": "saw the end" if w.finished else "did not see the end",
+        "worker": worker.name,
+        "steps": f"{worker.steps:,d}",
+        "rounds": f"{worker.rounds:,d}",
+        "steps per round": _format_number(worker.steps_per_round, "g"),
+        "N": _format_number(worker.local_steps, "g"),
+        "staleness Q": _format_number(worker.overlap_steps, "g"),
+        "largest Q": _format_number(worker.max_overlap_steps, "g"),
+        "idle": _format_number(worker.idle_fraction, ".1%"),
+        "missed": _format_number(worker.missed, ",d"),
+        "up": size(worker.bytes_up),
+        "down": size(worker.bytes_down),
+        "end": "finished" if worker.finished else "did not finish",
     }
 
 
-def _options(runs: Sequence[RunData]) -> str:
-    used = [_used(run) for run in runs]
-    names = [n for n in _OPTIONS if any(n in own for own in used)]
-    values = [{run.label: str(own.get(name, "–")) for run, own in zip(runs, used, strict=True)} for name in names]
-    rows = [{"": f"--{name.replace('_', '-')}", **own} for name, own in zip(names, values, strict=True)]
-    return _table(rows, [len(set(own.values())) > 1 for own in values])
+def _options_table(runs: Sequence[RunData]) -> str:
+    effective = [_effective_options(run) for run in runs]
+    names = [n for n in _OPTIONS if any(n in options for options in effective)]
+    values = [
+        {run.label: str(options.get(name, "–")) for run, options in zip(runs, effective, strict=True)} for name in names
+    ]
+    rows = [{"": f"--{name.replace('_', '-')}", **options} for name, options in zip(names, values, strict=True)]
+    return _table(rows, [len(set(options.values())) > 1 for options in values])
 
 
-def _used(run: RunData) -> dict[str, Any]:
-    """The options as the run used them: a method fixes some, and some that are not given follow from others."""
+def _effective_options(run: RunData) -> dict[str, Any]:
+    """Return the options that the run actually used, including values fixed by its method or chosen automatically."""
     summary = run.summary or {}
-    settled = {name: "–" if summary[name] is None else summary[name] for name in _SETTLED if name in summary}
-    if own := ",".join(f"{name}={value}" for name, value in summary.get("method_options", {}).items()):
-        settled["method"] += f":{own}"
+    resolved = {name: "–" if summary[name] is None else summary[name] for name in _RESOLVED_OPTIONS if name in summary}
+    if method_options := ",".join(f"{name}={value}" for name, value in summary.get("method_options", {}).items()):
+        resolved["method"] += f":{method_options}"
     if "coordinates" in run.config:
-        settled["density"] = "–"
-    return {**run.config, **settled}
+        resolved["density"] = "–"
+    return {**run.config, **resolved}
 
 
-def _number(value: float | None, how: str) -> str:
-    return "–" if value is None else format(value, how)
+def _format_number(value: float | None, format_spec: str) -> str:
+    return "–" if value is None else format(value, format_spec)
 
 
-def _told(run: RunData, runs: Sequence[RunData]) -> dict[str, Any]:
-    """A run's result in the form of `--json`; `runs` are all runs of the report."""
-    baseline = _baseline_of(run, runs)
+def _summarize_run(run: RunData, runs: Sequence[RunData]) -> dict[str, Any]:
+    """Return the entry of `run` for `--json`. The baseline for its speedup is searched among `runs`."""
+    baseline = _find_baseline(run, runs)
     summary = run.summary or {}
     reached = None if run.target_loss is None else run.reached(run.target_loss)
     return {
@@ -269,5 +284,5 @@ def _told(run: RunData, runs: Sequence[RunData]) -> dict[str, Any]:
         "target_loss": run.target_loss,
         "seconds_to_target": None if reached is None else reached["elapsed_s"],
         "speedup": None if baseline is None else measured_speedup(run, baseline, run.target_loss),
-        "workers": [asdict(w) for w in run.workers()],
+        "workers": [asdict(worker) for worker in run.workers()],
     }

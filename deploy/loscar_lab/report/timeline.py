@@ -14,26 +14,26 @@ Span = tuple[str, float, float, dict[str, Any]]
 """Name, start and end in seconds of run time, and details."""
 
 
-def training(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
-    """The activities of a worker's training thread: waiting, and computing in between."""
-    for number, line in enumerate(rounds):
-        if number == 0 or line["restarted"]:
-            known = [line["merged_s"], *(a for a, _ in line["waits"]), line["snapshot_s"] or line["merged_s"]]
-            at = 0.0 if line["round"] == 1 else min(known)
-        for start, end in sorted(line["waits"]):
-            yield "compute", at, start, {}
-            yield "final round" if line["kind"] == "final" else "wait", start, end, {}
-            at = end
-        yield "compute", at, line["merged_s"], {}
-        at = line["merged_s"]
+def training_spans(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
+    """Yield the intervals in which a worker's training thread computed or waited, given its round records."""
+    for number, record in enumerate(rounds):
+        if number == 0 or record["restarted"]:
+            known = [record["merged_s"], *(a for a, _ in record["waits"]), record["snapshot_s"] or record["merged_s"]]
+            position_s = 0.0 if record["round"] == 1 else min(known)
+        for start, end in sorted(record["waits"]):
+            yield "compute", position_s, start, {}
+            yield "final round" if record["kind"] == "final" else "wait", start, end, {}
+            position_s = end
+        yield "compute", position_s, record["merged_s"], {}
+        position_s = record["merged_s"]
 
 
-def in_flight(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
-    """A worker's contributions, each from the snapshot until the answer could be merged."""
-    for line in rounds:
-        if line["snapshot_s"] is not None:
-            details = {key: line[key] for key in ("kind", "steps", "local_steps", "overlap_steps", "merged_s")}
-            yield f"round {line['round']}", line["snapshot_s"], line["received_s"], details
+def in_flight_spans(rounds: Sequence[dict[str, Any]]) -> Iterator[Span]:
+    """Yield an interval for each of a worker's contributions, from its snapshot until the aggregate arrived."""
+    for record in rounds:
+        if record["snapshot_s"] is not None:
+            details = {key: record[key] for key in ("kind", "steps", "local_steps", "overlap_steps", "merged_s")}
+            yield f"round {record['round']}", record["snapshot_s"], record["received_s"], details
 
 
 def write_trace(runs: Sequence[RunData], path: Path) -> Path:
@@ -41,17 +41,23 @@ def write_trace(runs: Sequence[RunData], path: Path) -> Path:
     events: list[dict[str, Any]] = []
     for process, run in enumerate(runs, start=1):
         events.append({"ph": "M", "name": "process_name", "pid": process, "args": {"name": run.label}})
-        tracks = [
-            (f"{name} {what.__name__.replace('_', ' ')}", what(lines))
-            for name, lines in run.rounds.items()
-            for what in (training, in_flight)
-        ]
+        tracks = []
+        for worker, records in run.rounds.items():
+            tracks.append((f"{worker} training", training_spans(records)))
+            tracks.append((f"{worker} in flight", in_flight_spans(records)))
         for thread, (name, spans) in enumerate(tracks, start=1):
-            place = {"pid": process, "tid": thread}
-            events.append({"ph": "M", "name": "thread_name", **place, "args": {"name": name}})
+            track_ids = {"pid": process, "tid": thread}
+            events.append({"ph": "M", "name": "thread_name", **track_ids, "args": {"name": name}})
             events += [
-                {"ph": "X", "name": what, **place, "ts": 1e6 * start, "dur": 1e6 * (end - start), "args": details}
-                for what, start, end, details in spans
+                {
+                    "ph": "X",
+                    "name": activity,
+                    **track_ids,
+                    "ts": 1e6 * start,
+                    "dur": 1e6 * (end - start),
+                    "args": details,
+                }
+                for activity, start, end, details in spans
                 if end > start
             ]
     write_atomic(path, json.dumps({"traceEvents": events}))

@@ -227,7 +227,7 @@ def summarize(plan: SimulationPlan, result: SimulationResult) -> dict[str, Any]:
         "idle_fraction": result.per_worker.idle_fraction,
         "contributions": result.contributions,
         "deaths": result.deaths,
-        "steps_together": result.batched_steps,
+        "batched_steps": result.batched_steps,
         "evaluations": [
             {"time": e.time, "round": e.round, "steps": e.steps, "loss": e.loss, "accuracy": e.accuracy}
             for e in result.evaluations

@@ -245,9 +245,9 @@ class ChaosRun:
                     link.cut(away_s, up=fault.up, down=fault.down)
             case "link thin":
                 (link,) = links
-                link.become(THIN)
+                link.set_conditions(THIN)
                 await asyncio.sleep(away_s)
-                link.become(link.spec)
+                link.set_conditions(link.spec)
             case _:
                 for link in links:
                     link.reset_connections()

@@ -26,7 +26,7 @@ from loscar_cli.run_dir.reader import RunData
 from loscar_core.errors import ConfigError, InterruptedRunError, NonFiniteError
 from loscar_lab.compare import comparison as c
 from loscar_lab.compare.table import print_tables
-from loscar_lab.report.plots import figure_by_density
+from loscar_lab.report.plots import metric_by_density_figure
 
 SLOW = "rtt=300ms,rate=100kbit"
 TINY = ["compare", "--simulate", "--task", "tiny_task:Tiny", "--workers", "2", "--slowdown", "1,2"]
@@ -125,7 +125,7 @@ def test_the_table_is_made_of_the_lines_of_the_csv(compared: Compared) -> None:
 
 
 def test_the_speedup_is_over_the_fastest_machine_alone(compared: Compared, tmp_path: Path) -> None:
-    folders = [Path(row["folder"]) for variant in ("overlapped", "alone") for row in compared.of("1", variant)[:1]]
+    folders = [Path(row["directory"]) for variant in ("overlapped", "alone") for row in compared.of("1", variant)[:1]]
     alone = json.loads((folders[1] / "summary.json").read_text())
     assert alone["step_seconds_median"] == [0.01]
     speedups = {e["variant"]: e["speedup"]["values"] for e in compared.told["results"] if e["density"] == "1"}
@@ -139,7 +139,7 @@ def test_the_speedup_is_over_the_fastest_machine_alone(compared: Compared, tmp_p
 
 def test_the_machine_that_trains_alone_is_the_fastest_one() -> None:
     common = Namespace(workers="3", slowdown="4,2,3", device="cpu,cuda,cpu", batch_size="8,16,32")
-    [case] = c.cases_of(common, ["1"], [f"none;{SLOW};none"], [c.ALONE], [0], 1, Path("o"))
+    [case] = c.make_cases(common, ["1"], [f"none;{SLOW};none"], [c.ALONE], [0], 1, Path("o"))
     args = case.args
     assert (args.workers, args.slowdown, args.device, args.batch_size, args.link) == ("1", "2", "cuda", "16", SLOW)
 
@@ -152,7 +152,7 @@ def test_what_is_not_reached_says_so_everywhere(compared: Compared) -> None:
         entry = next(e for e in compared.told["results"] if (e["density"], e["variant"]) == (density, variant))
         assert (entry["reached"], entry["runs"]) == (0, 2)
         assert entry["seconds_to_target"] == {
-            **dict.fromkeys(("mean", "deviation", "least", "most")),
+            **dict.fromkeys(("mean", "deviation", "min", "max")),
             "values": [None, None],
         }
         assert entry["time_ratio"]["values"] == [None, None]
@@ -171,8 +171,8 @@ def test_json_and_csv_hold_the_same_runs(compared: Compared) -> None:
     assert [{k: v for k, v in r.items() if k in NUMBERS} for r in told["runs"]] == [
         {k: v for k, v in r.items() if k in NUMBERS} for r in compared.rows
     ]
-    assert [(r["link"], r["folder"], r["stopped"]) for r in told["runs"]] == [
-        (r["link"], r["folder"], r["stopped"]) for r in compared.rows
+    assert [(r["link"], r["directory"], r["stopped"]) for r in told["runs"]] == [
+        (r["link"], r["directory"], r["stopped"]) for r in compared.rows
     ]
     assert told["settings"] == {
         "task": "tiny_task:Tiny",
@@ -180,14 +180,14 @@ def test_json_and_csv_hold_the_same_runs(compared: Compared) -> None:
         "target_loss": 0.5,
         "past_target": False,
         "blocking_steps": 10,
-        "out": str(compared.folder),
+        "output": str(compared.folder),
         "own_density": [],
     }
 
 
 def test_the_rows_are_those_of_the_run_folders(compared: Compared) -> None:
     for row in compared.rows:
-        folder = Path(row["folder"])
+        folder = Path(row["directory"])
         assert folder.parent == compared.folder / "runs"
         summary = json.loads((folder / "summary.json").read_text())
         assert row["seconds_to_target"] == summary["seconds_to_target"]
@@ -231,7 +231,7 @@ def test_the_same_seed_gives_the_same_figures(
     assert again.keys() == {"blocking", "overlapped"}
     for variant, row in again.items():
         before = next(r for r in compared.told["runs"] if (r["variant"], r["density"], r["seed"]) == (variant, "1", 1))
-        assert {**row, "folder": ""} == {**before, "folder": ""}
+        assert {**row, "directory": ""} == {**before, "directory": ""}
     processes = {e["args"]["name"] for e in trace(tmp_path / "o") if e["name"] == "process_name"}
     assert processes == {f"{v}, density 1, link {link}" for v in again for link in ("none", SLOW)}
 
@@ -314,10 +314,10 @@ def test_real_processes(tmp_path: Path, processes: Processes) -> None:
         (["--links", "none|rtt=fast"], "'fast'"),
         (["--repeat", "0"], "--repeat '0' is below 1"),
         (["--target-loss", "low"], "--target-loss 'low' is not a number"),
-        (["--past-target"], "--past-target says nothing without --target-loss"),
+        (["--past-target"], "--past-target requires --target-loss"),
         (["--overlap-steps", "0"], "--overlap-steps 0 would block"),
-        (["--local-steps", "0"], "--local-steps 0 says nothing about the blocking runs"),
-        (["--step-time", "0s"], "--blocking-steps is needed"),
+        (["--local-steps", "0"], "--local-steps 0 cannot be used for the blocking runs"),
+        (["--step-time", "0s"], "--blocking-steps is required"),
         (["--slowdown", "1,2,3"], "--slowdown '1,2,3' has 3 values for 2 workers"),
     ],
 )
@@ -340,7 +340,7 @@ def test_a_folder_that_is_taken(held: str, what: str, tmp_path: Path, capsys: py
     (tmp_path / held).mkdir()
     assert main([*TINY, "--rounds", "1", "--output", str(tmp_path)]) == 3
     assert capsys.readouterr().err.splitlines()[0] == (
-        f"loscar: --output {tmp_path} holds a {what} already: give another folder"
+        f"loscar: --output {tmp_path} already contains a {what}: choose another directory"
     )
     assert [p.name for p in tmp_path.iterdir()] == [held]
 
@@ -394,14 +394,14 @@ def test_a_diverging_run_may_leave_only_its_options(tmp_path: Path) -> None:
         raise NonFiniteError("w0 holds NaN")
 
     (row,) = c.run_all([a_case(tmp_path)], diverging, 0.1)
-    assert (row.loss, row.seconds_to_target, row.stopped, row.lost) == (None, None, c.DIVERGED, 0)
+    assert (row.metrics.loss, row.metrics.seconds_to_target, row.stopped, row.lost) == (None, None, c.DIVERGED, 0)
 
 
 # --- the parts ----------------------------------------------------------------------------------------------
 
 
 def test_every_variant_comes_first_in_turn() -> None:
-    cases = c.cases_of(Namespace(task="t"), ["0.1", "1"], ["none", SLOW], c.VARIANTS[:3], range(4, 7), 7, Path("o"))
+    cases = c.make_cases(Namespace(task="t"), ["0.1", "1"], ["none", SLOW], c.VARIANTS[:3], range(4, 7), 7, Path("o"))
     assert len(cases) == len({case.name for case in cases}) == 2 * 2 * 3 * 3
     assert [case.seed for case in cases] == [4] * 12 + [5] * 12 + [6] * 12
     assert [case.variant for case in cases[::12]] == ["overlapped", "overwrite", "blocking"]
@@ -413,24 +413,22 @@ def test_every_variant_comes_first_in_turn() -> None:
 
 
 def row(variant: str, seed: int, seconds: float | None, loss: float | None) -> c.Row:
-    return c.Row(
-        *(variant, "1", "none", seed, seconds, seconds, None, 9.0, 3, 30.0, loss, loss),
-        *(100, 200, 0.5, 0.25, 0, c.DIVERGED if loss is None else "", "folder"),
-    )
+    metrics = c.RunMetrics(seconds, seconds, None, 9.0, 3, 30.0, loss, loss, 100, 200, 0.5, 0.25)
+    return c.Row(variant, "1", "none", seed, metrics, 0, c.DIVERGED if loss is None else "", "directory")
 
 
 def test_ratios_come_from_pairs() -> None:
     rows = [row("blocking", 0, 10.0, 0.2), row("blocking", 1, None, 0.4), row("blocking", 2, 30.0, 0.8)]
     rows += [row("overlapped", 2, 3.0, 0.4), row("overlapped", 0, 5.0, 0.1), row("overlapped", 1, 2.0, None)]
-    blocking, overlapped = c.results_of(rows, 0.5)
+    blocking, overlapped = c.aggregate_rows(rows, 0.5)
     assert (overlapped["variant"], blocking["variant"]) == ("overlapped", "blocking")
     assert overlapped["time_ratio"]["values"] == [0.5, None, 0.1]
     assert overlapped["time_ratio"]["mean"] == pytest.approx(0.3)
     assert blocking["loss_ratio"]["values"] == [2.0, None, 2.0]
     assert (overlapped["reached"], blocking["reached"]) == (3, 2)
     assert (overlapped["diverged"], blocking["diverged"]) == (1, 0)
-    assert overlapped["bytes"] == {"mean": 300.0, "deviation": 0.0, "least": 300, "most": 300, "values": [300] * 3}
-    without = c.results_of(rows, None)[1]
+    assert overlapped["bytes"] == {"mean": 300.0, "deviation": 0.0, "min": 300, "max": 300, "values": [300] * 3}
+    without = c.aggregate_rows(rows, None)[1]
     assert without["reached"] is without["seconds_to_target"] is without["time_ratio"] is None
 
 
@@ -438,7 +436,7 @@ def test_the_table_fits_into_80_columns_and_says_what_is_missing() -> None:
     stream = io.StringIO()
     rows = [row("overlapped", 0, 1.0, 0.25), row("overlapped", 1, None, 0.75), row("overlapped", 2, 3.0, None)]
     rows += [row("blocking", 0, 4.0, 0.5), row("package.module:Method:option=0.5", 0, 140.0, 0.5)]
-    print_tables(Console(file=stream, width=80), c.results_of(rows, 0.5), 0.5)
+    print_tables(Console(file=stream, width=80), c.aggregate_rows(rows, 0.5), 0.5)
     assert max(map(len, stream.getvalue().splitlines())) <= 80
     assert "s to 0.5: run time to the first evaluation at or below it.\nMean" in stream.getvalue()
     first = stream.getvalue().splitlines()[3]
@@ -449,7 +447,7 @@ def test_a_spike_at_the_end_does_not_decide() -> None:
     def run(*losses: float, final: float) -> tuple[float | None, float | None]:
         evaluations = [{"elapsed_s": float(i), "loss": x, "accuracy": None} for i, x in enumerate(losses, 1)]
         summary = {"wall_seconds": len(losses), "final": "dense", "loss": final, "accuracy": None}
-        return c.late(RunData(Path(), "", {}, summary, evaluations, [], {}))
+        return c.final_metrics(RunData(Path(), "", {}, summary, evaluations, [], {}))
 
     assert run(*[9.0] * 35, *[1.0] * 4, 2.0, final=7.0) == (1.0, None)
     assert run(5.0, 1.0, 1.0, final=7.0) == (3.0, None), "of few evaluations the last three and the saved model"
@@ -463,12 +461,12 @@ def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str
     flags += ["--rounds", "4", "--repeat", "2", "--local-steps", "10", "--output", str(tmp_path / "out")]
     assert main([*TINY, *flags]) == 0
     printed = capsys.readouterr().out
-    assert "with a density of their own: dppf:alpha=0.2,lambda=0.1, cocod\n" in printed
+    assert "methods that used their own density: dppf:alpha=0.2,lambda=0.1, cocod\n" in printed
     (rows,) = tables(printed).values()
     assert list(rows) == ["overlapped", "dppf:alpha=0.2,lambda=0.1", "cocod", "tiny_method:Still"]
     done = Compared(tmp_path / "out", "").rows
     assert sorted((r["variant"], r["seed"]) for r in done) == sorted((v, s) for v in rows for s in (0, 1))
-    summaries = {r["variant"]: json.loads((Path(r["folder"]) / "summary.json").read_text()) for r in done}
+    summaries = {r["variant"]: json.loads((Path(r["directory"]) / "summary.json").read_text()) for r in done}
     assert [s["method"] for s in summaries.values()] == ["loscar", "dppf", "cocod", "tiny_method:Still"]
     assert [s["density"] for s in summaries.values()] == [0.05, 1.0, 1.0, 0.05]
     assert [s["local_steps"] for s in summaries.values()] == [10, 10, 0, 10]
@@ -477,11 +475,11 @@ def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str
 @pytest.mark.parametrize(("figure", "missing"), [("loss", "diverged"), ("seconds_to_target", "not reached")])
 def test_a_picture_says_how_many_are_missing(figure: str, missing: str) -> None:
     rows = [row("overlapped", 0, 1.0, 0.25), row("overlapped", 1, None, None), row("blocking", 0, 2.0, 0.5)]
-    drawn = figure_by_density(c.results_of(rows, 0.5), figure, "label / s", missing)
+    drawn = metric_by_density_figure(c.aggregate_rows(rows, 0.5), figure, "label / s", missing)
     assert drawn is not None
     (axes,) = drawn.axes
     assert [text.get_text() for text in axes.texts] == [f"{missing} in 1 of 2"]
     assert axes.get_ylabel() == "label / s"
     assert [t.get_text() for t in drawn.legends[0].get_texts()] == ["overlapped", "blocking"]
-    nothing = c.results_of([row("overlapped", 0, None, None)], 0.5)
-    assert figure_by_density(nothing, figure, "label / s", missing) is None
+    nothing = c.aggregate_rows([row("overlapped", 0, None, None)], 0.5)
+    assert metric_by_density_figure(nothing, figure, "label / s", missing) is None

@@ -14,9 +14,9 @@ from processes import Process, Processes, status_of, wait_until
 from loscar_cli.main import build_parser, main
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.replica import state_checksum
-from loscar_lab.loadtest.options import LoadPlan
-from loscar_lab.loadtest.report import answer, lines_of
-from loscar_lab.loadtest.runner import LoadTest, check_near
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.report import format_capacity, format_result
+from loscar_lab.loadtest.runner import LoadTest, check_private_address
 from loscar_netem.link_spec import LinkSpec
 
 pytestmark = pytest.mark.timeout(120)
@@ -44,8 +44,8 @@ def test_every_round_of_every_worker_is_measured(processes: Processes) -> None:
     assert found["server_peak_bytes"] > found["model_bytes"]
     assert found["server_cpu_ms_per_contribution"] > 0
     assert found["echo_ms"]["p50"] > 0
-    lines = lines_of(found)
-    assert lines[0] == "4 workers, 1,000 of 20,000 coordinates a round, link none"
+    lines = format_result(found)
+    assert lines[0] == "4 workers, 1,000 of 20,000 coordinates per round, link none"
     assert lines[1].startswith("40 rounds in ")
     assert len(lines) == 5
 
@@ -72,7 +72,7 @@ def test_how_many_workers_a_server_can_have(
     assert "without matplotlib" in picture
     assert [line.split(":")[0].strip() for line in tests] == ["2 workers", "4 workers"]
     told = json.loads((tmp_path / "loadtest.json").read_text())
-    assert (told["limit_s"], told["most_workers"]) == (3600, 4)
+    assert (told["limit_s"], told["max_workers"]) == (3600, 4)
     assert [(t["workers"], t["rounds"], t["echo_ms"]) for t in told["tests"]] == [(2, 5, None), (4, 5, None)]
 
 
@@ -92,9 +92,11 @@ def test_the_answer() -> None:
 
     results = [tested(8, 300), tested(16, 900), tested(32, 1100)]
     link = LinkSpec.parse("200ms,20mbit")
-    assert answer(results, LinkSpec.parse("200ms"), 1.0) == ("up to 16 workers at 200 ms: 95 % of the rounds below 1 s")
-    assert answer(results, LinkSpec(), 0.3) == "not even 8 workers: 95 % of the rounds below 300 ms"
-    busy = answer([*results, tested(64, 5000, 1.0)], link, 1.0)
+    assert format_capacity(results, LinkSpec.parse("200ms"), 1.0) == (
+        "up to 16 workers at 200 ms: 95 % of the rounds below 1 s"
+    )
+    assert format_capacity(results, LinkSpec(), 0.3) == "not even 8 workers: 95 % of the rounds below 300 ms"
+    busy = format_capacity([*results, tested(64, 5000, 1.0)], link, 1.0)
     assert busy.startswith("up to 16 workers at rtt=200ms,rate=20mbit: 95 %")
     assert "The synthetic workers kept 1.0 cores busy" in busy
 
@@ -122,7 +124,7 @@ def test_a_run_that_ends_too_soon_is_an_error(processes: Processes) -> None:
     server = processes.server("--min-workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
     process = loadtest(processes, "--server", server.address, "--rounds", "50", "--no-reference")
     assert process.wait() == 20
-    assert "the run was over after 5 rounds, before enough were measured" in process.err
+    assert "the run ended after 5 rounds, before enough were measured" in process.err
     assert status_of(server.address).phase == "finished"
 
 
@@ -134,7 +136,7 @@ def test_a_run_that_ends_too_soon_is_an_error(processes: Processes) -> None:
         (["--limit", "0"], "--limit '0' must be above 0"),
         (["--workers", "1,2", "--server", "127.0.0.1:1"], "each number needs a fresh server"),
         (["--workers", "5000"], "--workers '5000' is above 1024"),
-        (["--server", "8.8.8.8:50051"], "8.8.8.8, a public address: load tests stay in one's own network"),
+        (["--server", "8.8.8.8:50051"], "8.8.8.8, a public address: load tests are limited to private networks"),
         (["--server", "nowhere"], "expected HOST:PORT"),
         (["--selection", "best"], "--selection 'best' is not one of"),
         (["--selection", "topk"], "--selection topk: synthetic workers have no changes"),
@@ -152,14 +154,14 @@ def test_what_makes_no_sense_is_refused(flags: list[str], reason: str) -> None:
 
 def test_addresses_that_are_near() -> None:
     for address in ("127.0.0.1:1", "[::1]:1", "10.1.2.3:1", "192.168.0.1:1"):
-        check_near(address)
+        check_private_address(address)
     for address in ("1.1.1.1:1", "[2606:4700::1111]:1"):
         with pytest.raises(ConfigError, match="a public address"):
-            check_near(address)
+            check_private_address(address)
 
 
 def test_a_synthetic_anchor_is_a_model_of_zeros() -> None:
     zeros = np.zeros(5_000_000, np.float32)
-    test = LoadTest(LoadPlan(dimension=zeros.size))
+    test = LoadTest(LoadTestOptions(num_parameters=zeros.size))
     assert test.digest == state_checksum(zeros, zeros[:0])
     np.testing.assert_array_equal(test.zeros, zeros)

@@ -28,8 +28,8 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
-from loscar_lab.commands.plan import question_of
-from loscar_lab.plan.planner import HEARTBEATS_PER_DAY, Course, Plan, Question, Seat, make_plan
+from loscar_lab.commands.plan import read_scenario
+from loscar_lab.plan.planner import HEARTBEAT_BYTES_PER_DAY, Plan, RoundProfile, Scenario, WorkerGroup, make_plan
 from loscar_lab.plan.report import round_timeout_s
 from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.speedup import expected_speedup
@@ -42,7 +42,7 @@ SLOW = LinkSpec.parse("rtt=60ms,rate=400kbit")
 
 def planned(link: str, **config: Any) -> Plan:
     """For a million parameters, steps of 200 ms, and 4 workers."""
-    return make_plan(Question(1_000_000, (Seat(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
+    return make_plan(Scenario(1_000_000, (WorkerGroup(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
 
 
 # --- the choice ---------------------------------------------------------------------------------------------
@@ -51,11 +51,11 @@ def planned(link: str, **config: Any) -> Plan:
 @pytest.mark.slow
 def test_a_fast_link_carries_more_than_a_slow_one() -> None:
     fast, slow = planned("rtt=2ms,rate=1gbit"), planned("rtt=60ms,rate=400kbit")
-    assert (fast.count, fast.wire_dtype) == (250_000, WireDtype.FLOAT32)
-    assert slow.count < fast.count
+    assert (fast.coordinates, fast.wire_dtype) == (250_000, WireDtype.FLOAT32)
+    assert slow.coordinates < fast.coordinates
     assert slow.wire_dtype is WireDtype.INT2
     for plan in fast, slow:
-        assert plan.courses[0].idle == 0
+        assert plan.profiles[0].idle_fraction == 0
         to_the_boundary_s = 0.1  # half a step, on average
         assert 4 * (plan.flight_s - to_the_boundary_s) <= 1.3 * plan.rounds_per_coordinate * plan.round_s
 
@@ -101,15 +101,17 @@ def test_the_expected_speedups_contain_the_measured_ones() -> None:
 
 def test_what_is_decided_is_kept() -> None:
     plan = planned("rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.FLOAT16, selection=SelectionKind.RANDOM)
-    assert (plan.count, plan.wire_dtype, plan.payload) == (30_000, WireDtype.FLOAT16, 60_000)
+    assert (plan.coordinates, plan.wire_dtype, plan.payload) == (30_000, WireDtype.FLOAT16, 60_000)
     blocking = planned("rtt=60ms,rate=4mbit", density=0.03, local_steps=2, overlap_steps=0)
     flight_s = 0.06 + 2 * 120_000 / 500_000
-    assert blocking.courses[0].idle == pytest.approx(flight_s / (flight_s + 0.4), rel=0.05)
+    assert blocking.profiles[0].idle_fraction == pytest.approx(flight_s / (flight_s + 0.4), rel=0.05)
 
 
 @pytest.mark.slow
 def test_the_start_and_the_end_move_the_whole_model() -> None:
-    plan = make_plan(Question(100_000_000, (Seat(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1)))
+    plan = make_plan(
+        Scenario(100_000_000, (WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1))
+    )
     assert plan.start_s == pytest.approx(800, rel=0.1), "up, then down"
     assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "in parts, one behind the other"
 
@@ -147,8 +149,17 @@ def test_the_servers_memory_is_what_a_round_allocates(wire_dtype: WireDtype) -> 
     assert len(answers) == len(opened.buckets)
     assert fetched.size == dimension
     config = RunConfig(wire_dtype=wire_dtype, final_round=FinalRound.NONE)
-    asked = Question(dimension, (Seat(1.0, SLOW, workers),), config)
-    course = Course(steps=1.0, overlap_steps=1.0, idle=0.0, wire_up=0.0, wire_down=0.0, up=0.0, down=0.0, round_s=1.0)
+    asked = Scenario(dimension, (WorkerGroup(1.0, SLOW, workers),), config)
+    course = RoundProfile(
+        steps=1.0,
+        overlap_steps=1.0,
+        idle_fraction=0.0,
+        wire_up=0.0,
+        wire_down=0.0,
+        uplink_utilization=0.0,
+        downlink_utilization=0.0,
+        round_s=1.0,
+    )
     _, expected = Plan(asked, count, wire_dtype, 0.0, 1.0, 1.0, (course,), 0.0, 0.0).memory()
     assert 0.7 * expected < peak <= 1.05 * expected
 
@@ -198,7 +209,7 @@ def test_a_simulated_run_is_as_planned(setting: str, capsys: pytest.CaptureFixtu
 
 def test_long_rounds_are_waited_for() -> None:
     config = RunConfig(density=0.5)
-    asked = Question(1_000_000, (Seat(1.0, SLOW, 2),), config)
+    asked = Scenario(1_000_000, (WorkerGroup(1.0, SLOW, 2),), config)
     plans = [Plan(asked, 500_000, WireDtype.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
     assert [round_timeout_s(plan) for plan in plans] == [None, 400]
 
@@ -218,14 +229,14 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
         assert options.read_server_limits(args) == ServerLimits(
             min_workers=options.read_server_limits(args).min_workers
         )
-    assert plan["round_cap_seconds"] is None
+    assert plan["round_timeout_seconds"] is None
     assert (server.listen, server.advertise, server.min_workers) == ("0.0.0.0:50051", "train.example.org", "8")
     assert (attempt.link, attempt.step_time, attempt.slowdown) == ("4g", "350ms", "1")
     workers = [build_parser().parse_args(shlex.split(line)[1:]) for line in lines["workers"]]
     assert [w.slot for w in workers] == [str(i) for i in range(8)]
     for worker in workers:
-        assert (worker.server, worker.task, worker.num_partitions) == ("TICKET", "my_task:make", "8")
-    assert lines["loop"] == 'with loscar.join("TICKET", model) as session:'
+        assert (worker.server, worker.task, worker.num_partitions) == ("JOIN_URL", "my_task:make", "8")
+    assert lines["loop"] == 'with loscar.join("JOIN_URL", model) as session:'
 
     assert plan["server_bytes_in_per_day"] == pytest.approx(sum(plan["worker_bytes_up_per_day"]))
     assert plan["server_bytes_out_per_day"] == pytest.approx(sum(plan["worker_bytes_down_per_day"]))
@@ -239,13 +250,13 @@ def test_heartbeats_are_counted_with_all_that_they_may_tell() -> None:
     reply = HeartbeatReply(1 << 55, 0, 10**6)
     beat = encode_worker_message(Heartbeat(1 << 55, 1000, report)), encode_server_message(reply)
     per_day = [(len(message) + FRAME_BYTES) * 86_400 / ServerLimits().heartbeat_s for message in beat]
-    assert per_day == pytest.approx(list(HEARTBEATS_PER_DAY), rel=0.1)
+    assert per_day == pytest.approx(list(HEARTBEAT_BYTES_PER_DAY), rel=0.1)
 
 
 def test_units_can_be_written_in_several_ways() -> None:
     short = ["--params", "124M", "--step-time", "0.35", "--link", "rtt=0.06,jitter=15ms,up=1MB/s,down=20mbit"]
-    wordy = question_of(build_parser().parse_args(["plan", *short, "--workers", "8"]))
-    assert wordy == question_of(build_parser().parse_args(MODEL))
+    wordy = read_scenario(build_parser().parse_args(["plan", *short, "--workers", "8"]))
+    assert wordy == read_scenario(build_parser().parse_args(MODEL))
 
 
 WRONG = [

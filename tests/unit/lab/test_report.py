@@ -22,7 +22,7 @@ from loscar_cli.main import main
 from loscar_cli.run_dir.reader import load_run, load_runs
 from loscar_core.units import size
 from loscar_lab.report import html_report, plots
-from loscar_lab.report.timeline import training
+from loscar_lab.report.timeline import training_spans
 
 SIMULATE = ["simulate", "--task", "tiny_task:Tiny", "--json"]
 PICTURES = {"loss-seconds", "loss-steps", "loss-bytes", "staleness", "traffic"}
@@ -162,7 +162,7 @@ def test_names_are_text_and_nothing_else(runs: Path, tmp_path: Path) -> None:
     page = Page(tmp_path / "out" / "report.html")
     assert "script" not in page.tags
     assert page.references == []
-    assert f"Report of the run {NAME}" in page.text
+    assert f"Report for run {NAME}" in page.text
     assert NAME in page.table("run")
     assert "<img src=x>" in page.table("worker")
 
@@ -185,7 +185,7 @@ def test_the_workers_figures_are_those_of_the_folder(runs: Path, reported: Repor
             assert cells["idle"] == f"{result['idle_fraction']:.1%}"
             assert cells["missed"] == str(last[name]["missed"])
             assert (cells["up"], cells["down"]) == (size(result["bytes_up"]), size(result["bytes_down"]))
-            assert cells["end"] == "saw the end"
+            assert cells["end"] == "finished"
     overlapped, blocking = shown
     assert blocking["w0"]["staleness Q"] == "0"
     assert blocking["w0"]["idle"] != "0.0%"
@@ -240,8 +240,8 @@ def test_where_the_page_goes(
     (run / "report").mkdir()
     (run / "report" / "report.html").write_text("old")
     assert main(["report", str(run)]) == 0
-    assert capsys.readouterr().out == f"the report is {run / 'report' / 'report.html'}\n"
-    assert "Report of the run run" in Page(run / "report" / "report.html").text
+    assert capsys.readouterr().out == f"wrote the report to {run / 'report' / 'report.html'}\n"
+    assert "Report for run run" in Page(run / "report" / "report.html").text
     monkeypatch.chdir(tmp_path)
     assert main(["report", "run", str(runs / "blocking")]) == 0
     assert list(Page(tmp_path / "report" / "report.html").table("run")) == ["run", "blocking"]
@@ -260,9 +260,9 @@ def test_a_run_that_was_interrupted(runs: Path, tmp_path: Path, capsys: pytest.C
     assert told["seconds"] == lines(run / "workers" / "w0.rounds.jsonl")[-1]["merged_s"]
     page = Page(run / "report" / "report.html")
     cells = page.table("run")["run"]
-    assert (cells["end"], cells["test loss"], cells["rounds"]) == ("did not end in order", "–", "–")
+    assert (cells["end"], cells["test loss"], cells["rounds"]) == ("did not finish", "–", "–")
     first, second = page.table("worker").values()
-    assert (first["end"], second["end"]) == ("saw the end", "did not see the end")
+    assert (first["end"], second["end"]) == ("finished", "did not finish")
     assert second["rounds"] == "4"
     assert second["up"] == size(json.loads(kept[-1])["bytes_up"])
 
@@ -308,7 +308,7 @@ def test_an_out_that_cannot_be_written(runs: Path, tmp_path: Path, capsys: pytes
 
 def test_a_run_that_had_not_begun(runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shutil.copy(runs / "blocking" / "config.toml", tmp_path)
-    said = f"loscar: {tmp_path} holds no rounds and no losses yet: there is nothing to draw"
+    said = f"loscar: {tmp_path} contains no rounds or losses yet: there is nothing to plot"
     assert refused(capsys, tmp_path) == (3, said)
     assert [p.name for p in tmp_path.iterdir()] == ["config.toml"]
 
@@ -347,7 +347,7 @@ def legend(figure: Any) -> list[str]:
 def test_labels(runs: Path, tmp_path: Path) -> None:
     """Axes have units, and every run is in the legend, whatever it is called."""
     loaded = load_runs([runs / NAME, copy_of(runs / "blocking", tmp_path / "_hidden")])
-    drawn = html_report.draw(loaded)
+    drawn = html_report.make_figures(loaded)
     assert drawn.keys() == PICTURES
     labels = {name: [axes.get_xlabel() for axes in figure.axes][-1] for name, figure in drawn.items()}
     assert labels["loss-seconds"] == labels["staleness"] == labels["traffic"] == "run time / s (virtual)"
@@ -363,7 +363,7 @@ def test_labels(runs: Path, tmp_path: Path) -> None:
 def test_a_legend_is_as_wide_as_the_page(runs: Path, tmp_path: Path) -> None:
     names = [f"link1-density0.05-seed{seed}-overlapped" for seed in range(3)] + ["x" * 150]
     loaded = load_runs([copy_of(runs / "blocking", tmp_path / name) for name in names])
-    figure = html_report.draw(loaded)["loss-seconds"]
+    figure = html_report.make_figures(loaded)["loss-seconds"]
     plots.save(figure, tmp_path / "loss.png")
     box = figure.legends[0].get_window_extent()
     assert box.x1 <= figure.bbox.x1
@@ -426,8 +426,10 @@ def test_workers_that_died_and_came_back(tmp_path: Path) -> None:
         assert figures.bytes_up == sum(r["bytes_up"] for r in ends)
         assert figures.bytes_down == sum(r["bytes_down"] for r in ends)
         for death in ends[:-1]:
-            assert not any(start < death["merged_s"] + 0.3 < end for _, start, end, _ in training(run.rounds[worker]))
+            assert not any(
+                start < death["merged_s"] + 0.3 < end for _, start, end, _ in training_spans(run.rounds[worker])
+            )
     assert again > 0
-    _, sent = plots.payload(run)
+    _, sent = plots.cumulative_payload(run)
     assert sent == sorted(sent)
     assert sent[-1] == run.payload_at(21) == sum(w.bytes_up + w.bytes_down for w in run.workers())

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, DataMissingError
-from loscar_lab.sharpness import Landscape, draw
+from loscar_lab.sharpness import Landscape, plot_surface
 
 
 class Bowl(Task):
@@ -71,12 +71,12 @@ def test_directions_without_a_wall_and_workers_at_the_average_have_no_width(tmp_
 def test_the_plane_goes_through_the_three(tmp_path: Path) -> None:
     ground = landscape(tmp_path, (1, 0, 0), (0, 1, 0), (-1, -1, 0))
     surface = ground.surface(0, 1)
-    for (x, y), place in zip(surface.places, (ground.average, *ground.places[:2]), strict=True):
+    for (x, y), place in zip(surface.points, (ground.average, *ground.points[:2]), strict=True):
         assert np.hypot(x, y) == pytest.approx(float(np.linalg.norm(place - ground.average)))
     # The grid's values are those of the bowl: here the two axes are its own.
     expected = 1 + surface.xs[None, :] ** 2 + 4 * surface.ys[:, None] ** 2
     np.testing.assert_allclose(surface.losses, expected, rtol=1e-4)
-    draw(surface, tmp_path / "surface.png")
+    plot_surface(surface, tmp_path / "surface.png")
     assert (tmp_path / "surface.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -116,4 +116,4 @@ def test_a_run_that_keeps_its_models_can_be_looked_at(tmp_path: Path, capsys: py
     assert main(["evaluate", str(out), "--sharpness"]) == 0
     assert "mean valley" in capsys.readouterr().out
     assert main(["evaluate", str(out / "model.safetensors"), "--task", "digits", "--sharpness"]) == 3
-    assert "need a run folder" in capsys.readouterr().err
+    assert "need a run directory" in capsys.readouterr().err

@@ -801,7 +801,7 @@ def test_run_link_says_where_it_listens_and_what_it_passed() -> None:
         stop = asyncio.Event()
         async with serving(echo) as port:
             task = asyncio.create_task(
-                run_link("127.0.0.1:0", f"127.0.0.1:{port}", "rtt=2ms", stop=stop, say=lines.append)
+                run_link("127.0.0.1:0", f"127.0.0.1:{port}", "rtt=2ms", stop=stop, print_line=lines.append)
             )
             await until(lambda: lines)
             address = lines[0].split()[3].rstrip(",")
