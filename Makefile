@@ -1,23 +1,24 @@
-# From a fresh clone, `make run` does a run and `make test` tests the project.
+# In a fresh clone, `make run` starts a local training run and `make test` tests the project.
 PYTHON ?= python3
 # Number of test processes. Many tests wait for sockets and child processes, so three keep two cores busy.
 JOBS ?= 3
 VENV := .venv
 BIN := $(VENV)/bin
 PYTEST = $(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal
-# Where PyTorch comes from besides pip's own indexes. For ARM these have a build that brings gigabytes of CUDA; a machine
-# with ARM and an NVIDIA GPU needs it: make run TORCH_INDEX_URL=
+# Extra package index for PyTorch. On ARM, the default is the CPU index, because the build on PyPI pulls in gigabytes of
+# CUDA. On an ARM machine with an NVIDIA GPU, disable it: make run TORCH_INDEX_URL=
 TORCH_INDEX_URL ?= $(if $(filter Linux-aarch64 Linux-arm64,$(shell uname -s)-$(shell uname -m)),https://download.pytorch.org/whl/cpu)
-# Compiling all that is installed takes a minute; Python compiles what is imported.
+# --no-compile saves a minute. Python compiles modules when they are first imported.
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(if $(TORCH_INDEX_URL),--extra-index-url $(TORCH_INDEX_URL))
-# The lowest supported protobuf tools, since generated code refuses older runtimes.
+# Generate code with the oldest supported protobuf tools, because generated code rejects older runtimes.
 PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
 GENERATED := proto/loscar_proto/_generated
-# Where it is set, each process compiles PyTorch anew, and takes three times as long to start.
+# With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
-# Compose v2, or else docker-compose 1.29; COMPOSE_FILE may add overlays: deploy/compose.yaml:deploy/…
+# Use Compose v2 if available, and otherwise docker-compose 1.29. COMPOSE_FILE can add overlays:
+# deploy/compose.yaml:deploy/…
 COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
 up down: export COMPOSE_FILE ?= deploy/compose.yaml
 up down: export COMPOSE_PROJECT_NAME ?= loscar
@@ -63,8 +64,8 @@ release: test-all
 	$(BIN)/python -m twine check --strict dist/*
 	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
-# Run a server and workers in containers, see docs/deploy.md. `make down ARGS=-v` removes the volumes too.
-# Images of your own are neither built nor replaced.
+# Run a server and workers in containers; see docs/deploy.md. `make down ARGS=-v` also removes the volumes. Custom
+# images are neither built nor replaced.
 up: export LOSCAR_REVISION ?= $(shell git rev-parse HEAD 2>/dev/null)
 up: STOCK = $(strip $(if $(LOSCAR_SERVER_IMAGE),,server) $(if $(LOSCAR_WORKER_IMAGE),,worker))
 up:
@@ -78,11 +79,11 @@ down:
 compose-test: $(VENV)/test.stamp
 	$(BIN)/python -m pytest tests/deployment/compose $(ARGS)
 
-# Build the documentation's site in site/; warnings are errors.
+# Build the documentation in site/. Warnings are errors.
 docs: $(VENV)/docs.stamp
 	$(BIN)/mkdocs build --strict $(ARGS)
 
-# All benchmarks, one after the other: about an hour. Downloads a9a if it is missing.
+# Run the benchmarks in sequence, which takes about an hour. Downloads a9a if it is missing.
 bench: $(VENV)/bench.stamp
 	status=0; for script in commands/cli_start.py worker/session_overhead.py worker/training_thread.py \
 		worker/training_throughput.py server/goodput.py server/averaging.py \
@@ -95,24 +96,24 @@ bench: $(VENV)/bench.stamp
 speedup: $(VENV)/dev.stamp
 	$(BIN)/python benchmarks/races/speedup.py $(ARGS)
 
-# Loss per byte for all value types and selections: a quarter of an hour. Needs CIFAR-10 in the data folder.
+# Measure loss per byte for all wire dtypes and selections (15 minutes). Needs CIFAR-10 in the data directory.
 convergence: $(VENV)/dev.stamp
 	status=0; for task in digits "cifar10 --seeds 0,1"; do \
 		$(BIN)/python benchmarks/learning/convergence.py --task $$task $(ARGS) || status=1; done; exit $$status
 
-# Runs whose processes and links fail for a minute, with an audit; five seeds, about three minutes each.
+# Inject process and link failures for a minute, then audit the run. Uses five seeds of about three minutes each.
 chaos: $(VENV)/worker.stamp
 	$(BIN)/python benchmarks/reliability/chaos.py $(ARGS)
 
-# A million random conversations with the server; guided by coverage if atheris has a wheel for this Python.
+# Fuzz the server with a million random message sequences. Coverage-guided if atheris has a wheel for this Python.
 fuzz: $(VENV)/fuzz.stamp
 	$(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json $(ARGS)
 
-# Far more random schedules of the state machines than in `make test`.
+# Test the state machines with far more random schedules than `make test` does.
 schedules: $(VENV)/dev.stamp
 	PYTHONPATH=tests/harness:tests/protocol $(BIN)/python -P benchmarks/reliability/schedules.py $(ARGS)
 
-# An hour of rounds with workers that come and go.
+# Run rounds for an hour while workers join and leave.
 soak: $(VENV)/worker.stamp
 	$(BIN)/python benchmarks/reliability/soak.py $(ARGS)
 
@@ -172,14 +173,14 @@ $(VENV)/bench.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 $(VENV)/fuzz.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable .
 	$(INSTALL) --only-binary atheris --editable '.[fuzz]' \
-		&& touch $@ || echo 'atheris cannot be installed here: mutations from a seed instead' >&2
+		&& touch $@ || echo 'atheris cannot be installed here: fuzzing without coverage guidance' >&2
 
 $(PROTO_VENV)/stamp: Makefile
 	$(PYTHON) -m venv $(PROTO_VENV)
 	$(PROTO_VENV)/bin/python -m pip install --quiet --no-compile '$(PROTO_TOOLS)' 'setuptools<81'
 	touch $@
 
-# Several gigabytes.
+# This environment takes several gigabytes.
 $(LIBRARIES)/stamp: pyproject.toml constraints.txt examples/libraries/requirements.txt
 	$(PYTHON) -m venv $(LIBRARIES)
 	$(LIBRARIES)/bin/python -m pip install --quiet --no-compile --requirement examples/libraries/requirements.txt --editable '.[test]'

@@ -1,4 +1,4 @@
-# compose.worker.yaml for a machine with NVIDIA GPUs; docs/deploy.md says how its image is built.
+# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. docs/deploy.md explains how to build its image.
 
 services:
   worker:

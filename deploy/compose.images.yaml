@@ -1,5 +1,5 @@
-# Builds the images that compose.yaml takes by default: docker-compose -f deploy/compose.images.yaml build
-# Images of your own (LOSCAR_SERVER_IMAGE, LOSCAR_WORKER_IMAGE) stay as they are.
+# Builds the default images of compose.yaml: docker-compose -f deploy/compose.images.yaml build
+# Custom images (LOSCAR_SERVER_IMAGE, LOSCAR_WORKER_IMAGE) are not affected.
 
 services:
   server:

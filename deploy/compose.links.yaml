@@ -1,5 +1,5 @@
-# Over compose.yaml: every worker reaches its servers over an emulated link of its own, also with --scale. The emulator
-# is `loscar link`, which runs beside the worker in its container; docs/links.md says what it takes.
+# Overlay for compose.yaml that gives every worker its own emulated link to its servers, also with --scale. The
+# emulator, `loscar link`, runs in the worker's container. See docs/links.md for the link syntax.
 
 services:
   worker:

@@ -1,5 +1,5 @@
-# Over compose.yaml: every server and worker shows its figures to a Prometheus, and a Grafana has a board of them, at
-# http://127.0.0.1:3000 of this host. The figures are described in docs/metrics.md.
+# Overlay for compose.yaml that adds Prometheus, which scrapes every server and worker, and a Grafana dashboard at
+# http://127.0.0.1:3000 on this host. See docs/metrics.md for the metrics.
 
 x-monitoring: &monitoring
   restart: ${LOSCAR_RESTART:-on-failure}
@@ -48,7 +48,7 @@ services:
     depends_on:
       - prometheus
     environment:
-      # Whoever reaches the port may look. Nobody can log in, so that there is no password.
+      # Anyone who can reach the port has read-only access. Login is disabled, so there is no password to manage.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_BASIC_ENABLED: "false"

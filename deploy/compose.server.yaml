@@ -1,5 +1,5 @@
-# A server for workers on other machines, which join by its ticket with compose.worker.yaml or compose.gpu.yaml;
-# docs/deploy.md describes it.
+# A server for workers on other machines, which connect with its join URL and compose.worker.yaml or compose.gpu.yaml.
+# See docs/deploy.md.
 
 services:
   server:
@@ -8,9 +8,9 @@ services:
       service: server
     environment:
       LOSCAR_SECURITY: >-
-        --advertise ${LOSCAR_ADVERTISE:?set it to this machine's address, as the others reach it}
+        --advertise ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
         --credentials-dir /var/lib/loscar/checkpoints
-      # For commands in this container, such as the health check.
+      # Used by commands that run in this container, such as the health check.
       LOSCAR_JOIN: "@/var/lib/loscar/checkpoints/join-url"
     ports:
       - "${LOSCAR_PUBLISH:-50051}:50051"

@@ -1,6 +1,6 @@
-# Over compose.yaml: the model is spread over two servers, each with a disk of its own, which average half of the
-# coordinates each. Both wait for LOSCAR_WORKERS workers: as many as there are, counted over all services. It cannot be
-# combined with compose.standby.yaml.
+# Overlay for compose.yaml that shards the model over two servers. Each server has its own volume and averages half of
+# the coordinates. Both wait for LOSCAR_WORKERS workers, which must be the total over all worker services. This overlay
+# cannot be combined with compose.standby.yaml.
 
 x-shard: &shard
   image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
@@ -27,7 +27,7 @@ x-shard: &shard
   environment:
     LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
     LOSCAR_SECURITY: --insecure
-    # Only compose.monitoring.yaml asks for them.
+    # Scraped only if compose.monitoring.yaml is used.
     LOSCAR_METRICS: 0.0.0.0:9500
 
 x-worker: &worker
@@ -37,7 +37,7 @@ x-worker: &worker
 
 services:
   server:
-    # As in compose.yaml, with its shard and the workers that both wait for.
+    # The command from compose.yaml, plus the shard and the number of workers to wait for.
     command: >-
       server
       --listen 0.0.0.0:50051
@@ -56,7 +56,7 @@ services:
 
   shard:
     <<: *shard
-    # Without --rounds: shard 0 says when the run ends.
+    # No --rounds here, because shard 0 decides when the run ends.
     command: >-
       server
       --listen 0.0.0.0:50051

@@ -1,5 +1,6 @@
-# Over compose.yaml: a second server of the same run, with a disk of its own, to which the workers go when the first is
-# gone. It waits until a majority of them is there. It cannot be combined with compose.shards.yaml.
+# Overlay for compose.yaml that adds a standby server with its own volume. The workers fail over to it when the first
+# server is lost, and it resumes the run once a majority of them has connected. This overlay cannot be combined with
+# compose.shards.yaml.
 
 x-worker: &worker
   environment:
@@ -23,7 +24,7 @@ services:
     stop_grace_period: 30s
     networks:
       - run
-    # As the server's, with all that is agreed on.
+    # The run configuration must match that of the first server.
     command: >-
       server
       --listen 0.0.0.0:50051
@@ -40,7 +41,7 @@ services:
     environment:
       LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
       LOSCAR_SECURITY: --insecure
-      # Only compose.monitoring.yaml asks for them.
+      # Scraped only if compose.monitoring.yaml is used.
       LOSCAR_METRICS: 0.0.0.0:9500
     volumes:
       - standby:/var/lib/loscar/checkpoints

@@ -1,10 +1,10 @@
-# One worker, which joins the run of another machine's server by the ticket in the file `join-url` beside this one;
-# docs/deploy.md describes it. The container's user, 10001, must be able to read that file.
+# One worker that joins a server on another machine, using the join URL in the file `join-url` in this directory. The
+# container's user (UID 10001) must be able to read that file. See docs/deploy.md.
 
 services:
   worker:
     image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
-    # Its name in the run.
+    # The host name is the worker's name in the run.
     hostname: ${LOSCAR_NAME:?set it to a name that no other worker has}
     read_only: true
     tmpfs:

@@ -1,5 +1,5 @@
-# One server and workers of unequal speed on a private network; docs/deploy.md describes it. For docker-compose 1.29 and
-# for Compose v2. Everything in ${…} can be set in the environment, or in a file .env beside this one.
+# One server and workers of different speeds on a private network; see docs/deploy.md. Works with docker-compose 1.29
+# and Compose v2. Every ${…} variable can be set in the environment or in a .env file in this directory.
 
 x-contained: &contained
   read_only: true
@@ -9,10 +9,10 @@ x-contained: &contained
     - ALL
   security_opt:
     - no-new-privileges:true
-  # Whoever fails is started again, and who has ended in order stays away. Without a number: the engine counts failures
-  # over a container's whole life, so that in the end a run of weeks would be without its server.
+  # Restart containers that fail, but not those that exit cleanly. There is no retry limit, because the engine counts
+  # failures over a container's lifetime, so a run of several weeks would eventually lose its server.
   restart: ${LOSCAR_RESTART:-on-failure}
-  # What one container may use, and what becomes of its log: the driver `local` keeps the last 100 MB.
+  # Memory limit and logging per container. The log driver `local` keeps the last 100 MB.
   mem_limit: ${LOSCAR_MEMORY:-0}
   logging:
     driver: ${LOSCAR_LOG_DRIVER:-local}
@@ -51,8 +51,8 @@ services:
   server:
     <<: *contained
     image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
-    # The name of the run is fixed, so that a server which comes back, with its checkpoints or without, is recognised.
-    # One that is stopped or replaced pauses its run; `loscar stop` ends it.
+    # The run name is fixed so that workers recognize a restarted server, with or without its checkpoints. Stopping or
+    # replacing the container pauses the run; `loscar stop` ends it.
     command: >-
       server
       --listen 0.0.0.0:50051
@@ -68,7 +68,7 @@ services:
       ${LOSCAR_SERVER_ARGS:-}
     environment:
       LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
-      # No port is published: only containers on this network, and whoever controls the engine, reach the server.
+      # No port is published, so only containers on this network and users who control the engine can reach the server.
       LOSCAR_SECURITY: --insecure
     volumes:
       - checkpoints:/var/lib/loscar/checkpoints

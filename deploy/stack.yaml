@@ -1,6 +1,5 @@
-# compose.yaml for a Docker Swarm: the same services with the same options, placed on the swarm's nodes; docs/deploy.md
-# describes it. `docker stack deploy` builds nothing: the images must be where the nodes can pull them. Everything in
-# ${…} is read from the environment of that command.
+# The services of compose.yaml for Docker Swarm; see docs/deploy.md. `docker stack deploy` does not build images, so
+# they must be in a registry that the nodes can reach. Every ${…} variable is read from that command's environment.
 version: "3.8"
 
 x-contained: &contained
@@ -14,13 +13,13 @@ x-contained: &contained
     - run
   secrets:
     - {source: token, uid: "10001", gid: "10001", mode: 0400}
-  # A swarm replaces a container that is not healthy: a server that is only busy would be away for a while, and a worker
-  # that is cut off from its server would not train on.
+  # Health checks are disabled, because Swarm replaces unhealthy containers. That would interrupt a server that is only
+  # busy, and kill a worker that could keep training without its server.
   healthcheck:
     disable: true
 
 x-policy: &policy
-  # Whoever fails is started again, but not for ever: a wrong option fails each time. Who has ended in order stays away.
+  # Restart containers that fail, with a limit, because an invalid option fails every time. A clean exit is final.
   condition: on-failure
   delay: 5s
   max_attempts: ${LOSCAR_RESTARTS:-5}
@@ -46,7 +45,7 @@ x-worker: &worker
     LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
     LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
     LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
-  # Volumes of the node: a worker that is moved to another node comes back without its state, as a newcomer.
+  # Volumes are local to a node, so a worker that moves to another node rejoins without its checkpoint.
   volumes:
     - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
     - models:/var/lib/loscar/models
@@ -72,22 +71,22 @@ services:
       ${LOSCAR_SERVER_ARGS:-}
     environment:
       LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
-      # No port is published: only containers on this network, which is encrypted between nodes, reach the server.
+      # No port is published, so only containers on this encrypted overlay network can reach the server.
       LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
     volumes:
       - checkpoints:/var/lib/loscar/checkpoints
       - {type: tmpfs, target: /tmp}
     deploy:
-      # Where the volume with the checkpoints is.
+      # Pin the server to the node that has the checkpoint volume.
       placement:
         constraints:
           - node.role == manager
       restart_policy: *policy
       resources: {limits: {memory: "${LOSCAR_MEMORY:-0}"}}
-      # By its own address: a virtual one forgets connections.
+      # Resolve to the container's own address, because a virtual IP drops idle connections.
       endpoint_mode: dnsrr
 
-  # The host's name is a worker's: a task that is started again in its place is the same worker, on whichever node.
+  # The host name is the worker's name, so a restarted task is the same worker on any node.
   worker:
     <<: *worker
     hostname: "worker-{{.Task.Slot}}"

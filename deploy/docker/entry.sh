@@ -1,32 +1,32 @@
 #!/bin/sh
-# Entry point of both images: completes a command with what the environment says, and passes signals on to loscar. Read
-# from the environment, all of them optional:
-#   LOSCAR_SECURITY    options for TLS, split at spaces (server, worker)
-#   LOSCAR_METRICS     where figures for Prometheus are served (server, worker)
-#   LOSCAR_ARGS        further options, split at spaces (server, worker)
-#   LOSCAR_JOIN        a worker's server: its ticket, or @FILE with the ticket
-#   LOSCAR_SERVERS     or else its servers, HOST:PORT[,HOST:PORT], with ; between those of several shards
-#   LOSCAR_NAME        a worker's name; default: see name.py
-#   LOSCAR_DEVICE      where a worker computes
+# Entry point of both images. It adds options from the environment to the command and forwards signals to loscar.
+# All variables are optional:
+#   LOSCAR_SECURITY    TLS options, split at spaces (server, worker)
+#   LOSCAR_METRICS     address at which Prometheus metrics are served (server, worker)
+#   LOSCAR_ARGS        additional options, split at spaces (server, worker)
+#   LOSCAR_JOIN        the server's join URL, or @FILE to read it from a file
+#   LOSCAR_SERVERS     alternatively the servers as HOST:PORT[,HOST:PORT], with ; between shards
+#   LOSCAR_NAME        the worker's name (default: see name.py)
+#   LOSCAR_DEVICE      the device on which the worker trains
 #   LOSCAR_WORKER_CHECKPOINT_DIR
-#                      a worker saves its state here, and resumes from it
-#   LOSCAR_MODEL_DIR   a worker saves the model here when it leaves
-#   LOSCAR_LINK        a worker reaches its servers through an emulated link like this, one for each server
-#   LOSCAR_OVERLAY_…   which of the files deploy/compose.*.yaml a worker was started with
+#                      directory in which the worker saves its checkpoint, and from which it resumes
+#   LOSCAR_MODEL_DIR   directory in which the worker saves the model when it leaves
+#   LOSCAR_LINK        an emulated link to put between the worker and each of its servers
+#   LOSCAR_OVERLAY_…   set by the overlays deploy/compose.*.yaml that are in use
 set -euf
 
 case ${1:-} in
 server)
-    # shellcheck disable=SC2086  # these are split on purpose
+    # shellcheck disable=SC2086  # word splitting is intended
     exec loscar "$@" ${LOSCAR_METRICS:+--metrics "$LOSCAR_METRICS"} ${LOSCAR_SECURITY:-} ${LOSCAR_ARGS:-}
     ;;
 worker) shift ;;
 *) exec loscar "$@" ;;
 esac
 
-# Compose itself puts any files together. Left alone, these would have servers that no worker can reach.
+# Compose merges any set of files, but this combination would start servers that no worker can reach.
 if [ -n "${LOSCAR_OVERLAY_SHARDS:-}" ] && [ -n "${LOSCAR_OVERLAY_STANDBY:-}" ]; then
-    echo "loscar: compose.shards.yaml and compose.standby.yaml do not go together" >&2
+    echo "loscar: compose.shards.yaml and compose.standby.yaml cannot be combined" >&2
     exit 3
 fi
 
@@ -42,7 +42,7 @@ if [ -n "${LOSCAR_LINK:-}" ] && [ -n "$servers" ]; then
             rm -f "$pipe"
             mkfifo "$pipe"
             loscar link "$LOSCAR_LINK" --listen "127.0.0.1:$port" --to "$server" >"$pipe" &
-            # It says one line when it listens, and logs it; if it ends instead, this ends with its exit status.
+            # The emulator prints one line once it is listening. If it exits instead, exit with its status.
             read -r _ <"$pipe" || wait $!
             addresses=${addresses:+$addresses,}127.0.0.1:$port
             port=$((port + 1))
@@ -51,14 +51,14 @@ if [ -n "${LOSCAR_LINK:-}" ] && [ -n "$servers" ]; then
     done
     servers=$linked
 fi
-# In a volume that is there, a new run has no folders yet. If they cannot be made, loscar says so.
+# An existing volume has no directories for a new run yet. If they cannot be created, loscar reports the error.
 mkdir "${LOSCAR_WORKER_CHECKPOINT_DIR:-/tmp}" "${LOSCAR_MODEL_DIR:-/tmp}" 2>/dev/null || true
 
-# A worker that is told to leave does so in order and ends with 0. To an engine or a cluster that means done, which it
-# is not: with 143 it is started again, when the host is back or in another place.
-told=
+# On SIGTERM or SIGINT, a worker drains and exits with 0, which an orchestrator would take as completion. Exit with 143
+# instead, so that the worker is restarted after a reboot or on another node.
+stop_requested=
 worker=
-trap 'told=1; [ -z "$worker" ] || kill -TERM "$worker" || true' TERM INT
+trap 'stop_requested=1; [ -z "$worker" ] || kill -TERM "$worker" || true' TERM INT
 # shellcheck disable=SC2086
 loscar worker --name "$name" ${servers:+--server "$servers"} \
     ${LOSCAR_WORKER_CHECKPOINT_DIR:+--checkpoint "$LOSCAR_WORKER_CHECKPOINT_DIR/$name.state"} \
@@ -66,10 +66,10 @@ loscar worker --name "$name" ${servers:+--server "$servers"} \
     "$@" ${LOSCAR_DEVICE:+--device "$LOSCAR_DEVICE"} ${LOSCAR_METRICS:+--metrics "$LOSCAR_METRICS"} \
     ${LOSCAR_SECURITY:-} ${LOSCAR_ARGS:-} &
 worker=$!
-[ -z "$told" ] || kill -TERM "$worker"
+[ -z "$stop_requested" ] || kill -TERM "$worker"
 status=0
 wait "$worker" || status=$?
-if [ -n "$told" ]; then
+if [ -n "$stop_requested" ]; then
     status=0
     wait "$worker" || status=$?
     [ "$status" != 0 ] || status=143

@@ -1,12 +1,12 @@
 #!/bin/sh
-# A container's health, asked for by gRPC with `loscar status`: a server answers; a worker is a member of the run at one
-# of its servers. usage: loscar-health server|worker
-# LOSCAR_PROBE holds the options of a client of the server, for TLS; a worker uses its own, LOSCAR_SECURITY. A server
-# that lets others in by tickets has written one for this.
+# Health check of a container, based on `loscar status`. A server is healthy if it replies, and a worker is healthy if
+# one of its servers lists it as a member. Usage: loscar-health server|worker
+# The server's check takes its TLS options from LOSCAR_PROBE, or uses the join URL that the server has written. The
+# worker's check uses LOSCAR_SECURITY.
 set -uf
 
-# Succeeds if a server knows this worker.
-knows() {
+# Succeeds if the server lists this worker as a member.
+is_member() {
     # shellcheck disable=SC2086  # options are split on purpose
     loscar status --json "$@" ${LOSCAR_SECURITY:-} | python3 -c '
 import json, sys
@@ -16,9 +16,9 @@ sys.exit(sys.argv[1] not in [member["name"] for member in json.loads(sys.stdin.r
 
 case ${1:-} in
 server)
-    for ticket in /var/lib/loscar/checkpoints/join-url "${HOME:-/tmp}/.local/state/loscar/50051/join-url"; do
-        if [ -z "${LOSCAR_JOIN:-}${LOSCAR_SECURITY:-}" ] && [ -f "$ticket" ]; then
-            export LOSCAR_JOIN="@$ticket"
+    for url_file in /var/lib/loscar/checkpoints/join-url "${HOME:-/tmp}/.local/state/loscar/50051/join-url"; do
+        if [ -z "${LOSCAR_JOIN:-}${LOSCAR_SECURITY:-}" ] && [ -f "$url_file" ]; then
+            export LOSCAR_JOIN="@$url_file"
         fi
     done
     # shellcheck disable=SC2086
@@ -26,11 +26,11 @@ server)
     ;;
 worker)
     if [ -n "${LOSCAR_JOIN:-}" ]; then
-        knows
+        is_member
         exit
     fi
     for server in $(echo "${LOSCAR_SERVERS:-127.0.0.1:50051}" | tr ',;' '  '); do
-        knows --server "$server" && exit 0
+        is_member --server "$server" && exit 0
     done
     exit 1
     ;;

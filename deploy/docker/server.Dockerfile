@@ -1,10 +1,10 @@
-# A parameter server: no PyTorch. Build from the project's root:
+# Image of the parameter server, without PyTorch. Build it from the repository root:
 #   docker build -f deploy/docker/server.Dockerfile -t loscar-server .
-# Any image with Python 3.11 or newer, venv and pip will do as a base.
+# The base can be any image with Python 3.11 or newer, venv and pip.
 ARG BASE_IMAGE=python:3.11-slim-bookworm
 
 FROM ${BASE_IMAGE} AS dependencies
-# How pip finds packages; left out, it uses its own index.
+# Optional settings for pip's package index. By default, pip uses PyPI.
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
@@ -21,10 +21,10 @@ COPY . /build
 RUN python3 -m pip wheel --no-deps --wheel-dir /wheels .
 
 FROM ${BASE_IMAGE}
-# Volumes take over the owner of the folder that they cover.
+# A new volume inherits the owner of the directory on which it is mounted.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin loscar \
     && install -d -o loscar -g loscar /var/lib/loscar /var/lib/loscar/checkpoints
-# The dependencies in a layer of their own, which a change of the code leaves as it is.
+# The dependencies have their own layer, so that a code change does not rebuild them.
 COPY --from=dependencies /opt/loscar /opt/loscar
 COPY --from=project /wheels /wheels
 COPY --from=project /build/deploy/docker/entry.sh /opt/loscar/bin/loscar-entry

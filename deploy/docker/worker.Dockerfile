@@ -1,17 +1,17 @@
-# A worker with PyTorch for CPUs. Build from the project's root:
+# Image of a worker with the CPU build of PyTorch. Build it from the repository root:
 #   docker build -f deploy/docker/worker.Dockerfile -t loscar-worker .
-# For NVIDIA GPUs add --build-arg TORCH_INDEX_URL=https://download.pytorch.org/whl/cu126, or the folder of another CUDA
-# version that PyTorch's index has; the host needs NVIDIA's driver and container toolkit.
-# Any image with Python 3.11 or newer, venv and pip will do as a base.
+# For NVIDIA GPUs, add --build-arg TORCH_INDEX_URL=https://download.pytorch.org/whl/cu126 or the index of another CUDA
+# version. The host then needs the NVIDIA driver and container toolkit.
+# The base can be any image with Python 3.11 or newer, venv and pip.
 ARG BASE_IMAGE=python:3.11-slim-bookworm
 
 FROM ${BASE_IMAGE} AS dependencies
-# How pip finds packages; left out, it uses its own index.
+# Optional settings for pip's package index. By default, pip uses PyPI.
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
 ARG PIP_TRUSTED_HOST
-# Where PyTorch comes from; empty: from where everything else comes.
+# Package index for PyTorch. If empty, PyTorch comes from the same index as the other packages.
 ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 RUN python3 -m venv --without-pip /opt/loscar
@@ -26,10 +26,10 @@ COPY . /build
 RUN python3 -m pip wheel --no-deps --wheel-dir /wheels .
 
 FROM ${BASE_IMAGE}
-# Volumes take over the owner of the folder that they cover.
+# A new volume inherits the owner of the directory on which it is mounted.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin loscar \
     && cd /var/lib && install -d -o loscar -g loscar loscar loscar/data loscar/models loscar/states
-# The dependencies in a layer of their own, which a change of the code leaves as it is.
+# The dependencies have their own layer, so that a code change does not rebuild them.
 COPY --from=dependencies /opt/loscar /opt/loscar
 COPY --from=project /wheels /wheels
 COPY --from=project /build/deploy/docker/entry.sh /opt/loscar/bin/loscar-entry

@@ -1,17 +1,17 @@
-# Alerts on the metrics of docs/metrics.md. Prometheus shows them under /alerts; to be told of them, name an Alertmanager
-# in prometheus.yml.
+# Alerts on the metrics of docs/metrics.md. Prometheus lists them under /alerts. To receive notifications, configure an
+# Alertmanager in prometheus.yml.
 
 groups:
   - name: loscar
     rules:
       - alert: LoscarServerGone
-        # A server that has ended its run was finished when it was last seen.
+        # Ignore a server whose run had finished when it was last scraped.
         expr: >-
           max by (service) (last_over_time(loscar_server_phase{phase!~"waiting|finished"}[30m])) == 1
           unless on (service) up{job="loscar-server"} == 1
         for: 2m
         annotations:
-          summary: "{{ $labels.service }} is away in mid-run; workers wait for it for 10 minutes, if not told otherwise"
+          summary: "{{ $labels.service }} is down during a run; by default, workers wait 10 minutes for it"
       - alert: LoscarRunStalled
         expr: loscar_server_round_open_seconds > 2 * loscar_server_max_deadline_seconds
         for: 5m

@@ -1,5 +1,5 @@
-# What Prometheus scrapes in deploy/compose.monitoring.yaml. Containers are found by the names of their services, also
-# when there are more or fewer of them later.
+# Scrape targets for deploy/compose.monitoring.yaml. Containers are discovered by their service names, so scaling a
+# service needs no change here.
 
 global:
   scrape_interval: 5s

@@ -1,23 +1,23 @@
 #!/bin/bash
-# One run on a cluster with Slurm: a job array, each element a worker; element 0 starts the server beside its worker.
-# docs/deploy.md describes it. Elements may start in any order, be added by a further submission with other indices
-# (on another partition, say), be pre-empted, and come back: a worker as itself, with its saved state.
+# Runs LOSCAR on a Slurm cluster as a job array. Each element is a worker, and element 0 also starts the server.
+# Elements may start in any order, and more can be added by submitting other indices, for example on another partition.
+# A preempted worker resumes from its checkpoint under the same name. See docs/deploy.md.
 #
-#   LOSCAR_DIR          a folder that all nodes share (default: loscar-run in the folder of submission). It holds the
-#                       token, a file `token` with mode 600; checkpoints, states, models and logs of the server go there
-#   LOSCAR_PROGRAM      the program (default: loscar)
-#   LOSCAR_SERVER       HOST:PORT of a server that is there already: no element starts one
-#   LOSCAR_RUN_NAME     name of the run (default: that of the job)
+#   LOSCAR_DIR          directory shared by all nodes (default: loscar-run in the submission directory). It must
+#                       contain the file `token` with mode 600, and receives checkpoints, models and the server log
+#   LOSCAR_PROGRAM      the executable (default: loscar)
+#   LOSCAR_SERVER       HOST:PORT of an existing server; if set, no element starts a server
+#   LOSCAR_RUN_NAME     name of the run (default: the job name)
 #   LOSCAR_TASK         a built-in task, or package.module:factory (default: digits)
-#   LOSCAR_LISTEN       where element 0's server listens (default: 0.0.0.0:0, a free port of every interface)
-#   LOSCAR_SERVER_ARGS, LOSCAR_WORKER_ARGS   further options, split at spaces; the last one of its kind counts
-#   LOSCAR_SERVER_SECURITY, LOSCAR_WORKER_SECURITY   options of TLS; without them the server has the token alone, which
-#                       is for a cluster's own network
+#   LOSCAR_LISTEN       address of element 0's server (default: 0.0.0.0:0, a free port on all interfaces)
+#   LOSCAR_SERVER_ARGS, LOSCAR_WORKER_ARGS   additional options, split at spaces; the last value of an option applies
+#   LOSCAR_SERVER_SECURITY, LOSCAR_WORKER_SECURITY   TLS options; without them only the token protects the server,
+#                       which is suitable only for a cluster's private network
 #
-# Signals to the batch shell: USR1 (the time limit is near) and TERM (pre-emption, scancel) make the worker leave with
-# its state saved, and then pause the run of the server; USR1 puts the element back into the queue. USR2 to
-# element 0 (scancel --batch --signal=USR2 JOB_0) ends the run with its final round.
-# Needs bash 4.4 or newer, and python3.
+# Signals to the batch shell: on USR1 (time limit is near) or TERM (preemption, scancel), the worker saves its
+# checkpoint and leaves, and then the server pauses the run. USR1 also requeues the element. USR2 to element 0 (scancel
+# --batch --signal=USR2 JOB_0) ends the run with its final round.
+# Requires bash 4.4 or newer, and python3.
 #
 #SBATCH --job-name=loscar
 #SBATCH --array=0-3
@@ -33,67 +33,67 @@
 set -euo pipefail
 
 program=${LOSCAR_PROGRAM:-loscar}
-export LOSCAR_LOG_FORMAT=${LOSCAR_LOG_FORMAT:-text} # for people, beside what this script says
-folder=${LOSCAR_DIR:-${SLURM_SUBMIT_DIR:-$PWD}/loscar-run}
+export LOSCAR_LOG_FORMAT=${LOSCAR_LOG_FORMAT:-text} # human-readable, like this script's own messages
+run_dir=${LOSCAR_DIR:-${SLURM_SUBMIT_DIR:-$PWD}/loscar-run}
 element=${SLURM_ARRAY_TASK_ID:?this is a script for a job array: sbatch --array=0-3}
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
 run=${LOSCAR_RUN_NAME:-${SLURM_JOB_NAME:-loscar}}
 name=worker-$element
-server=  # its process, in element 0
-worker=  # its process, while there is one
-told=    # the signal that has asked to leave
-passed=  # the worker knows: a second signal would cut it short
-paused=  # the server knows
-over=    # there will be no worker any more
-heard=   # a signal has come, so that a `wait` may have ended early
+server=           # PID of the server (element 0 only)
+worker=           # PID of the worker while it runs
+stop_signal=      # the signal that asked this element to stop
+worker_signaled=  # set once the worker has been signaled; a second signal would abort its drain
+server_signaled=  # set once the server has been signaled
+worker_done=      # set once no further worker will be started
+interrupted=      # set if a signal may have ended a `wait` early
 
-say() { echo "$(date +%H:%M:%S) $name: $*" >&2; }
+log() { echo "$(date +%H:%M:%S) $name: $*" >&2; }
 
-part() {
-    if [ -n "$worker" ] && [ -z "$passed" ]; then
-        passed=1
+drain_worker() {
+    if [ -n "$worker" ] && [ -z "$worker_signaled" ]; then
+        worker_signaled=1
         kill -INT "$worker" || true
     fi
 }
 
-# Once: a second signal would end the run.
+# Signal the server only once, because a second SIGINT would end the run.
 pause_server() {
-    if [ -n "$server" ] && [ -z "$paused" ]; then
-        paused=1
+    if [ -n "$server" ] && [ -z "$server_signaled" ]; then
+        server_signaled=1
         kill -INT "$server" 2>/dev/null || true
     fi
 }
 
 on_signal() {
-    heard=1
+    interrupted=1
     if [ "$1" = USR2 ]; then
         [ -z "$server" ] || { kill -INT "$server" && sleep 1 && kill -INT "$server"; } || true
     else
-        told=$1
-        part
-        [ -z "$over" ] || pause_server
+        stop_signal=$1
+        drain_worker
+        [ -z "$worker_done" ] || pause_server
     fi
 }
 for signal in USR1 USR2 TERM; do
-    # shellcheck disable=SC2064  # the name, now
+    # shellcheck disable=SC2064  # expand $signal now
     trap "on_signal $signal" "$signal"
 done
 
-# When Slurm ends a job, it sends SIGTERM to all its processes. What these do is decided here: they hear SIGINT, the
-# server last.
-shielded='import os, signal, sys
+# Slurm ends a job by sending SIGTERM to all its processes. The children block that signal, so that this script can stop
+# them in order with SIGINT: first the worker, then the server.
+block_signals='import os, signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2})
 signal.signal(signal.SIGINT, signal.SIG_DFL)
 os.execvp(sys.argv[1], sys.argv[1:])'
 
-# The exit status of a process of this shell, whatever signals come meanwhile.
+# Wait for a child process and return its exit status, even if signals interrupt the wait.
 await() {
     local status
     while :; do
-        heard=
+        interrupted=
         status=0
         wait "$1" || status=$?
-        [ -n "$heard" ] || return "$status"
+        [ -n "$interrupted" ] || return "$status"
     done
 }
 
@@ -102,16 +102,16 @@ pause() {
     await $! || true
 }
 
-# Makes a server of this node, and writes its address to where the others look for it.
+# Start a server on this node, and write its address to the shared directory for the other elements.
 start_server() {
     local scratch line port
     scratch=$(mktemp -d)
     mkfifo "$scratch/listening"
     # shellcheck disable=SC2086  # options are split on purpose
-    python3 -c "$shielded" "$program" server --listen "${LOSCAR_LISTEN:-0.0.0.0:0}" --run-name "$run" \
-        --rounds 2000 --linger 2m --json --checkpoint-dir "$folder/checkpoints" --resume \
-        --token-file "$folder/token" ${LOSCAR_SERVER_SECURITY---insecure} ${LOSCAR_SERVER_ARGS:-} \
-        >"$scratch/listening" 2>>"$folder/server.log" &
+    python3 -c "$block_signals" "$program" server --listen "${LOSCAR_LISTEN:-0.0.0.0:0}" --run-name "$run" \
+        --rounds 2000 --linger 2m --json --checkpoint-dir "$run_dir/checkpoints" --resume \
+        --token-file "$run_dir/token" ${LOSCAR_SERVER_SECURITY---insecure} ${LOSCAR_SERVER_ARGS:-} \
+        >"$scratch/listening" 2>>"$run_dir/server.log" &
     server=$!
     line=
     read -r line <"$scratch/listening" || true
@@ -120,77 +120,77 @@ start_server() {
     if [ -z "$port" ]; then
         status=0
         await "$server" || status=$?
-        say "the server did not start (exit $status): see $folder/server.log"
+        log "the server did not start (exit $status): see $run_dir/server.log"
         exit "$((status ? status : 1))"
     fi
-    echo "${SLURMD_NODENAME:-$(hostname)}:$port" >"$folder/server.new"
-    mv "$folder/server.new" "$folder/server"
-    say "the server of run $run listens at $(cat "$folder/server")"
+    echo "${SLURMD_NODENAME:-$(hostname)}:$port" >"$run_dir/server.new"
+    mv "$run_dir/server.new" "$run_dir/server"
+    log "the server of run $run listens at $(cat "$run_dir/server")"
 }
 
-mkdir -p "$folder"/{checkpoints,states,models}
-if [ -e "$folder/finished" ]; then
-    say "the run in $folder is over"
+mkdir -p "$run_dir"/{checkpoints,states,models}
+if [ -e "$run_dir/finished" ]; then
+    log "the run in $run_dir has finished"
     exit 0
 fi
 if [ "$element" = 0 ] && [ -z "${LOSCAR_SERVER:-}" ]; then
     start_server
 fi
 
-# A server that was pre-empted is somewhere else afterwards: a worker that has lost it looks again where it is.
+# A preempted server restarts on another node, so a worker that loses its server reads the address again.
 status=0
 failures=0
-while [ -z "$told" ]; do
-    address=${LOSCAR_SERVER:-$(cat "$folder/server" 2>/dev/null || true)}
+while [ -z "$stop_signal" ]; do
+    address=${LOSCAR_SERVER:-$(cat "$run_dir/server" 2>/dev/null || true)}
     if [ -z "$address" ]; then
         pause 2
         continue
     fi
     # shellcheck disable=SC2086
-    python3 -c "$shielded" "$program" worker --server "$address" --run-name "$run" --name "$name" \
+    python3 -c "$block_signals" "$program" worker --server "$address" --run-name "$run" --name "$name" \
         --task "${LOSCAR_TASK:-digits}" --threads "${SLURM_CPUS_PER_TASK:-1}" --connect-timeout 1m --server-timeout 2m \
-        --checkpoint "$folder/states/$name.state" --save-model "$folder/models/$name.safetensors" \
-        --token-file "$folder/token" ${LOSCAR_WORKER_SECURITY---insecure} ${LOSCAR_WORKER_ARGS:-} &
+        --checkpoint "$run_dir/states/$name.state" --save-model "$run_dir/models/$name.safetensors" \
+        --token-file "$run_dir/token" ${LOSCAR_WORKER_SECURITY---insecure} ${LOSCAR_WORKER_ARGS:-} &
     worker=$!
-    [ -z "$told" ] || part # a signal that came before this line has found no worker
+    [ -z "$stop_signal" ] || drain_worker # handle a signal that arrived before the worker started
     status=0
     await "$worker" || status=$?
     worker=
     case $status in
-    4 | 19) # no server, or not any more
-        if [ -e "$folder/finished" ]; then
+    4 | 19) # the server is unreachable, or the run has moved to another server
+        if [ -e "$run_dir/finished" ]; then
             status=0
             break
         fi
         failures=$((failures + 1))
         [ "$failures" -lt 30 ] || break
-        say "no server at $address: looking again"
+        log "no server at $address: retrying"
         if [ -n "$server" ] && ! kill -0 "$server" 2>/dev/null; then
             start_server
         fi
         ;;
-    130 | 143) # told to leave before the run started
-        [ -z "$told" ] || status=0
+    130 | 143) # stopped before the run started
+        [ -z "$stop_signal" ] || status=0
         break
         ;;
     *) break ;;
     esac
 done
-over=1
+worker_done=1
 
 if [ -n "$server" ]; then
-    [ -z "$told" ] || pause_server
-    ended=0
-    await "$server" || ended=$?
-    if [ "$ended" = 0 ]; then
-        touch "$folder/finished"
-    elif [ -z "$told" ]; then
-        say "the server ended with $ended: see $folder/server.log"
-        [ "$status" != 0 ] || status=$ended
+    [ -z "$stop_signal" ] || pause_server
+    server_status=0
+    await "$server" || server_status=$?
+    if [ "$server_status" = 0 ]; then
+        touch "$run_dir/finished"
+    elif [ -z "$stop_signal" ]; then
+        log "the server exited with status $server_status: see $run_dir/server.log"
+        [ "$status" != 0 ] || status=$server_status
     fi
 fi
-if [ "$told" = USR1 ] && [ ! -e "$folder/finished" ] && { [ "$status" = 0 ] || [ -n "$server" ]; }; then
-    say "back into the queue"
+if [ "$stop_signal" = USR1 ] && [ ! -e "$run_dir/finished" ] && { [ "$status" = 0 ] || [ -n "$server" ]; }; then
+    log "requeuing this element"
     scontrol requeue "${job}_$element"
 fi
 exit "$status"

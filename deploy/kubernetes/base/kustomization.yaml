@@ -1,4 +1,5 @@
-# What both overlays share; docs/deploy.md describes it. Not for itself: kubectl apply -k deploy/kubernetes/overlays/cpu
+# Base of both overlays; see docs/deploy.md. Apply an overlay, not the base: kubectl apply -k
+# deploy/kubernetes/overlays/cpu
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

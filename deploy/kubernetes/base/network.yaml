@@ -1,5 +1,5 @@
-# Who talks to whom: workers to the server and to the cluster's name service, and nobody to anybody else. Kubelet's
-# probes come from the node, which no policy keeps out. This needs a network plugin that enforces policies.
+# Workers may connect to the server and to the cluster's DNS; all other traffic is denied. Kubelet probes come from the
+# node and are not affected. This requires a network plugin that enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

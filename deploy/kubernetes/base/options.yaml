@@ -1,4 +1,4 @@
-# What can be set. The token is no option: it is the key `token` of the Secret `loscar-token`, which is made by hand.
+# Settings of the run. The token is not set here: create the Secret `loscar-token` with the key `token` manually.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -6,8 +6,8 @@ metadata:
   labels:
     app.kubernetes.io/name: loscar
 data:
-  # The name of the run: a server that comes back, with its checkpoints or without, is recognised by it. Each run has
-  # folders of its own.
+  # The run name lets workers recognize a restarted server, with or without its checkpoints. Each run has its own
+  # directories.
   LOSCAR_RUN_NAME: loscar
   LOSCAR_DENSITY: auto
   LOSCAR_SYNC_INTERVAL: auto
@@ -20,6 +20,6 @@ data:
   LOSCAR_DEVICE: auto
   LOSCAR_THREADS: "1"
   LOSCAR_WORKER_CHECKPOINT_EVERY: 30s
-  # Further options of each command, split at spaces; the last one of its kind counts.
+  # Additional options for each command, split at spaces. If an option is repeated, the last value applies.
   LOSCAR_SERVER_ARGS: ""
   LOSCAR_WORKER_ARGS: ""

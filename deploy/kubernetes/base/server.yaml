@@ -1,5 +1,5 @@
-# The parameter server, one pod with a volume of its own for checkpoints. SIGTERM pauses the run: when its pod is
-# deleted, evicted or updated, the next one goes on with it. `loscar stop` ends the run.
+# The parameter server: one pod with its own volume for checkpoints. SIGTERM pauses the run, so if the pod is deleted,
+# evicted or updated, its replacement resumes the run. `loscar stop` ends the run.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/component: server
 spec:
   clusterIP: None
-  # Workers look for the server while it starts, too.
+  # Let workers resolve the server's address while it is still starting.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: loscar
@@ -44,9 +44,9 @@ spec:
         app.kubernetes.io/component: server
     spec:
       automountServiceAccountToken: false
-      # Kubernetes' variables for services begin like this project's own.
+      # The service variables that Kubernetes injects would also start with LOSCAR_.
       enableServiceLinks: false
-      # For a last checkpoint, which takes a large model its time.
+      # Allow time for the last checkpoint of a large model.
       terminationGracePeriodSeconds: 120
       securityContext:
         runAsNonRoot: true
@@ -79,7 +79,7 @@ spec:
             - --checkpoint-every
             - $(LOSCAR_CHECKPOINT_EVERY)
             - --resume
-            # A pod of a StatefulSet is always started again: after the run's end it serves the model for a month.
+            # A StatefulSet always restarts its pod, so keep serving the model for a month after the run ends.
             - --linger
             - 720h
             - --log-format
@@ -88,7 +88,7 @@ spec:
             - configMapRef:
                 name: loscar-options
           env:
-            # The token, and no TLS: kubelet's probes have none. The network policy says who reaches this port.
+            # Use the token without TLS, which kubelet probes do not support. The network policy restricts this port.
             - name: LOSCAR_SECURITY
               value: --token-file /etc/loscar/token --insecure
             - name: LOSCAR_ARGS
@@ -105,7 +105,7 @@ spec:
               port: 50051
               service: loscar.v1.ParameterServer
             periodSeconds: 2
-            # Ten minutes for a large checkpoint.
+            # Allow ten minutes to load a large checkpoint.
             failureThreshold: 300
           readinessProbe:
             grpc:
@@ -113,8 +113,8 @@ spec:
               service: loscar.v1.ParameterServer
             periodSeconds: 10
             timeoutSeconds: 5
-          # Slow to act, for a server that is stuck and not for one that is busy. It may still be able to pause its run;
-          # if not, it is as after a crash.
+          # The thresholds are generous, so that only a stuck server is restarted and not a busy one. If the server can
+          # no longer pause its run, it recovers as after a crash.
           livenessProbe:
             grpc:
               port: 50051
@@ -172,7 +172,7 @@ metadata:
     app.kubernetes.io/name: loscar
     app.kubernetes.io/component: server
 spec:
-  # Nodes can be drained: the run is paused, and goes on where its pod comes up again. 0 keeps the pod where it is.
+  # Allow nodes to be drained: the run pauses, and resumes when the pod is rescheduled. Set 0 to forbid eviction.
   maxUnavailable: 1
   selector:
     matchLabels:

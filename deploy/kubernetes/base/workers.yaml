@@ -1,6 +1,5 @@
-# The workers: a Job whose index i is the worker loscar-worker-i, in whichever pod. A pod that is replaced comes back
-# under that name and resumes from its state. All of them share one volume, which more than one node must be able to
-# write.
+# The workers: an indexed Job in which index i is the worker loscar-worker-i. A replacement pod keeps that name and
+# resumes from the worker's checkpoint. All pods share one volume, which must be writable from several nodes.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -26,17 +25,17 @@ spec:
   completionMode: Indexed
   completions: 4
   parallelism: 4
-  # Each index by itself: one worker that fails again and again does not end the others.
+  # Count failures per index, so that one worker that keeps failing does not end the others.
   backoffLimitPerIndex: 5
   podReplacementPolicy: Failed
   podFailurePolicy:
     rules:
-      # Evicted or pre-empted, by no fault of its own.
+      # Eviction and preemption do not count as failures.
       - action: Ignore
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
-      # What would fail again in the same way, or do harm; the codes are explained in docs/failures.md.
+      # Do not retry errors that would recur or cause harm. docs/failures.md explains the exit codes.
       - action: FailIndex
         onExitCodes:
           containerName: worker
@@ -105,7 +104,7 @@ spec:
                 configMapKeyRef:
                   name: loscar-options
                   key: LOSCAR_WORKER_ARGS
-          # No probes: a worker that is cut off from its server trains on, and must not be killed for it.
+          # No probes: a worker that has lost its server keeps training, and must not be killed for that.
           resources:
             requests:
               cpu: "1"

@@ -97,7 +97,7 @@ def test_a_combination_fits_together_or_is_refused_by_name(
         for worker in workers.values():
             done = entry(worker["command"], worker["environment"])
             assert done.returncode == 3
-            assert done.stderr == "loscar: compose.shards.yaml and compose.standby.yaml do not go together\n"
+            assert done.stderr == "loscar: compose.shards.yaml and compose.standby.yaml cannot be combined\n"
         return
     servers = {name: found for name, found in services.items() if found["command"].startswith("server ")}
     second = {"standby": "standby", "shards": "shard"}

@@ -101,7 +101,7 @@ def test_no_user_with_rights() -> None:
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_OVERLAY_SHARDS=yes", "-e", "LOSCAR_OVERLAY_STANDBY=yes"), "worker",
-            3, "compose.shards.yaml and compose.standby.yaml do not go together", id="overlays apart",
+            3, "compose.shards.yaml and compose.standby.yaml cannot be combined", id="overlays apart",
         ),
     ],
 )  # fmt: skip

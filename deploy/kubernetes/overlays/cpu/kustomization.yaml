@@ -1,4 +1,4 @@
-# Eight workers of two CPUs each.
+# Eight workers with two CPUs each.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

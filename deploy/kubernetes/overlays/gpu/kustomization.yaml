@@ -1,4 +1,4 @@
-# Four workers with one NVIDIA GPU each, of an image that is built for CUDA.
+# Four workers with one NVIDIA GPU each, using an image that is built for CUDA.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
