@@ -87,8 +87,8 @@ def format_capacity(results: Sequence[dict[str, Any]], link: LinkSpec, limit_s: 
 def format_result(result: dict[str, Any]) -> Sequence[str]:
     """Return the result of one load test as lines of text."""
     lines = [
-        f"{result['workers']} workers, {result['coordinates']:,} of {result['num_parameters']:,} coordinates per round, "
-        f"link {result['link']}",
+        f"{result['workers']} workers, {result['coordinates']:,} of {result['num_parameters']:,} coordinates "
+        f"per round, link {result['link']}",
         f"{result['rounds']} rounds in {result['seconds']:.1f} s: {result['rounds_per_s']:.1f} per second, "
         f"{result['payload_bytes_per_s'] / 1e6:.1f} MB/s of payload in and out",
         _format_round_times(result),
@@ -96,7 +96,7 @@ def format_result(result: dict[str, Any]) -> Sequence[str]:
     if result["server_cpu_ms_per_contribution"] is not None:
         lines.append(
             f"server: {result['server_cpu_ms_per_contribution']:.2f} ms of CPU time per contribution, "
-            f"{result['server_peak_bytes'] / 1e6:.0f} MB peak memory (the model has {result['model_bytes'] / 1e6:.0f} MB)"
+            f"{result['server_peak_bytes'] / 1e6:.0f} MB peak memory (model: {result['model_bytes'] / 1e6:.0f} MB)"
         )
     if result["echo_ms"] is not None:
         echo_ms = result["echo_ms"]

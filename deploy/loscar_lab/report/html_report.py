@@ -145,18 +145,12 @@ def render_page(runs: Sequence[RunData], plot_files: dict[str, Path]) -> str:
     )
     for run in runs:
         workers = run.workers()
-        more = (
-            f"<p>… and {len(workers) - MAX_LISTED_WORKERS} more workers.</p>"
-            if len(workers) > MAX_LISTED_WORKERS
-            else ""
-        )
-        sections.append(
-            f"<h3>{escape(run.label)}</h3>{_table([_worker_cells(worker) for worker in workers[:MAX_LISTED_WORKERS]])}{more}"
-        )
+        table = _table([_worker_cells(worker) for worker in workers[:MAX_LISTED_WORKERS]])
+        num_omitted = len(workers) - MAX_LISTED_WORKERS
+        more = f"<p>… and {num_omitted} more workers.</p>" if num_omitted > 0 else ""
+        sections.append(f"<h3>{escape(run.label)}</h3>{table}{more}")
     differ = " Bold rows differ between the runs." if len(runs) > 1 else ""
-    sections.append(
-        f"<h2>Options</h2><p>The values that the runs used. A dash marks an option that was not given or had no effect.{differ}</p>"
-    )
+    sections.append(f"<h2>Options</h2><p>The values used. A dash means not given or without effect.{differ}</p>")
     sections.append(_options_table(runs))
     title = f"Report for {len(runs)} runs" if len(runs) > 1 else f"Report for run {runs[0].label}"
     return _PAGE.format(title=escape(title), body="\n".join(sections))
@@ -179,7 +173,7 @@ def _speedup_note(runs: Sequence[RunData]) -> str:
     if any(steps):
         expected = f" The benchmark suggests for {runs[0].label}: {describe_expected(*expected_speedup(steps))}."
     return (
-        f"The speedup was not measured.{expected} To measure it, add the directory of a run of the fastest machine alone "
+        f"The speedup was not measured.{expected} To measure it, add a run of the fastest machine alone "
         "to the report; loscar compare makes such a run."
     )
 
