@@ -1,4 +1,11 @@
-"""A worker's share of one data set: what it holds, what its loader has, and what is trained."""
+"""The worker's side of dynamic data assignment: turns assigned sample ranges into batches and reports trained ones.
+
+A sample number (see `ranges.py`) moves through three stages: it is queued after the server assigned it, pending after
+the data loader took it in a batch, and trained after the optimizer step for that batch. The server reassigns every
+number that a report omits, so a report lists the numbers of all three stages.
+
+The classes are not thread-safe. The caller must serialize access.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +24,164 @@ from loscar_core.data.ranges import (
 )
 
 INITIAL_PREFETCH_BATCHES = 8
-"""How many batches a worker asks for at first."""
+"""Number of batches that a worker requests from the server at first."""
 
-_CHANCE = random.Random()
-"""A generator of its own: the training loop's numbers must not depend on the link."""
+_RANDOM = random.Random()
+"""A private generator, so that network failures do not change the training loop's random numbers."""
+
+
+class _SampleQueue:
+    """Sample ranges that the server has assigned and that the data loader has not taken yet.
+
+    Attributes:
+        ranges: The queued ranges, in the order in which they are trained.
+        target_size: Number of samples to keep in the queue; 0 after training has ended.
+        refill_requested: Whether the queue ran low and the reply to the early request is still outstanding.
+    """
+
+    def __init__(self, target_size: int) -> None:
+        self.ranges: list[SampleRange] = []
+        self.target_size = target_size
+        self.refill_requested = False
+
+    @property
+    def size(self) -> int:
+        """Number of queued samples."""
+        return sum(stop - start for start, stop in self.ranges)
+
+    def pop(self, max_samples: int, epoch_length: int) -> SampleRange:
+        """Remove and return up to `max_samples` consecutive samples of one epoch from the front."""
+        start, stop = self.ranges.pop(0)
+        epoch_end = (start // epoch_length + 1) * epoch_length
+        split = min(stop, start + max_samples, epoch_end)
+        if split < stop:
+            self.ranges.insert(0, (split, stop))
+        return start, split
+
+    def push_front(self, ranges: list[SampleRange]) -> None:
+        self.ranges[:0] = ranges
+
+    def extend(self, ranges: tuple[SampleRange, ...]) -> None:
+        self.ranges += ranges
+
+    def raise_target(self, target_size: int) -> None:
+        """Raise the target size, unless the queue is closed."""
+        if self.target_size:
+            self.target_size = max(self.target_size, target_size)
+
+    def try_request_refill(self) -> bool:
+        """Record an early request and return True if the queue is below a quarter of its target and has none open."""
+        if self.refill_requested or 4 * self.size >= self.target_size:
+            return False
+        self.refill_requested = True
+        return True
+
+    def end_request(self) -> None:
+        self.refill_requested = False
+
+    def close(self) -> None:
+        """Drop the queued samples and request no more."""
+        self.ranges = []
+        self.target_size = 0
+
+
+class _PendingBatches:
+    """Batches that the data loader has taken and that are not trained yet, oldest first.
+
+    A loader prefetches a constant number of batches. The number of batches that it takes between two optimizer steps is
+    therefore the number that one step consumes, except before the first step of a pass and at the end of a pass.
+    """
+
+    def __init__(self) -> None:
+        self._batches: deque[list[SampleRange]] = deque()
+        self._before_first_step = False
+        self._taken_since_step = 0
+        self._batches_per_step = 1
+
+    @property
+    def ranges(self) -> list[SampleRange]:
+        return [sample_range for batch in self._batches for sample_range in batch]
+
+    @property
+    def is_at_pass_start(self) -> bool:
+        """Whether the current pass has had neither a batch nor an optimizer step."""
+        return self._before_first_step and not self._taken_since_step
+
+    def restart(self, external_batches: int) -> None:
+        """Begin a pass with empty placeholders for the batches that the loader has from another source."""
+        self._batches = deque([] for _ in range(external_batches))
+        self._before_first_step = True
+        self._taken_since_step = 0
+
+    def append(self, batch: list[SampleRange]) -> None:
+        self._batches.append(batch)
+        self._taken_since_step += 1
+
+    def count_step(self, pass_exhausted: bool) -> int:
+        """Record an optimizer step and return the estimated number of batches that it consumed."""
+        taken = self._taken_since_step
+        if taken and not self._before_first_step:
+            self._batches_per_step = taken
+        self._taken_since_step = 0
+        self._before_first_step = False
+        return self._batches_per_step if taken or pass_exhausted else 0
+
+    def pop(self, num_batches: int) -> list[SampleRange]:
+        """Remove up to `num_batches` of the oldest batches and return their ranges."""
+        ranges: list[SampleRange] = []
+        for _ in range(min(num_batches, len(self._batches))):
+            ranges += self._batches.popleft()
+        return ranges
+
+    def clear(self) -> None:
+        self._batches.clear()
+
+
+class _TrainedRanges:
+    """Sample ranges that this worker has trained, kept until the server has acknowledged them.
+
+    Attributes:
+        low_watermark: All sample numbers below this one are trained, by any worker.
+        unacknowledged: Trained ranges that no reply has acknowledged yet.
+    """
+
+    def __init__(self) -> None:
+        self.low_watermark = 0
+        self.unacknowledged: list[SampleRange] = []
+        self._in_last_report: list[SampleRange] = []
+        self._acknowledged: list[SampleRange] = []  # The latest ones are repeated for a restarted server.
+
+    def add(self, ranges: list[SampleRange]) -> None:
+        if ranges:
+            self.unacknowledged = merge_ranges([*self.unacknowledged, *ranges])
+
+    def begin_report(self) -> tuple[SampleRange, ...]:
+        """Return the ranges for the next report, and remember which of them the reply will acknowledge."""
+        self._in_last_report = self.unacknowledged[: MAX_REPORTED_RANGES - MAX_ASSIGNED_RANGES]
+        return tuple(merge_ranges([*self._acknowledged, *self._in_last_report]))
+
+    def on_reply(self, low_watermark: int) -> None:
+        """Mark the ranges of the last report as acknowledged, and forget those below the server's watermark."""
+        self.low_watermark = max(self.low_watermark, low_watermark)
+        below_watermark = (0, self.low_watermark)
+        acknowledged = merge_ranges([*self._acknowledged, *self._in_last_report])
+        self._acknowledged = subtract_ranges(acknowledged, [below_watermark])[-MAX_ASSIGNED_RANGES:]
+        self.unacknowledged = subtract_ranges(self.unacknowledged, [below_watermark, *self._in_last_report])
+        self._in_last_report = []
 
 
 class DataCursor:
-    """One data set of one worker. Its methods must not be called by two threads at a time.
+    """One worker's position in a dataset whose samples the server distributes among the workers.
+
+    A pass is one iteration of the data loader. It normally covers this worker's samples of one epoch.
 
     Args:
-        spec: the data set.
-        batch_size: of a batch, in samples.
+        spec: Name, length, seed and kind of the dataset.
+        batch_size: Number of samples in a batch.
 
     Attributes:
-        epoch: of the present pass; -1 before the first.
-        num_passes: how many have begun.
+        epoch: Epoch of the current pass; -1 before the first pass.
+        num_passes: Number of passes that have begun.
     """
 
     def __init__(self, spec: DataAssignment, batch_size: int) -> None:
@@ -40,148 +189,134 @@ class DataCursor:
         self.batch_size = batch_size
         self.epoch = -1
         self.num_passes = 0
-        self._stock: list[SampleRange] = []
-        self._batches: deque[list[SampleRange]] = deque()  # the loader has them, and they are not trained yet
-        # The server reassigns whatever a report omits, so a trained range is kept until a reply confirms it.
-        self._unconfirmed: list[SampleRange] = []
-        self._in_last_report: list[SampleRange] = []
-        self._confirmed: list[SampleRange] = []  # The latest ones are repeated for a restarted server.
-        self._target = (1 if spec.is_itemized else INITIAL_PREFETCH_BATCHES) * batch_size  # how much to have in stock
-        self._hurried = False  # it was asked for more between two heartbeats
-        self._over = True  # the pass: the loader has all of it
-        self._across = False  # the pass goes on across epochs
-        self._begins = False  # no step was taken in this pass
-        self._read = 0  # batches that the loader has taken since the last step
-        self._a_step = 1  # how many it takes for one step
-        self._below = 0  # all numbers below this one are trained, by whomever
-        self._next = 0  # the number after the highest that the loader has
-        self._alone = False
+        self._queue = _SampleQueue((1 if spec.is_itemized else INITIAL_PREFETCH_BATCHES) * batch_size)
+        self._pending = _PendingBatches()
+        self._trained = _TrainedRanges()
+        self._pass_exhausted = True
+        self._across_epochs = False
+        self._highest_stop = 0  # End of the highest range that the loader has taken.
+        self._is_offline = False
 
-    # --- the loader -----------------------------------------------------------------------------------------
+    # --- Data loader ----------------------------------------------------------------------------------------
 
     def begin_pass(
         self, *, across_epochs: bool = False, external_batches: int = 0, batch_size: int | None = None
     ) -> int:
-        """A new pass; returns its number. What the loader was given in the last one and is not trained comes again.
+        """Begin a pass and return its number. Untrained batches of the previous pass are queued again.
 
         Args:
-            across_epochs: the pass goes on across epochs, with full batches only, until `end`.
-            external_batches: how many batches the loader has from elsewhere, which are trained first.
-            batch_size: batch size from this pass on; None keeps the current one.
+            across_epochs: If True, the pass yields only full batches and continues across epochs until `end_pass`.
+            external_batches: Number of batches that the loader has from another source and that are trained first.
+            batch_size: Batch size from this pass on; None keeps the current one.
         """
         if batch_size is not None and batch_size != self.batch_size:
             self.batch_size = batch_size
-            self._target = max(self._target, INITIAL_PREFETCH_BATCHES * batch_size) if self._target else 0
-        self._stock = [*(numbers for batch in self._batches for numbers in batch), *self._stock]
-        self._batches = deque([] for _ in range(external_batches))
-        self._begins, self._read, self._across = True, 0, across_epochs
+            self._queue.raise_target(INITIAL_PREFETCH_BATCHES * batch_size)
+        self._queue.push_front(self._pending.ranges)
+        self._pending.restart(external_batches)
+        self._across_epochs = across_epochs
         self.num_passes += 1
         return self.num_passes
 
     def next_batch(self) -> list[SampleRange] | None:
-        """The numbers of the next batch, each range of one epoch. None if there are none in stock; empty if the next
-        ones are of a later epoch, so that the pass is over."""
-        if not self._stock:
+        """Take the next batch from the queue.
+
+        Returns:
+            The sample ranges of the batch, each within one epoch. An empty list if the pass has ended because the
+            queued samples belong to a later epoch. None if the queue does not hold enough samples yet.
+        """
+        queue = self._queue
+        if not queue.ranges:
             return None
-        length, left = self.spec.length, self.batch_size
+        length = self.spec.length
+        queued_epoch = queue.ranges[0][0] // length
+        if self._pending.is_at_pass_start and (self._pass_exhausted or queued_epoch > self.epoch):
+            self.epoch = max(self.epoch + 1, queued_epoch)
         batch: list[SampleRange] = []
-        next_epoch = self._stock[0][0] // length
-        if self._begins and not self._read and (self._over or next_epoch > self.epoch):
-            self.epoch = max(self.epoch + 1, next_epoch)
-        while left and self._stock and (self._across or self._stock[0][0] // length <= self.epoch):
-            start, stop = self._stock.pop(0)
-            cut = min(stop, start + left, (start // length + 1) * length)
-            if cut < stop:
-                self._stock.insert(0, (cut, stop))
-            batch.append((start, cut))
-            left -= cut - start
-        if left and not self._stock and (self._across or batch[-1][1] % length):
-            self._stock = batch  # only an epoch's last batch may be short
+        missing = self.batch_size
+        while missing and queue.ranges and (self._across_epochs or queue.ranges[0][0] // length <= self.epoch):
+            start, stop = queue.pop(missing, length)
+            batch.append((start, stop))
+            missing -= stop - start
+        if missing and not queue.ranges and (self._across_epochs or batch[-1][1] % length):
+            queue.push_front(batch)  # Only the last batch of an epoch may be short.
             return None
         if batch:
-            self._batches.append(batch)
-            self._read += 1
-            self._next = max(self._next, batch[-1][1])
-        self._over = not batch
+            self._pending.append(batch)
+            self._highest_stop = max(self._highest_stop, batch[-1][1])
+        self._pass_exhausted = not batch
         return batch
 
     def end_pass(self) -> None:
-        """The loader has all of this pass."""
-        self._over = True
+        """Record that the data loader has taken all batches of the current pass."""
+        self._pass_exhausted = True
 
     def assign_offline(self) -> None:
-        """Without a server, go on somewhere in the next epoch: others have most of this one, and perhaps no server."""
-        length, start = self.spec.length, self._next
-        if not self._alone or start % length == 0:
-            start = -(-max(start, self._below) // length) * length
-            start = _CHANCE.randrange(start, start + length)
-        self._alone = True
-        self._stock.append((start, min(start + self._target, (start // length + 1) * length)))
+        """Queue samples without a server, so that training continues during an outage.
 
-    # --- training -------------------------------------------------------------------------------------------
+        The samples begin at a random offset in the next epoch, because other workers hold most of the current epoch
+        and may be offline as well. Further calls continue from there.
+        """
+        length = self.spec.length
+        start = self._highest_stop
+        if not self._is_offline or start % length == 0:
+            first_unused = max(start, self._trained.low_watermark)
+            epoch_start = (first_unused + length - 1) // length * length
+            start = _RANDOM.randrange(epoch_start, epoch_start + length)
+        self._is_offline = True
+        epoch_end = (start // length + 1) * length
+        self._queue.extend(((start, min(start + self._queue.target_size, epoch_end)),))
+
+    # --- Training -------------------------------------------------------------------------------------------
 
     def on_step(self) -> None:
-        """An optimizer step was taken: its batches are trained, the oldest ones.
-
-        A loader reads ahead, always equally far. So a step was made of as many batches as were read since the one
-        before. That is not known of a pass's first step, nor once the loader has all.
-        """
-        read, self._read = self._read, 0
-        if read and not self._begins:
-            self._a_step = read
-        self.mark_trained(self._a_step if read or self._over else 0)
-        self._begins = False
+        """Mark the batches that an optimizer step has consumed as trained."""
+        self.mark_trained(self._pending.count_step(self._pass_exhausted))
 
     def mark_trained(self, num_batches: int) -> None:
-        """The oldest batches are trained."""
-        for _ in range(min(num_batches, len(self._batches))):
-            self._unconfirmed = merge_ranges([*self._unconfirmed, *self._batches.popleft()])
+        """Mark the oldest `num_batches` batches that the data loader has taken as trained."""
+        self._trained.add(self._pending.pop(num_batches))
 
-    # --- the server -----------------------------------------------------------------------------------------
+    def release(self) -> None:
+        """Give up all untrained samples after training has ended. The next report returns them to the server."""
+        self._queue.close()
+        self._pending.clear()
 
-    @property
-    def _in_stock(self) -> int:
-        return sum(stop - start for start, stop in self._stock)
+    # --- Server ---------------------------------------------------------------------------------------------
 
     def should_request_more(self) -> bool:
-        """Whether to ask for more before the next heartbeat, so that nobody has to wait."""
-        if self._hurried or 4 * self._in_stock >= self._target:
-            return False
-        self._hurried = True
-        return True
+        """Return whether the queue is so low that a report should be sent before the next regular heartbeat.
+
+        The method returns True at most once until `on_reply` or `on_reply_lost` is called.
+        """
+        return self._queue.try_request_refill()
 
     def make_report(self) -> DataAssignment:
-        """What to tell the server. Until its answer is here, it must not be told anything else."""
-        held = merge_ranges([*self._stock, *(numbers for batch in self._batches for numbers in batch)])
-        self._in_last_report = self._unconfirmed[: MAX_REPORTED_RANGES - MAX_ASSIGNED_RANGES]
-        # A further reply must still fit into the next report.
-        has_capacity = len(held) + len(self._unconfirmed) <= MAX_REPORTED_RANGES - 2 * MAX_ASSIGNED_RANGES
+        """Return the report for the next heartbeat. Call `on_reply` or `on_reply_lost` before making another one."""
+        assigned = merge_ranges([*self._queue.ranges, *self._pending.ranges])
+        # Request more only if the ranges of the reply will fit into the next report.
+        num_ranges = len(assigned) + len(self._trained.unacknowledged)
+        has_capacity = num_ranges <= MAX_REPORTED_RANGES - 2 * MAX_ASSIGNED_RANGES
         return replace(
             self.spec,
-            low_watermark=self._below,
-            trained=tuple(merge_ranges([*self._confirmed, *self._in_last_report])),
-            assigned=tuple(held[:MAX_REPORTED_RANGES]),
-            requested=max(0, self._target - self._in_stock) if has_capacity else 0,
+            low_watermark=self._trained.low_watermark,
+            trained=self._trained.begin_report(),
+            assigned=tuple(assigned[:MAX_REPORTED_RANGES]),
+            requested=max(0, self._queue.target_size - self._queue.size) if has_capacity else 0,
         )
 
     def on_reply(self, reply: DataAssignment) -> None:
-        """The server's answer to the last report."""
-        self._below = max(self._below, reply.low_watermark)
-        confirmed = merge_ranges([*self._confirmed, *self._in_last_report])
-        self._confirmed = subtract_ranges(confirmed, [(0, self._below)])[-MAX_ASSIGNED_RANGES:]
-        self._unconfirmed = subtract_ranges(self._unconfirmed, [(0, self._below), *self._in_last_report])
-        self._in_last_report = []
-        if self._target:
-            self._stock += reply.assigned
-        if self._hurried and self.epoch >= 0 and not self.spec.is_itemized:
-            self._target = min(2 * self._target, MAX_REQUESTED_SAMPLES)  # until heartbeats are often enough
-        self._hurried = self._alone = False
+        """Queue the samples that the server assigned in its reply to the last report."""
+        queue = self._queue
+        self._trained.on_reply(reply.low_watermark)
+        if queue.target_size:
+            queue.extend(reply.assigned)
+        if queue.refill_requested and self.epoch >= 0 and not self.spec.is_itemized:
+            # Grow the queue until it lasts from one regular heartbeat to the next.
+            queue.raise_target(min(2 * queue.target_size, MAX_REQUESTED_SAMPLES))
+        queue.end_request()
+        self._is_offline = False
 
     def on_reply_lost(self) -> None:
-        """No answer comes any more."""
-        self._hurried = False
-
-    def release(self) -> None:
-        """Nothing more will be trained."""
-        self._stock, self._target = [], 0
-        self._batches.clear()
+        """Record that the last report will get no reply, for example because the stream broke."""
+        self._queue.end_request()

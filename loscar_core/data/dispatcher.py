@@ -1,13 +1,14 @@
-"""The book of shares: which numbers of each data set are free, and which ones a worker holds.
+"""The server's side of dynamic data assignment: tracks which sample ranges are free and which worker holds the others.
 
-Whoever asks gets the lowest free numbers. What a worker that is gone had not trained is free again. So nothing is lost,
-and a fast worker gets more, since it asks more often. In doubt numbers are handed out twice.
+A worker that requests samples gets the lowest free sample numbers, so faster workers get more. When a worker leaves,
+its untrained ranges become free again. No sample is skipped; after a failure, a sample may be assigned twice.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import chain
 
 from loscar_core.data.ranges import (
     MAX_ASSIGNED_RANGES,
@@ -23,31 +24,31 @@ from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError
 
 MAX_DATASETS = 1024
 MAX_DATASETS_PER_WORKER = 64
-"""Data sets that one worker may introduce, so that it cannot use up those of the others."""
+"""Maximum number of datasets that one worker may register, so that it cannot use up `MAX_DATASETS` alone."""
 
 MAX_FREE_RANGES = 2 * MAX_REPORTED_RANGES
-"""Beyond this number the highest free ranges are merged, and the samples between them are trained twice."""
+"""Above this number of ranges, the highest free ranges are merged, and the samples between them are trained twice."""
 
 MAX_TRUSTED_SAMPLE_NUMBER = UNBOUNDED_STOP // 4
-"""A report can advance a data set up to here. Beyond it only assignments do, so no report can exhaust the numbers."""
+"""Highest sample number to which a report can advance a dataset, so that a false report cannot exhaust the numbers."""
 
 MAX_VALID_SAMPLE_NUMBER = UNBOUNDED_STOP // 2
-"""Assignments never get this far, so a report that does is false."""
+"""Reports with sample numbers from this one on are rejected, because assignments never get this far."""
 
 UNKNOWN_WORKER = b""
-"""Holds what workers may have that this process has not heard yet."""
+"""Placeholder owner of the ranges that a previous server may have assigned to workers that have not reported yet."""
 
 
 class DatasetState:
-    """The book of one data set.
+    """The free and the assigned sample ranges of one dataset.
 
     Args:
-        saved: its state.
-        creator: the worker that reported the data set first; None if it was restored from a checkpoint.
+        saved: Description of the dataset, with all untrained ranges in `assigned`.
+        creator: ID of the worker that reported the dataset first; None if it was restored from a checkpoint.
 
     Attributes:
-        free: the numbers that nobody holds; the last range has no end.
-        assigned: by worker.
+        free: Untrained ranges that no worker holds, in ascending order. The last range is unbounded.
+        assigned: Ranges that each worker holds, by worker ID.
     """
 
     def __init__(self, saved: DataAssignment, creator: bytes | None = None) -> None:
@@ -55,10 +56,10 @@ class DatasetState:
         self.spec = replace(saved, trained=(), assigned=(), requested=0)
         self.free = list(saved.assigned)
         self.assigned: dict[bytes, list[SampleRange]] = {}
-        self._answers = 0  # since `below` was found
+        self._reports_since_watermark = 0
 
     def clip_report(self, report: DataAssignment) -> DataAssignment:
-        """Return the report without the numbers that a worker is not trusted to claim."""
+        """Return the report without sample numbers that are too high to be trusted (`MAX_TRUSTED_SAMPLE_NUMBER`)."""
         limit = max(MAX_TRUSTED_SAMPLE_NUMBER, self.free[-1][0])
         untrusted = [(limit, UNBOUNDED_STOP)]
         return replace(
@@ -69,147 +70,154 @@ class DatasetState:
         )
 
     def reserve_for_unknown_workers(self, report: DataAssignment) -> bool:
-        """The first word of a worker. If a process before this one has handed out numbers, others hold some of them, or
-        have trained them: begin halfway to the epoch's end, and come back to the rest. Returns whether that is so."""
-        first = max(
-            [self.free[-1][0], report.low_watermark, *(stop for _, stop in (*report.trained, *report.assigned))]
-        )
-        first += (self.spec.length - first % self.spec.length) // 2 if first else 0
+        """Hold back the ranges that a previous server may have assigned, given the first report that this server receives.
+
+        Workers that have not reported yet may hold or have trained some of the next samples. New assignments therefore
+        begin halfway to the end of the epoch, and the skipped ranges are reserved for `UNKNOWN_WORKER`.
+
+        Returns:
+            Whether the dataset was already in use, so that ranges were reserved.
+        """
+        first = max(self.free[-1][0], _highest_sample_number(report))
+        if first:
+            first += (self.spec.length - first % self.spec.length) // 2
         self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.free, [(first, UNBOUNDED_STOP)])
         self.free = subtract_ranges(self.free, [(0, first)])
         return first > 0
 
     def on_report(self, worker_id: bytes, report: DataAssignment) -> DataAssignment:
-        """Take over what a worker says of its share, and give it more."""
-        known = [(0, report.low_watermark), *report.trained, *report.assigned]
+        """Record the ranges that a worker has trained and still holds, and return a reply with newly assigned ranges."""
+        accounted = [(0, report.low_watermark), *report.trained, *report.assigned]
         if UNKNOWN_WORKER in self.assigned:
-            self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.assigned[UNKNOWN_WORKER], known)
-        # What it does not mention any more did not reach it, or is given back.
-        free = subtract_ranges(merge_ranges([*self.free, *self.assigned.pop(worker_id, ())]), known)
-        given: list[SampleRange] = []
-        wanted = min(report.requested, MAX_REQUESTED_SAMPLES)
-        while wanted and len(given) < MAX_ASSIGNED_RANGES:
+            self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.assigned[UNKNOWN_WORKER], accounted)
+        # Ranges that the report omits never reached the worker, or the worker has released them.
+        free = subtract_ranges(merge_ranges([*self.free, *self.assigned.pop(worker_id, ())]), accounted)
+        granted: list[SampleRange] = []
+        remaining = min(report.requested, MAX_REQUESTED_SAMPLES)
+        while remaining and len(granted) < MAX_ASSIGNED_RANGES:
             start, stop = free.pop(0)
-            cut = min(stop, start + wanted)
-            given.append((start, cut))
-            wanted -= cut - start
-            if cut < stop:
-                free.insert(0, (cut, stop))
-        self.free = _at_most(free, MAX_FREE_RANGES)
-        if report.assigned or given:
-            self.assigned[worker_id] = merge_ranges([*report.assigned, *given])
-        self._answers += 1
-        if self._answers >= len(self.assigned):  # not each time: there may be thousands
-            self._answers = 0
+            split = min(stop, start + remaining)
+            granted.append((start, split))
+            remaining -= split - start
+            if split < stop:
+                free.insert(0, (split, stop))
+        self.free = _coarsen(free, MAX_FREE_RANGES)
+        if report.assigned or granted:
+            self.assigned[worker_id] = merge_ranges([*report.assigned, *granted])
+        self._reports_since_watermark += 1
+        if self._reports_since_watermark >= len(self.assigned):  # Amortize the scan over all workers.
+            self._reports_since_watermark = 0
             self.spec = replace(self.spec, low_watermark=self.untrained_ranges()[0][0])
-        return replace(self.spec, assigned=tuple(given))
+        return replace(self.spec, assigned=tuple(granted))
 
     def release(self, worker_id: bytes) -> None:
-        """A worker is gone."""
+        """Free all ranges that a worker holds."""
         self.free = merge_ranges([*self.free, *self.assigned.pop(worker_id, ())])
 
     def untrained_ranges(self) -> list[SampleRange]:
-        """All numbers that are not known to be trained."""
-        return merge_ranges([*self.free, *(numbers for held in self.assigned.values() for numbers in held)])
+        """Return all ranges that no worker has reported as trained, in ascending order."""
+        return merge_ranges([*self.free, *chain.from_iterable(self.assigned.values())])
 
     @property
     def epochs(self) -> float:
-        """How many are trained."""
-        *parts, (end, _) = self.untrained_ranges()
-        return (end - sum(stop - start for start, stop in parts)) / self.spec.length
+        """Number of trained samples, in units of epochs."""
+        *gaps, (end, _) = self.untrained_ranges()
+        return (end - sum(stop - start for start, stop in gaps)) / self.spec.length
 
 
 class DataDispatcher:
-    """The data sets of a run, by name.
+    """Assigns the samples of all datasets of a run to the workers.
 
     Args:
-        lease_s: how long a worker whose connection broke may take to come back.
-        export_state: from an earlier process, see `saved`.
+        lease_s: Seconds for which a disconnected worker keeps its assigned ranges.
+        saved: The result of `export_state` from a checkpoint.
     """
 
     def __init__(self, lease_s: float, saved: Iterable[DataAssignment] = ()) -> None:
-        self.datasets = {each.name: DatasetState(each) for each in saved}
+        self.datasets = {state.name: DatasetState(state) for state in saved}
         self._lease_s = lease_s
-        self._heard: set[str] = set()  # the data sets that a worker has spoken of
-        self._away: dict[bytes, float] = {}  # until when workers may come back
+        self._reported_names: set[str] = set()  # Datasets that a worker has reported to this server.
+        self._reconnect_deadlines: dict[bytes, float] = {}
 
     def on_report(self, worker_id: bytes, report: DataAssignment, now: float) -> DataAssignment:
-        """A worker's heartbeat; returns the answer to it.
+        """Process the dataset report in a worker's heartbeat, and return the reply with newly assigned ranges.
 
         Raises:
-            ConfigError: the others have another data set of that name.
-            MalformedMessageError: numbers that no data set has.
-            RejectedError: too many data sets.
+            ConfigError: If the run has a different dataset of the same name, or the worker has too many datasets.
+            MalformedMessageError: If the length, a sample number or the number of ranges is out of bounds.
+            RejectedError: If the run has too many datasets.
         """
-        highest = max([report.low_watermark, *(stop for _, stop in (*report.trained, *report.assigned))])
+        highest = _highest_sample_number(report)
         if report.length < 1 or highest >= MAX_VALID_SAMPLE_NUMBER:
             raise MalformedMessageError(
-                f"data set {report.name!r}: invalid length {report.length} or sample number {highest}"
+                f"dataset {report.name!r}: invalid length {report.length} or sample number {highest}"
             )
         if (count := max(len(report.trained), len(report.assigned))) > MAX_REPORTED_RANGES:
             raise MalformedMessageError(
-                f"data set {report.name!r}: {count} ranges, but at most {MAX_REPORTED_RANGES} are allowed"
+                f"dataset {report.name!r}: {count} ranges, but at most {MAX_REPORTED_RANGES} are allowed"
             )
-        self._away.pop(worker_id, None)
-        for gone in [w for w, until_s in self._away.items() if until_s <= now]:
-            self.on_leave(gone)
-        known = self.datasets.get(report.name)
-        if known is None:
-            if sum(data_set.creator == worker_id for data_set in self.datasets.values()) >= MAX_DATASETS_PER_WORKER:
-                raise ConfigError(f"a worker can use at most {MAX_DATASETS_PER_WORKER} data sets; reuse their names")
+        self._reconnect_deadlines.pop(worker_id, None)
+        expired = [worker for worker, deadline_s in self._reconnect_deadlines.items() if deadline_s <= now]
+        for worker in expired:
+            self.on_leave(worker)
+        dataset = self.datasets.get(report.name)
+        if dataset is None:
+            if sum(dataset.creator == worker_id for dataset in self.datasets.values()) >= MAX_DATASETS_PER_WORKER:
+                raise ConfigError(f"a worker can use at most {MAX_DATASETS_PER_WORKER} datasets; reuse their names")
             if len(self.datasets) >= MAX_DATASETS:
-                raise RejectedError(f"a run has at most {MAX_DATASETS} data sets")
-            known = self.datasets[report.name] = DatasetState(
+                raise RejectedError(f"a run has at most {MAX_DATASETS} datasets")
+            dataset = self.datasets[report.name] = DatasetState(
                 replace(report, low_watermark=0, assigned=((0, UNBOUNDED_STOP),)), worker_id
             )
-        for what, here, there in (
-            ("length", report.length, known.spec.length),
-            ("seed", report.seed, known.spec.seed),
-            ("kind", _kind(report), _kind(known.spec)),
+        for setting, reported, expected in (
+            ("length", report.length, dataset.spec.length),
+            ("seed", report.seed, dataset.spec.seed),
+            ("kind", _kind_name(report), _kind_name(dataset.spec)),
         ):
-            if here != there:
+            if reported != expected:
                 raise ConfigError(
-                    f"the data set {report.name!r} has the {what} {here} at this worker, and {there} in the run"
-                ).with_hint("give all workers the same data and seed, and each further data set a name of its own")
-        report = known.clip_report(report)
-        if report.name not in self._heard:
-            self._heard.add(report.name)
-            if known.reserve_for_unknown_workers(report):
-                self._away[UNKNOWN_WORKER] = now + self._lease_s
-        return known.on_report(worker_id, report)
+                    f"dataset {report.name!r} has {setting} {reported} on this worker, but {expected} in the run"
+                ).with_hint("give all workers the same data and seed, and give each dataset a unique name")
+        report = dataset.clip_report(report)
+        if report.name not in self._reported_names:
+            self._reported_names.add(report.name)
+            if dataset.reserve_for_unknown_workers(report):
+                self._reconnect_deadlines[UNKNOWN_WORKER] = now + self._lease_s
+        return dataset.on_report(worker_id, report)
 
     def on_disconnect(self, worker_id: bytes, now: float) -> None:
-        """A worker's connection broke. It trains on, and may come back with what it holds."""
-        self._away[worker_id] = now + self._lease_s
+        """Keep a disconnected worker's ranges for one lease, because the worker continues to train and may reconnect."""
+        self._reconnect_deadlines[worker_id] = now + self._lease_s
 
     def on_leave(self, worker_id: bytes) -> None:
-        """A worker does not come back."""
-        self._away.pop(worker_id, None)
-        for name, data_set in list(self.datasets.items()):
-            data_set.release(worker_id)
+        """Free the ranges of a worker that has left for good."""
+        self._reconnect_deadlines.pop(worker_id, None)
+        for name, dataset in list(self.datasets.items()):
+            dataset.release(worker_id)
             # A misconfigured worker that trained nothing must not keep the others from using the name.
-            if (
-                data_set.creator == worker_id
-                and not any(data_set.assigned.values())
-                and data_set.free == [(0, UNBOUNDED_STOP)]
-            ):
+            is_unused = not any(dataset.assigned.values()) and dataset.free == [(0, UNBOUNDED_STOP)]
+            if dataset.creator == worker_id and is_unused:
                 del self.datasets[name]
-                self._heard.discard(name)
+                self._reported_names.discard(name)
 
     def export_state(self) -> tuple[DataAssignment, ...]:
-        """The state of each data set: some hundred bytes."""
+        """Return the untrained ranges of each dataset, for a checkpoint."""
         return tuple(
-            replace(each.spec, assigned=tuple(_at_most(each.untrained_ranges(), MAX_FREE_RANGES)))
-            for each in self.datasets.values()
+            replace(dataset.spec, assigned=tuple(_coarsen(dataset.untrained_ranges(), MAX_FREE_RANGES)))
+            for dataset in self.datasets.values()
         )
 
 
-def _at_most(ranges: list[SampleRange], count: int) -> list[SampleRange]:
+def _coarsen(ranges: list[SampleRange], count: int) -> list[SampleRange]:
     """Return at most `count` ranges that cover these ascending ranges, by merging the highest ones."""
     if len(ranges) <= count:
         return ranges
     return [*ranges[: count - 1], (ranges[count - 1][0], ranges[-1][1])]
 
 
-def _kind(told: DataAssignment) -> str:
-    return "units" if told.is_itemized else "batches"
+def _highest_sample_number(report: DataAssignment) -> int:
+    return max([report.low_watermark, *(stop for _, stop in (*report.trained, *report.assigned))])
+
+
+def _kind_name(spec: DataAssignment) -> str:
+    return "items" if spec.is_itemized else "batches"

@@ -1,8 +1,8 @@
-"""Shares of a data set: who trains which of its numbers.
+"""Ranges of sample numbers, the unit in which the server assigns data to workers.
 
-The epochs of a data set make one endless line of numbers. Of `length` samples, number e · length + i is the i-th one of
-epoch e, in that epoch's own order. So a share is a few ranges, however large the data set is, and neither the number of
-workers nor the data themselves matter.
+All epochs of a dataset form one unbounded sequence of sample numbers: number `epoch * length + i` is the i-th sample in
+that epoch's shuffled order. An assignment is therefore a few ranges, whatever the size of the dataset and the number
+of workers, and the server never needs the data.
 """
 
 from __future__ import annotations
@@ -16,37 +16,38 @@ import numpy as np
 from loscar_core.selection.permutation import derive_key, permute
 
 SampleRange = tuple[int, int]
-"""From the first number to before the second one."""
+"""A half-open range [start, stop) of sample numbers."""
 
 UNBOUNDED_STOP = 1 << 62
-"""Where the line ends for a computer."""
+"""The `stop` of a range that has no end."""
 
 MAX_ASSIGNED_RANGES = 256
-"""Ranges that the server assigns in one reply, and already reported ranges that a worker repeats for a new server."""
+"""Maximum number of ranges in one reply, and of acknowledged ranges that a worker repeats for a restarted server."""
 
 MAX_REPORTED_RANGES = 4096
-"""Ranges in one list of a worker's report."""
+"""Maximum number of ranges in each list of a worker's report."""
 
 MAX_REQUESTED_SAMPLES = 1 << 24
-"""Numbers that a worker gets at a time."""
+"""Maximum number of samples that the server assigns in one reply."""
 
 DATA_ORDER_PURPOSE = 4
-"""What the permutations of the data are for, see `derive_key`."""
+"""The `purpose` argument of `derive_key` for the permutations that shuffle each epoch."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataAssignment:
-    """What a worker says of its share of one data set, the server's answer, and a data set's saved state.
+    """The assignment state of one dataset, used as a worker's report, as the server's reply and in checkpoints.
 
     Attributes:
-        name: the data set's; the same in all workers, as are the next three.
-        length: number of its samples, or of its units.
-        seed: of the order in each epoch.
-        is_itemized: whether whole units are trained, such as files.
-        low_watermark: all numbers below this one are trained.
-        trained: from a worker: those that it has trained itself, as far as they are not below that.
-        assigned: from a worker: all that it still has to train. From the server: more of them. Saved: all that is left.
-        requested: how many more the worker would like to have.
+        name: Name of the dataset. All workers must agree on its `length`, `seed` and `is_itemized`.
+        length: Number of samples, or of items, in one epoch.
+        seed: Seed for shuffling each epoch.
+        is_itemized: Whether the dataset consists of large items, such as files, that are assigned one at a time.
+        low_watermark: All sample numbers below this one are trained.
+        trained: In a report, the ranges above the watermark that the worker has trained.
+        assigned: In a report, the ranges that the worker still has to train. In a reply, the newly assigned ranges. In a
+            checkpoint, all untrained ranges.
+        requested: In a report, the number of additional samples that the worker requests.
     """
 
     name: str
@@ -60,18 +61,18 @@ class DataAssignment:
 
 
 def merge_ranges(ranges: Iterable[SampleRange]) -> list[SampleRange]:
-    """The same numbers in ascending ranges that do not touch."""
-    found: list[SampleRange] = []
+    """Return the union of `ranges` as sorted ranges that neither overlap nor touch."""
+    merged: list[SampleRange] = []
     for start, stop in sorted(ranges):
-        if found and start <= found[-1][1]:
-            found[-1] = found[-1][0], max(stop, found[-1][1])
+        if merged and start <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(stop, merged[-1][1])
         else:
-            found.append((start, stop))
-    return found
+            merged.append((start, stop))
+    return merged
 
 
 def subtract_ranges(ranges: Iterable[SampleRange], excluded: Iterable[SampleRange]) -> list[SampleRange]:
-    """The ranges, in the same order, without the numbers that are taken."""
+    """Return `ranges` in their original order, without the sample numbers in `excluded`."""
     gaps = merge_ranges((start, stop) for start, stop in excluded if start < stop)
     gap_ends = [stop for _, stop in gaps]
     remaining = []
@@ -85,7 +86,7 @@ def subtract_ranges(ranges: Iterable[SampleRange], excluded: Iterable[SampleRang
 
 
 def sample_indices(sample_range: SampleRange, length: int, seed: int) -> list[int]:
-    """The indices in the data set that belong to numbers of one epoch."""
+    """Return the dataset indices of a range of sample numbers, which must lie within one epoch."""
     epoch, first = divmod(sample_range[0], length)
-    places = np.arange(first, first + sample_range[1] - sample_range[0])
-    return [int(i) for i in permute(places, length, derive_key(seed, DATA_ORDER_PURPOSE, epoch))]
+    offsets = np.arange(first, first + sample_range[1] - sample_range[0])
+    return [int(i) for i in permute(offsets, length, derive_key(seed, DATA_ORDER_PURPOSE, epoch))]

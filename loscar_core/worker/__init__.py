@@ -1,1 +1,1 @@
-"""The worker's half of the protocol, as a state machine without I/O."""
+"""The worker's side of the protocol, as a state machine without I/O."""

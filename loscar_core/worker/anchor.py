@@ -1,4 +1,4 @@
-"""The anchor: a worker's copy of the consensus, and whether it is still equal to it."""
+"""The anchor: a worker's replica of the global model, against which the worker measures its local progress."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.round import WorkerRound
 
 CHECKSUM_BLOCK_SIZE = 1 << 20
-"""Values that are copied at a time to compute the checksum of the previous state."""
+"""Number of values that are copied at a time to compute the checksum of the previous state."""
 
 
 class AnchorStatus(Enum):
-    """Whether the anchor counts as equal to the consensus."""
+    """Whether the anchor can be trusted to equal the global model."""
 
-    RECEIVING = "arriving"
-    """It has given way to the run's first state that this worker receives, of which some values are missing."""
-    IN_SYNC = "sound"
-    RESYNCING = "refreshing"
-    """After a round its digest differed from the server's. A whole state is on its way, or has to come with the next
-    stream."""
-    UNVERIFIED = "doubted"
-    """That state has arrived, but no round has confirmed it yet. If the next digest differs too, the worker fails."""
+    RECEIVING = "receiving"
+    """The worker's first snapshot of the run is being written into the anchor and is still incomplete."""
+    IN_SYNC = "in_sync"
+    """No divergence from the global model is known."""
+    RESYNCING = "resyncing"
+    """The digest differed from the server's after a round, and the worker is waiting for a full snapshot."""
+    UNVERIFIED = "unverified"
+    """The full snapshot has arrived, but no round has confirmed it yet. Another digest mismatch is fatal."""
 
 
 @dataclass
 class Anchor(Replica):
-    """The consensus as of the last round that this worker has committed.
+    """The global model as of the last round that this worker has committed.
 
     Attributes:
-        status: see `AnchorStatus`.
-        roster: see there.
-        local_slots: the slots of this worker, under any of its incarnations.
-        previous_values: coordinates, and their values and statistics before the last round; None if they are not kept, as
-            after a dense round, where they would be a second copy of the model.
+        status: Whether the anchor can be trusted to equal the global model.
+        roster: The incarnation in each slot, for reading the inclusion bitmaps of a round.
+        local_slots: Slots that this worker holds under any of its incarnations.
+        previous_values: Coordinates of the last round, their values before it, and the buffers before it. None after a
+            snapshot, and after a dense round, where they would be a second copy of the model.
     """
 
     status: AnchorStatus = AnchorStatus.IN_SYNC
@@ -58,20 +58,20 @@ class Anchor(Replica):
 
     @classmethod
     def from_replica(cls, replica: Replica) -> Anchor:
-        """Make an anchor of a state; its arrays and tables are kept, not copied."""
-        return cls(**{each.name: getattr(replica, each.name) for each in fields(Replica)})
+        """Create an anchor that shares the arrays and tables of `replica`."""
+        return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(Replica)})
 
     @property
     def reported_digest(self) -> int:
-        """The digest to tell a server. After a divergence a wrong one, so that the server sends a whole state."""
-        return (
-            self.digest ^ 0xFFFFFFFF if self.status in (AnchorStatus.RECEIVING, AnchorStatus.RESYNCING) else self.digest
-        )
+        """The digest to send to a server. It is deliberately wrong if the worker needs a full snapshot."""
+        if self.status in (AnchorStatus.RECEIVING, AnchorStatus.RESYNCING):
+            return self.digest ^ 0xFFFFFFFF
+        return self.digest
 
     def checksums(self) -> tuple[int, int | None]:
-        """`state_checksum` this state, and of the state before the last round if that is known.
+        """Return the checksums of the current state and of the state before the last round (None if unknown).
 
-        Takes d operations, once per state. While there is no stream, any thread may call it.
+        The first call for a state reads the entire model. Any thread may call this while the worker is disconnected.
         """
         if self._checksums is None or self._checksums[:2] != (self.position, self.digest):
             self._checksums = self.position, self.digest, self._compute_checksums()
@@ -80,29 +80,30 @@ class Anchor(Replica):
     def _compute_checksums(self) -> tuple[int, int | None]:
         if self.position.round == 0:
             return self.reported_digest, None
-        now = state_checksum(self.vector, self.buffers)
+        checksum = state_checksum(self.vector, self.buffers)
         if self.previous_values is None:
-            return now, None
-        where, values, statistics = self.previous_values
-        before = 0
+            return checksum, None
+        indexer, values, buffers = self.previous_values
+        previous_crc = 0
         for start in range(0, self.vector.size, CHECKSUM_BLOCK_SIZE):
-            piece = self.vector[start : start + CHECKSUM_BLOCK_SIZE].copy()
-            here = positions_within(where, start, start + piece.size)
-            piece[as_indices(slice_indexer(where, here)) - start] = values[here]
-            before = crc32(as_bytes(piece), before)
-        return now, crc32(as_bytes(statistics), before)
+            block = self.vector[start : start + CHECKSUM_BLOCK_SIZE].copy()
+            positions = positions_within(indexer, start, start + block.size)
+            block[as_indices(slice_indexer(indexer, positions)) - start] = values[positions]
+            previous_crc = crc32(as_bytes(block), previous_crc)
+        return checksum, crc32(as_bytes(buffers), previous_crc)
 
-    # --- whose slots these are (R8) -------------------------------------------------------------------------
+    # --- Slots (R8) -----------------------------------------------------------------------------------------
 
     def set_roster(self, roster: Roster, incarnation: bytes) -> None:
-        """Set the incarnation in each slot, and so this worker's slots."""
-        self.roster, self.local_slots = roster, roster.slots_by_worker.get(worker_id_of(incarnation), ())
+        """Replace the roster, and look up the slots of the worker that `incarnation` belongs to."""
+        self.roster = roster
+        self.local_slots = roster.slots_by_worker.get(worker_id_of(incarnation), ())
 
     def included_bucket_mask(self, included: Sequence[bytes]) -> int:
-        """Bitmap of the parts of a round that hold this worker's contribution.
+        """Return a bit mask of the buckets whose aggregate includes this worker's contribution.
 
         Args:
-            included: per part, the slots in its sum.
+            included: For each bucket of the round, a bitmap of the slots that its aggregate includes.
         """
         mask = 0
         for slot in self.local_slots:
@@ -112,63 +113,79 @@ class Anchor(Replica):
                     mask |= 1 << index
         return mask
 
-    # --- following the consensus ----------------------------------------------------------------------------
+    # --- Updates --------------------------------------------------------------------------------------------
 
     def apply_round(
-        self, term: int, current: WorkerRound, commit: Commit, array_pool: ArrayPool
+        self, term: int, open_round: WorkerRound, commit: Commit, array_pool: ArrayPool
     ) -> tuple[Floats, Floats] | None:
-        """Apply a whole committed round (R1).
+        """Apply all buckets of a committed round atomically (R1), after verifying the server's digest.
 
         Args:
-            term: the server's term.
-            current: the round, with its complete answer; its Δ̂ is overwritten.
-            array_pool: provides the memory.
+            term: Term of the server.
+            open_round: The round with its complete aggregate. Its `delta` is overwritten.
+            commit: The server's commit message.
+            array_pool: Allocator for the copy of the old values.
 
         Returns:
-            The vector's values on the round's coordinates before and after it, K float32 each. None if the digest
-            differs from the server's: then the anchor stays unchanged, and is not trusted any more.
+            The values at the round's K coordinates before and after the round, float32. None if the digest differs from
+            the server's; the values then stay unchanged and the status becomes RESYNCING.
 
         Raises:
-            ReplicaDivergedError: that happened twice in a row.
+            ReplicaDivergedError: If the digest differs again in the first round after a resync.
         """
-        plan, where, after = current.plan, current.indexer, current.delta
-        before = self.gather(plan, where, 0, after.size)
+        plan = open_round.plan
+        indexer = open_round.indexer
+        after = open_round.delta
+        before = self.gather(plan, indexer, 0, after.size)
         np.add(before, after, out=after)
-        statistics = current.updated_buffers(self.buffers)
-        digest = self.next_digest(plan, where, after, statistics)
+        buffers = open_round.updated_buffers(self.buffers)
+        digest = self.next_digest(plan, indexer, after, buffers)
         if digest != commit.digest:
             if self.status is AnchorStatus.UNVERIFIED:
                 raise ReplicaDivergedError(
-                    f"the replica left the digest chain again at round {commit.round}: "
-                    f"{digest:08x} where the server has {commit.digest:08x}"
+                    f"the worker's replica diverged from the global model again in round {commit.round}: "
+                    f"its digest is {digest:08x}, the server's is {commit.digest:08x}"
                 )
             self.status = AnchorStatus.RESYNCING
             return None
         self.status = AnchorStatus.IN_SYNC
-        self.previous_values = None  # first, since its memory is taken again
-        if isinstance(where, slice):  # `before` is a view, and its values are about to be overwritten
-            kept = array_pool.allocate(before.size)
-            kept[:] = before
-            before = kept
-        self.previous_values = None if plan.selection is SelectionKind.ALL else (where, before, self.buffers)
-        aside = plan.kind.is_async  # then the commit tells of this round, and otherwise of what came before it
-        self.inclusion.record_async({} if aside else commit.async_applied)
-        self.commit(term, plan, where, after, statistics, digest, current.included, self.roster, commit.members)
-        self.inclusion.record_async(commit.async_applied if aside else {})
+        self.previous_values = None  # Release the old array first, so that the pool can reuse it.
+        if isinstance(indexer, slice):  # `before` is a view of values that are about to be overwritten.
+            copy = array_pool.allocate(before.size)
+            copy[:] = before
+            before = copy
+        self.previous_values = None if plan.selection is SelectionKind.ALL else (indexer, before, self.buffers)
+        # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
+        is_async = plan.kind.is_async
+        self.inclusion.record_async({} if is_async else commit.async_applied)
+        self.commit(term, plan, indexer, after, buffers, digest, open_round.included, self.roster, commit.members)
+        self.inclusion.record_async(commit.async_applied if is_async else {})
         return before, after
 
     def begin_receiving(self, vector: Floats) -> None:
-        """Give way to a state whose values are arriving in this vector; the old values are not needed."""
-        self.vector, self.status, self._checksums = vector, AnchorStatus.RECEIVING, None
+        """Replace the parameters by `vector`, into which the first snapshot is received, to avoid a second copy."""
+        self.vector = vector
+        self.status = AnchorStatus.RECEIVING
+        self._checksums = None
+
+    def restore_initial_vector(self, vector: Floats) -> None:
+        """Undo `begin_receiving` by making the worker's own model the anchor again."""
+        self.vector = vector
+        self.status = AnchorStatus.IN_SYNC
+
+    def release_vector(self) -> None:
+        """Free the parameters after the run has ended."""
+        self.vector = np.empty(0, np.float32)
 
     def apply_snapshot(self, snapshot: IncomingSnapshot) -> tuple[Floats, Floats]:
-        """Apply a state that has arrived by value.
+        """Replace the anchor's state by a completely received snapshot.
 
         Returns:
-            The vector's values on the state's coordinates before and after, float32; empty if nothing was missing.
+            The values at the snapshot's coordinates before and after, float32. Both are empty if no value changed.
         """
-        told, indices = snapshot.catch_up, snapshot.indices
-        if self.status is AnchorStatus.RESYNCING and (indices is None or told.digest == self.reported_digest):
+        catch_up = snapshot.catch_up
+        indices = snapshot.indices
+        if self.status is AnchorStatus.RESYNCING and (indices is None or catch_up.digest == self.reported_digest):
             self.status = AnchorStatus.UNVERIFIED
         size = self.vector.size if indices is None else indices.size
         after = snapshot.values[:size]
@@ -177,19 +194,22 @@ class Anchor(Replica):
         elif indices is not None:
             before = self.vector.take(indices)
             self.vector[indices] = after
-        elif snapshot.previous_vectors is None:  # they have arrived in the vector itself
-            before, self.status = self.vector, AnchorStatus.IN_SYNC
+        elif snapshot.previous_vectors is None:  # The values were received directly into the vector.
+            before = self.vector
+            self.status = AnchorStatus.IN_SYNC
         else:
             _, before = snapshot.previous_vectors
-            self.vector[:] = after  # copied: later rounds may change the vector before the model has these values
+            self.vector[:] = after  # Copy, because later rounds may change the vector before the model merges `after`.
         if snapshot.values.size:
-            changed = snapshot.values[size:]
-            self.buffers = np.concatenate([changed, self.buffers[changed.size :]])
-        self.position, self.digest, self.term_history = told.position, told.digest, told.term_history
-        self.inclusion = InclusionTable(told.inclusion)
-        self.members = told.members
+            new_buffers = snapshot.values[size:]
+            self.buffers = np.concatenate([new_buffers, self.buffers[new_buffers.size :]])
+        self.position = catch_up.position
+        self.digest = catch_up.digest
+        self.term_history = catch_up.term_history
+        self.inclusion = InclusionTable(catch_up.inclusion)
+        self.members = catch_up.members
         self.previous_values = None
         self.history.clear()
-        for entry in told.recent_rounds:
+        for entry in catch_up.recent_rounds:
             self.history.append(entry)
         return before, after

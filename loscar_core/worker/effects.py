@@ -1,4 +1,7 @@
-"""The effects of a worker engine: messages to send, and updates for the model."""
+"""The effects that `WorkerEngine` returns: messages to send, updates for the local model, and notifications.
+
+K is the number of coordinates in an update. The anchor is the worker's replica of the global model.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexe
 from loscar_core.worker.contribution_log import ContributionRecord
 
 BFloat16Bits = NDArray[np.uint16]
-"""Values as bfloat16: the upper half of their float32 bits."""
+"""Values of dtype bfloat16, stored as the upper 16 bits of their float32 representation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +30,11 @@ class SendMessage:
 
 @dataclass(frozen=True, slots=True)
 class InitializeModel:
-    """Before training: the model takes the anchor's parameters and statistics, before the engine gets another message.
+    """Load the global model into the local model before training, and before the engine receives another message.
 
     Attributes:
-        vector: the anchor's own, d float32; None if the model has these values already.
-        buffers: float32.
+        vector: All parameters, float32; this is the anchor's array, not a copy. None if the model already has them.
+        buffers: Values of the model's buffers, float32.
     """
 
     vector: Floats | None
@@ -40,13 +43,13 @@ class InitializeModel:
 
 @dataclass(frozen=True, slots=True)
 class RoundOpened:
-    """A round is open: a snapshot may be taken, unless there was one for it before.
+    """A round is open, and the worker may take a snapshot for it unless it has already contributed.
 
     Attributes:
-        plan: of the round.
-        indexer: its coordinates, K int64 ascending or a range; with an explicit selection all coordinates.
-        contributed: whether this worker's contribution exists already.
-        pause_s: with automatic pace: seconds from its opening to the snapshot.
+        plan: Plan of the round.
+        indexer: Coordinates to snapshot, as K ascending int64 indices or a slice. All coordinates in a top-k round.
+        contributed: Whether this worker has already contributed to the round.
+        pause_s: Seconds from the opening of the round to the snapshot, if neither N nor Q is fixed.
     """
 
     plan: RoundPlan
@@ -56,32 +59,33 @@ class RoundOpened:
 
     @property
     def indices(self) -> Indices:
-        """The coordinates, K int64 ascending; a new array if they are a range."""
+        """Coordinates to snapshot as K ascending int64 indices; a new array if `indexer` is a slice."""
         return as_indices(self.indexer)
 
     @property
     def size(self) -> int:
-        """The number of coordinates."""
+        """Number of coordinates to snapshot."""
         return indexer_size(self.indexer)
 
 
 @dataclass(frozen=True, slots=True)
 class AggregateUpdate:
-    """A round was committed: the run's method merges its average.
+    """Merge the aggregate of a committed round into the local model, using the run's method.
 
     Attributes:
-        plan: of the round.
-        indices: its coordinates, K int64 ascending, or a range; None for all of them.
-        anchor, new_anchor: the anchor's values there before and after the round, K float32. The latter is rounded for
-            tensors of a narrower dtype. The former is read-only, and left to `LowPrecisionRounder.rounded`, which needs no second copy
-            where a merge goes part by part.
-        sent: the part of this worker's contribution that is in the average, K float32, read-only; None if nothing is.
-        buffers: their means, float32; None if the model has none.
-        contributed: whether this worker has contributed to the round, included in the average or not.
-        fully_included: whether all parts of its contribution are in the average.
-        covered_indexer: with an explicit selection, if `whole`: the coordinates whose progress was sent.
-        record: if all of the contribution is in the average and its values were not kept, it has them instead of
-            `sent`, which is empty then.
+        plan: Plan of the round.
+        indices: Coordinates of the round, as K ascending int64 indices or a slice; None for all coordinates.
+        anchor: Anchor values at `indices` before the round, K float32, read-only. They are not rounded to the model's
+            precision, so that the merge can round them block by block without a second copy.
+        new_anchor: Anchor values at `indices` after the round, K float32, rounded to the model's precision.
+        sent: This worker's contribution as far as the aggregate includes it, K float32, read-only; None if the
+            aggregate includes none of it.
+        buffers: New values of the model's buffers, float32; None if the round did not change them.
+        contributed: Whether this worker contributed to the round, even if the aggregate does not include it.
+        fully_included: Whether the aggregate includes all buckets of this worker's contribution.
+        covered_indexer: In a top-k round with `fully_included`, the coordinates whose progress the worker has sent.
+        record: Set if the contribution is fully included and its values were not cached. `sent` is then empty, and the
+            merge decodes the values from this record.
     """
 
     plan: RoundPlan
@@ -98,12 +102,17 @@ class AggregateUpdate:
 
 @dataclass(frozen=True, slots=True)
 class CatchUpUpdate:
-    """The anchor was moved to a later state: the model moves by the same difference.
+    """Move the local model by the same difference by which a catch-up has moved the anchor.
+
+    The values may cover the entire model. Rounding them to the model's precision is left to the merge, because it would
+    block the I/O thread for too long.
 
     Attributes:
-        indices, anchor, new_anchor, buffers: as in `AggregateUpdate`, but neither is rounded. They may be whole models, so
-            that is left to the merge: the connection must not stand still for so long.
-        long_absence: whether more rounds were missed than it takes to send every coordinate once.
+        indices: Coordinates that changed, as K ascending int64 indices or a slice; None for all coordinates.
+        anchor: Anchor values at `indices` before the catch-up, K float32.
+        new_anchor: Anchor values at `indices` after the catch-up, K float32.
+        buffers: New values of the model's buffers, float32, or None.
+        long_absence: Whether the worker missed more rounds than it takes to send every coordinate once.
     """
 
     indices: Indexer | None
@@ -115,11 +124,11 @@ class CatchUpUpdate:
 
 @dataclass(frozen=True, slots=True)
 class CorrectionUpdate:
-    """A correction of the model, because a state includes other contributions of this worker than expected (R2, R3).
+    """Correct the local model because a new global model includes other contributions than the worker assumed (R2, R3).
 
     Attributes:
-        indices: coordinates, K int64 ascending, or a range; None for all.
-        change: to be added to the model there, K float32.
+        indices: Coordinates to correct, as K ascending int64 indices or a slice; None for all coordinates.
+        change: Values to add to the local model at `indices`, K float32.
     """
 
     indices: Indexer | None
@@ -128,18 +137,19 @@ class CorrectionUpdate:
 
 @dataclass(frozen=True, slots=True)
 class RoundResolved:
-    """The outcome of the snapshots up to a round is known, without an average to merge; another one may be taken."""
+    """The contributions up to `round` are resolved without an aggregate to merge, so another snapshot may be taken."""
 
     round: int
 
 
 @dataclass(frozen=True, slots=True)
 class ResetUpdate:
-    """The consensus may include this worker's progress already: the model takes the anchor's values.
+    """Overwrite the local model with the anchor, because the global model may already include its unsent progress.
 
     Attributes:
-        indices, anchor: as in `AggregateUpdate`.
-        buffers: after a rollback the run's buffers, float32, which the model takes as well; otherwise None.
+        indices: Coordinates to overwrite, as K ascending int64 indices or a slice; None for all coordinates.
+        anchor: Anchor values at `indices`, K float32.
+        buffers: After a rollback of the run, the values that replace the model's buffers, float32; otherwise None.
     """
 
     indices: Indexer | None
@@ -148,21 +158,25 @@ class ResetUpdate:
 
 
 ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | RoundResolved | ResetUpdate
-"""The updates that the live model applies between two steps, in order."""
+"""An update that the training thread applies to the local model between two steps. The order must be kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class InitialModelRequested:
-    """The run begins with this worker's model, and the engine's copy has been replaced: call `initial_model`."""
+    """The server wants this worker's model as the initial model, but a catch-up has overwritten the engine's copy.
+
+    The caller must read the model again and send the result of `WorkerEngine.initial_model_chunks`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RunEnded:
-    """No round follows the updates emitted so far.
+    """The run has ended, and no update follows those that were already emitted.
 
     Attributes:
-        vector, buffers: the consensus, if the model has to become it at the run's end (also after a missed final
-            round); otherwise None.
+        vector: Parameters of the final global model, float32, which the local model must take even if the worker missed
+            the final round. None if the run ends without a dense final round.
+        buffers: Buffers of the final global model, float32; None if `vector` is None.
     """
 
     vector: Floats | None
@@ -178,7 +192,12 @@ class GoodbyeReceived:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAcked:
-    """The server has answered a heartbeat; the stamp is that of the heartbeat, and `data` the answer to its shares."""
+    """The server has replied to a heartbeat.
+
+    Attributes:
+        timestamp_ns: Timestamp of the heartbeat, for measuring the round-trip time.
+        data: Replies to the dataset reports in the heartbeat.
+    """
 
     timestamp_ns: int
     data: tuple[DataAssignment, ...] = ()

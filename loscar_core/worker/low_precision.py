@@ -1,4 +1,4 @@
-"""Rounds the anchor's values for tensors that are narrower than float32."""
+"""Rounds the anchor's float32 values to the precision of the model's bfloat16 and float16 tensors."""
 
 from __future__ import annotations
 
@@ -10,48 +10,50 @@ from loscar_core.protocol.replica import Floats, positions_within, slice_indexer
 from loscar_core.selection.selectors import Indexer
 
 ROUNDING_BLOCK_SIZE = 1 << 17
-"""Values that are rounded at a time, so that it needs no memory to speak of."""
+"""Number of values that are rounded offset a time, which bounds the temporary memory."""
 
 
 class LowPrecisionRounder:
-    """Rounds values as the model does when it stores them, so that the difference does not count as progress.
+    """Rounds values as the model does when it stores them, so that rounding errors do not count as training progress.
 
     Args:
-        layout: the model's layout.
+        layout: Layout of the model, which gives the dtype of each tensor.
     """
 
     def __init__(self, layout: Layout) -> None:
         self._ranges: list[tuple[int, int, WireDtype]] = []
-        for segment, start in zip(layout.parameters, tensor_offsets(layout.parameters), strict=False):
-            if segment.dtype not in ("bfloat16", "float16"):
+        for spec, start in zip(layout.parameters, tensor_offsets(layout.parameters), strict=False):
+            if spec.dtype not in ("bfloat16", "float16"):
                 continue
-            kind, end = WireDtype(segment.dtype), start + segment.size
-            if self._ranges and self._ranges[-1][1:] == (start, kind):
+            dtype = WireDtype(spec.dtype)
+            end = start + spec.size
+            if self._ranges and self._ranges[-1][1:] == (start, dtype):
                 start = self._ranges.pop()[0]
-            self._ranges.append((start, end, kind))
+            self._ranges.append((start, end, dtype))
 
     def rounded(self, indexer: Indexer | None, values: Floats) -> Floats:
-        """The anchor's values as the model stores them; the same array if no tensor is narrow.
+        """Return a rounded copy of `values`, or `values` itself if the model has no low-precision tensor.
 
         Args:
-            indexer: their coordinates, ascending; None for all.
+            indexer: Coordinates of the values in ascending order; None for all coordinates.
+            values: Values at these coordinates, float32.
         """
         return self.round_in_place(indexer, values.copy()) if self._ranges else values
 
     def round_in_place(self, indexer: Indexer | None, values: Floats) -> Floats:
-        """As `held`, in the memory of the values."""
-        for start, end, kind in self._ranges:
-            own = values[positions_within(slice(0, values.size) if indexer is None else indexer, start, end)]
-            for at in range(0, own.size, ROUNDING_BLOCK_SIZE):
-                piece = own[at : at + ROUNDING_BLOCK_SIZE]
-                decode_into(encode(piece, kind), kind, piece)
+        """Round `values`, which are at the coordinates `indexer` (None for all), in place and return them."""
+        for start, end, dtype in self._ranges:
+            selected = values[positions_within(slice(0, values.size) if indexer is None else indexer, start, end)]
+            for offset in range(0, selected.size, ROUNDING_BLOCK_SIZE):
+                block = selected[offset : offset + ROUNDING_BLOCK_SIZE]
+                decode_into(encode(block, dtype), dtype, block)
         return values
 
     def subtract_rounded(self, indexer: Indexer, anchor: Floats, values: Floats) -> Floats:
-        """The model's values less the anchor's as it stores them, in the memory of the former; K float32 each."""
+        """Subtract the rounded `anchor` from `values` in place and return `values`. Both are float32, at `indexer`."""
         if not self._ranges:
             return np.subtract(values, anchor, out=values)
-        for at in range(0, values.size, ROUNDING_BLOCK_SIZE):
-            here = slice(at, min(at + ROUNDING_BLOCK_SIZE, values.size))
-            values[here] -= self.rounded(slice_indexer(indexer, here), anchor[here])
+        for offset in range(0, values.size, ROUNDING_BLOCK_SIZE):
+            block = slice(offset, min(offset + ROUNDING_BLOCK_SIZE, values.size))
+            values[block] -= self.rounded(slice_indexer(indexer, block), anchor[block])
         return values

@@ -1,11 +1,11 @@
-"""Corrects the model after a state has arrived by value, for the worker's contributions that the state includes.
+"""Reconciles the local model with a snapshot of the global model, so that each contribution counts exactly once.
 
-The live model reflects the contributions in the state that the worker followed before. The new state's inclusion table
-says which ones are in now (R2): new ones are subtracted from the model's progress, and missing ones are added back
-(R3). If the table cannot tell, the worker drops its progress, so that it is not counted twice.
+The snapshot's inclusion table shows which of this worker's contributions the global model includes (R2). Newly included
+contributions are subtracted from the local progress, and contributions that a recovery dropped are added back (R3). If
+the table cannot decide a case, the worker discards its progress rather than count it twice.
 
-What was taken in from aside is in the server's remainder at first, until the run's rounds have carried it. If a server
-went on without the remainder, the worker adds back what no round had carried.
+A straggler's update first goes into the server's error-feedback residual, and reaches the global model with the next
+rounds. If a recovery lost the residual, the worker adds back the coordinates that those rounds had not covered.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import numpy as np
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.replica import Floats, positions_within, read_only_view
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.selection.selectors import as_indices
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.effects import CorrectionUpdate, ModelUpdate, ResetUpdate, RoundResolved
@@ -25,11 +24,11 @@ from loscar_core.worker.effects import CorrectionUpdate, ModelUpdate, ResetUpdat
 
 @dataclass(frozen=True, slots=True)
 class PredecessorState:
-    """What a saved state knew, from which the worker was resumed, while its former process may have contributed since.
+    """What a resumed worker knew at its checkpoint, for detecting whether its previous process contributed afterwards.
 
     Attributes:
-        last_common_round: the last round that the saved state and the present one share.
-        last_included: the worker's entry in the saved inclusion table, and the term that had closed its round.
+        last_common_round: Last round that the checkpoint and the new snapshot have in common.
+        last_included: The worker's entry in the checkpoint's inclusion table, and the term that closed that round.
     """
 
     last_common_round: int
@@ -37,7 +36,7 @@ class PredecessorState:
 
 
 def last_included(anchor: Anchor, incarnation: bytes) -> tuple[InclusionEntry, int]:
-    """A worker's last contribution that is in, and the term that closed its round."""
+    """Return the inclusion entry of a worker's last included contribution, and the term that closed its round."""
     entry = anchor.inclusion.latest_for_worker(incarnation)
     return entry, anchor.term_history.term_of(entry.round)
 
@@ -51,106 +50,115 @@ def reconcile(
     residual_lost_round: int,
     predecessor: PredecessorState | None,
 ) -> list[ModelUpdate]:
-    """Make the ledger agree with the anchor, which has just changed to another state.
+    """Update the contribution log after a snapshot has replaced the anchor, and return corrections for the local model.
 
     Args:
-        incarnation: this worker's incarnation.
-        seed: the run's.
-        residual_lost_round: see `CatchUp`.
-        predecessor: None unless a former process may have contributed.
+        contribution_log: This worker's contributions; changed in place.
+        anchor: The anchor, with the snapshot already applied.
+        incarnation: Incarnation of this worker.
+        seed: Seed of the run, which determines the coordinates of past rounds.
+        residual_lost_round: Round after which a recovery last lost the server's error-feedback residual.
+        predecessor: Set if this worker was resumed and its previous process may have contributed since the checkpoint.
 
     Returns:
-        Updates for the live model, besides the anchor's own change.
+        Updates to apply in addition to the change of the anchor itself.
     """
-    waiting = [record for record in contribution_log.all_records() if not record.decided]
+    in_flight = [record for record in contribution_log.all_records() if not record.decided]
     entry = anchor.inclusion.latest_for_worker(incarnation)
-    own = entry if entry.round > 0 or anchor.inclusion.knows_outcome(incarnation, 1) else None
-    doubtful = own is None and any(_may_be_in(record, anchor, incarnation) for record in contribution_log.all_records())
-    todo = contribution_log.reconcile(own, anchor.position.round, anchor.term_history)
-    settled = max((record.plan.round for record in waiting if record.decided), default=None)
-    updates: list[ModelUpdate] = [] if settled is None else [RoundResolved(settled)]
-    if doubtful:
+    known_entry = entry if entry.round > 0 or anchor.inclusion.knows_outcome(incarnation, 1) else None
+    is_ambiguous = known_entry is None and any(_is_inclusion_unknown(record, anchor, incarnation) for record in contribution_log.all_records())
+    corrections = contribution_log.reconcile(known_entry, anchor.position.round, anchor.term_history)
+    resolved_round = max((record.plan.round for record in in_flight if record.decided), default=None)
+    updates: list[ModelUpdate] = [] if resolved_round is None else [RoundResolved(resolved_round)]
+    if is_ambiguous:
         return updates + discard_progress(contribution_log, anchor)
-    for record, subtract, add_back in todo:
+    for record, subtract, add_back in corrections:
         if (sent := record.masked_values(subtract)) is not None:
             updates.append(CorrectionUpdate(record.indexer, -sent))
         if (sent := record.masked_values(add_back)) is not None:
             updates.append(CorrectionUpdate(record.indexer, read_only_view(sent)))
     regained = [
-        CorrectionUpdate(None, early) for early in contribution_log.pop_abandoned_sums(own, anchor.term_history)
+        CorrectionUpdate(None, values) for values in contribution_log.pop_abandoned_sums(known_entry, anchor.term_history)
     ]
-    if predecessor is not None and _went_on(contribution_log, anchor, incarnation, predecessor):
+    if predecessor is not None and _predecessor_contributed(contribution_log, anchor, incarnation, predecessor):
         return [*updates, *regained, *discard_progress(contribution_log, anchor)]
-    not_carried = _add_back_not_carried(contribution_log, anchor, seed, residual_lost_round)
-    if regained or not_carried or any(record.plan.kind is not RoundKind.FINAL for record, _, _ in todo):
+    restored = _restore_lost_residual(contribution_log, anchor, seed, residual_lost_round)
+    if regained or restored or any(record.plan.kind is not RoundKind.FINAL for record, _, _ in corrections):
         contribution_log.mark_final_contributions_outdated()
-    return [*updates, *regained, *not_carried]
+    return [*updates, *regained, *restored]
 
 
-def _may_be_in(record: ContributionRecord, anchor: Anchor, incarnation: bytes) -> bool:
-    """Whether a contribution may be in the state although nothing tells: the worker never learned the outcome from the
-    server that closed its round, and the state's inclusion table may have forgotten this worker."""
-    number = record.sort_key[0]
-    if number == 0:
+def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnation: bytes) -> bool:
+    """Return whether it is impossible to decide if the anchor includes a contribution.
+
+    This happens if the server that closed the round never reported the outcome, and the inclusion table may have
+    evicted this worker since.
+    """
+    round_ = record.sort_key[0]
+    if round_ == 0:
         return not record.decided
-    term = anchor.term_history.term_of(number)
-    if number > anchor.position.round or term in record.outcomes or term not in record.terms:
+    term = anchor.term_history.term_of(round_)
+    if round_ > anchor.position.round or term in record.outcomes or term not in record.terms:
         return False
-    return not anchor.inclusion.knows_outcome(incarnation, number)
+    return not anchor.inclusion.knows_outcome(incarnation, round_)
 
 
-def _went_on(ledger: ContributionLog, anchor: Anchor, incarnation: bytes, former: PredecessorState) -> bool:
-    """Whether the state may include later contributions of a former process, which are not in the saved ledger. Then it
-    is unknown which part of the saved progress they contained."""
-    last, term = found = last_included(anchor, incarnation)
-    if found == former.last_included:
+def _predecessor_contributed(contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PredecessorState) -> bool:
+    """Return whether the anchor may include contributions that the previous process made after the checkpoint.
+
+    The restored log lacks such contributions, so it is unknown how much of the restored progress they contained.
+    """
+    last, term = last_included(anchor, incarnation)
+    if (last, term) == predecessor.last_included:
         return False
-    if not anchor.inclusion.knows_outcome(incarnation, former.last_common_round + 1):
+    if not anchor.inclusion.knows_outcome(incarnation, predecessor.last_common_round + 1):
         return True
-    known = next((record for record in ledger.all_records() if record.sort_key == last.sort_key), None)
-    return last.round > former.last_common_round and (known is None or term not in known.terms)
+    matching = next((record for record in contribution_log.all_records() if record.sort_key == last.sort_key), None)
+    return last.round > predecessor.last_common_round and (matching is None or term not in matching.terms)
 
 
-def _add_back_not_carried(ledger: ContributionLog, anchor: Anchor, seed: int, remainder_lost: int) -> list[ModelUpdate]:
-    """For contributions that were in a remainder that is lost."""
-    inside = [
-        r
-        for r in ledger.all_records()
-        if r.subtracted_mask and r.plan.kind.is_async and r.async_applied <= remainder_lost
+def _restore_lost_residual(contribution_log: ContributionLog, anchor: Anchor, seed: int, residual_lost_round: int) -> list[ModelUpdate]:
+    """Drop the records of asynchronous updates whose residual was lost, and return updates that restore the lost values."""
+    affected = [
+        record
+        for record in contribution_log.all_records()
+        if record.subtracted_mask and record.plan.kind.is_async and record.async_applied <= residual_lost_round
     ]
-    left = [(record, _not_carried(record, anchor, seed, remainder_lost)) for record in inside]
-    for record in inside:
-        if record.async_applied == remainder_lost:  # no round came after it
-            ledger.record_outcome(record, 0)
-    ledger.drop({id(record) for record in inside})
-    return [CorrectionUpdate(record.indexer, sent) for record, sent in left if sent is not None and sent.any()]
+    lost = [(record, _uncovered_values(record, anchor, seed, residual_lost_round)) for record in affected]
+    for record in affected:
+        if record.async_applied == residual_lost_round:  # No round has covered any of it.
+            contribution_log.record_outcome(record, 0)
+    contribution_log.drop({id(record) for record in affected})
+    return [CorrectionUpdate(record.indexer, sent) for record, sent in lost if sent is not None and sent.any()]
 
 
-def _not_carried(record: ContributionRecord, anchor: Anchor, seed: int, remainder_lost: int) -> Floats | None:
-    """What a contribution has on coordinates of which no round came before its remainder was lost, K float32. None if
-    that was too long ago to tell: then the rounds had time."""
-    plans = anchor.history.plans_since(record.async_applied, remainder_lost)
+def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, residual_lost_round: int) -> Floats | None:
+    """Return the values of an asynchronous update at coordinates that no round covered before the residual was lost.
+
+    Returns:
+        K float32 values, with 0 at the covered coordinates. None if the rounds are no longer in the history; so many
+        rounds have then passed that the update counts as fully covered.
+    """
+    plans = anchor.history.plans_since(record.async_applied, residual_lost_round)
     if plans is None:
         return None
-    left, own = record.sent.copy(), record.indexer
+    values = record.sent.copy()
     for plan in plans:
-        carried = plan.indexer(seed, anchor.vector.size)
-        if isinstance(carried, slice):
-            left[positions_within(own, carried.start, carried.stop)] = 0
+        covered = plan.indexer(seed, anchor.vector.size)
+        if isinstance(covered, slice):
+            values[positions_within(record.indexer, covered.start, covered.stop)] = 0
         else:
-            left[np.isin(as_indices(own), carried, assume_unique=True)] = 0
-    return left
+            values[np.isin(record.indices, covered, assume_unique=True)] = 0
+    return values
 
 
 def discard_progress(
     contribution_log: ContributionLog, anchor: Anchor, buffers: Floats | None = None
 ) -> list[ModelUpdate]:
-    """Clear the ledger, and return the updates that reset the model to the anchor and to these buffers, if given."""
-    waiting = [record for record in contribution_log.all_records() if not record.decided]
-    for record in waiting:
+    """Clear the contribution log, and return updates that reset the local model to the anchor and to `buffers`, if given."""
+    in_flight = [record for record in contribution_log.all_records() if not record.decided]
+    for record in in_flight:
         contribution_log.record_outcome(record, 0)
-    contribution_log.records.clear()
-    contribution_log.superseded.clear()
-    contribution_log.unconfirmed_sums.clear()
+    contribution_log.clear()
     reset = ResetUpdate(None, anchor.vector.copy(), buffers)
-    return [reset, RoundResolved(max(record.plan.round for record in waiting))] if waiting else [reset]
+    return [reset, RoundResolved(max(record.plan.round for record in in_flight))] if in_flight else [reset]

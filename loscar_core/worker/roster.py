@@ -1,4 +1,4 @@
-"""Whose slots the bits of a round's bitmaps are (R8)."""
+"""The roster, which maps each bit of a round's inclusion bitmaps to the worker that holds that slot (R8)."""
 
 from __future__ import annotations
 
@@ -12,33 +12,39 @@ from loscar_core.protocol.messages import RosterChange
 
 
 class Roster(tuple[bytes | None, ...]):
-    """The incarnation in each slot, or None. Never changed, since committed rounds refer to it.
+    """The incarnation (process ID) of the worker in each slot, or None for a free slot.
 
-    The workers that one process simulates share it: each by itself would go through all the others.
+    A roster is immutable, because committed rounds refer to it. Derived values are cached, so that the many workers of
+    a simulation share one roster and do not each process every change.
     """
 
-    _next: tuple[RosterChange, Roster] | None = None
+    _last_change: tuple[RosterChange, Roster] | None = None
 
     def with_change(self, change: RosterChange) -> Roster:
-        """The next one. Raises MalformedMessageError for a slot out of range."""
-        if self._next is None or self._next[0] is not change:
+        """Return a new roster with `change` applied.
+
+        Raises:
+            MalformedMessageError: If a slot is out of range.
+        """
+        if self._last_change is None or self._last_change[0] is not change:
             holders = list(self)
-            for taken in change.slots:
-                if not 0 <= taken.slot < MAX_SLOTS:
-                    raise MalformedMessageError(f"slot {taken.slot}")
-                holders += [None] * (taken.slot + 1 - len(holders))
-                holders[taken.slot] = taken.incarnation or None
-            self._next = change, Roster(holders)
-        return self._next[1]
+            for entry in change.slots:
+                if not 0 <= entry.slot < MAX_SLOTS:
+                    raise MalformedMessageError(f"roster slot must be in [0, {MAX_SLOTS}), got {entry.slot}")
+                holders += [None] * (entry.slot + 1 - len(holders))
+                holders[entry.slot] = entry.incarnation or None
+            self._last_change = change, Roster(holders)
+        return self._last_change[1]
 
     @cached_property
     def slots_by_worker(self) -> Mapping[bytes, tuple[int, ...]]:
-        """By worker (see `worker_of`), the slots that its incarnations have."""
-        found: dict[bytes, tuple[int, ...]] = {}
+        """The slots that each worker holds under any of its incarnations, by worker ID."""
+        slots: dict[bytes, tuple[int, ...]] = {}
         for slot, holder in enumerate(self):
             if holder is not None:
-                found[worker_id_of(holder)] = (*found.get(worker_id_of(holder), ()), slot)
-        return found
+                worker_id = worker_id_of(holder)
+                slots[worker_id] = (*slots.get(worker_id, ()), slot)
+        return slots
 
 
 EMPTY_ROSTER = Roster()

@@ -1,9 +1,8 @@
-"""Decides when a training loop takes snapshots and when it merges.
+"""Decides when a training loop takes a snapshot of its model and when it merges an aggregate.
 
-    local ──N steps (or the interval)──▶ snapshot ──▶ in flight ──Q steps, or the answer──▶ merge ──▶ local
+    local ──N steps (or the interval)──▶ snapshot ──▶ in flight ──Q steps, or the aggregate──▶ merge ──▶ local
 
-Between two steps it says what to do next: snapshot, merge, wait or train. It does not know models or networks; sessions
-and simulations use it alike.
+The schedule knows neither the model nor the network, so sessions and simulations share it. The training thread owns it.
 """
 
 from __future__ import annotations
@@ -15,28 +14,30 @@ from loscar_core.worker.effects import AggregateUpdate, ModelUpdate, RoundOpened
 
 
 class Action(Enum):
+    """The next thing that the training thread has to do."""
+
     TRAIN = "train"
     """Take the next local step."""
     SNAPSHOT = "snapshot"
     """Take a snapshot of the open round's coordinates."""
     MERGE = "merge"
-    """Apply the oldest waiting update."""
+    """Apply the oldest pending update to the model."""
     WAIT = "wait"
     """Wait for the server."""
 
 
 class SyncSchedule:
-    """The pace of one worker.
+    """The snapshot and merge schedule of one worker.
 
     Args:
-        local_steps: N ≥ 0, or None to use the interval.
-        interval_s: seconds from a merge to the next snapshot if only `local_steps` is None.
-        overlap_steps: Q ≥ 0, or None to merge as soon as the answer has arrived.
-        now: the time in seconds.
+        local_steps: Number of steps from a merge to the next snapshot (N), or None to decide by time.
+        interval_s: Seconds from a merge to the next snapshot. Used if `local_steps` is None and `overlap_steps` is set.
+        overlap_steps: Number of steps from a snapshot to the merge (Q), or None to merge when the aggregate arrives.
+        now: Current time in seconds.
 
     Attributes:
-        in_flight_round: the round whose answer it waits for, or None.
-        in_final_round: whether that is a final round, after whose snapshot training stops.
+        in_flight_round: The round whose snapshot was taken and whose aggregate is not merged yet, or None.
+        in_final_round: Whether the round in flight ends training, so that no step may follow its snapshot.
     """
 
     def __init__(self, local_steps: int | None, interval_s: float, overlap_steps: int | None, now: float) -> None:
@@ -45,19 +46,19 @@ class SyncSchedule:
         self.overlap_steps = overlap_steps
         self.in_flight_round: int | None = None
         self.in_final_round = False
-        self._gives_way = False  # whether the model has begun to become the consensus, so that steps would be lost
+        self._training_ended = False  # Set once a final round is merged: later steps would be lost.
         self.steps_since_merge = 0
         self.steps_since_snapshot = 0
         self.last_overlap_steps = 0
-        self._merged_at = now
+        self._last_merge_s = now
 
     @property
     def is_automatic(self) -> bool:
-        """Whether this worker answers rounds as soon as it can: neither N nor Q is fixed."""
+        """Whether neither N nor Q is fixed, so that the worker contributes to each round as soon as it can."""
         return self.local_steps is None and self.overlap_steps is None
 
     def drain(self) -> None:
-        """Training is over: contribute to every further round, and wait for its answer."""
+        """Set N and Q to 0 after training has ended, so that the worker contributes to every remaining round at once."""
         self.local_steps = self.overlap_steps = 0
 
     def on_step(self) -> None:
@@ -66,35 +67,36 @@ class SyncSchedule:
         self.steps_since_snapshot += 1
 
     def next_action(self, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
-        """The next action between two steps; call it again after every SNAPSHOT and MERGE.
+        """Return the next action between two optimizer steps. Call it again after every SNAPSHOT and MERGE.
 
         Args:
-            update: the oldest one that is not merged yet.
-            opened: the round that waits for a snapshot, or for its answer if this worker has contributed to it.
-            now: seconds.
+            update: The oldest model update that is not merged yet, or None.
+            opened: The open round, or None. If the worker has already contributed to it, it becomes the round in flight.
+            now: Current time in seconds.
 
         Returns:
-            The action; WAIT only if there is no update.
+            The action. It is never WAIT if `update` is given.
         """
         if update is not None:
-            # Q counts from the snapshot that is answered (R15). After the final round's snapshot there are no steps
-            # (R14).
-            own = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
-            return Action.TRAIN if own and not self.in_final_round and self._too_early() else Action.MERGE
+            # Delay an aggregate until Q steps after its own snapshot (R15). No step follows a final snapshot (R14).
+            is_awaited = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
+            if is_awaited and not self.in_final_round and self._needs_overlap_steps():
+                return Action.TRAIN
+            return Action.MERGE
         if opened is not None and opened.contributed and self.in_flight_round is None:
             self.on_snapshot(opened.plan)
         if self.in_flight_round is not None:
             if self.in_final_round:
                 return Action.WAIT
-            # With a fixed Q the answer has to be merged at exactly that step, so training waits for it.
-            return Action.WAIT if self.overlap_steps is not None and not self._too_early() else Action.TRAIN
+            # With a fixed Q, the aggregate has to be merged at exactly that step, so training waits for it.
+            return Action.WAIT if self.overlap_steps is not None and not self._needs_overlap_steps() else Action.TRAIN
         if opened is not None and opened.plan.kind.ends_training:
             return Action.SNAPSHOT
         if opened is not None:
-            self._gives_way = False  # the run was recovered from before its end
-        if self._gives_way:
+            self._training_ended = False  # The run was recovered from a state before its final round.
+        if self._training_ended:
             return Action.WAIT
-        if not self._snapshot_due(now):
+        if not self._is_snapshot_due(now):
             return Action.TRAIN
         if opened is not None:
             return Action.SNAPSHOT
@@ -102,41 +104,41 @@ class SyncSchedule:
         return Action.WAIT if self.overlap_steps is not None and self.local_steps is not None else Action.TRAIN
 
     def on_snapshot(self, plan: RoundPlan) -> None:
-        """A snapshot for this round was taken."""
+        """Record that a snapshot was taken for the round of `plan`."""
         self.in_flight_round = plan.round
         self.in_final_round = plan.kind.ends_training
         self.steps_since_snapshot = 0
 
     def on_snapshot_rejected(self, round_: int) -> None:
-        """The snapshot was too late for its round, or there was no stream; another one may be taken."""
+        """Allow another snapshot, because the snapshot for `round_` was too late or the worker was disconnected."""
         if self.in_flight_round == round_:
-            self._land()
+            self._clear_in_flight()
 
     def on_round_resolved(self, round_: int, now: float) -> bool:
-        """The outcome of the snapshots up to this round is known and merged.
+        """Record that the outcome of all snapshots up to `round_` is merged.
 
         Returns:
-            Whether no snapshot is in flight now.
+            False if the snapshot of a later round is still in flight, otherwise True.
         """
         if self.in_flight_round is not None and round_ < self.in_flight_round:
             return False
         self.last_overlap_steps = self.steps_since_snapshot
-        self._gives_way = self.in_final_round
-        self._land()
+        self._training_ended = self.in_final_round
+        self._clear_in_flight()
         self.steps_since_merge = 0
-        self._merged_at = now
+        self._last_merge_s = now
         return True
 
-    def _land(self) -> None:
+    def _clear_in_flight(self) -> None:
         self.in_flight_round = None
         self.in_final_round = False
 
-    def _too_early(self) -> bool:
+    def _needs_overlap_steps(self) -> bool:
         return self.overlap_steps is not None and self.steps_since_snapshot < self.overlap_steps
 
-    def _snapshot_due(self, now: float) -> bool:
+    def _is_snapshot_due(self, now: float) -> bool:
         if self.is_automatic:
-            return True  # rounds are as frequent as the server opens them
+            return True  # Contribute to every round that the server opens.
         if self.local_steps is not None:
             return self.steps_since_merge >= self.local_steps
-        return self.steps_since_merge >= 1 and now - self._merged_at >= self.interval_s
+        return self.steps_since_merge >= 1 and now - self._last_merge_s >= self.interval_s

@@ -17,7 +17,7 @@ class UnsentSteps:
     """
 
     def __init__(self, num_parameters: int) -> None:
-        self._dimension = num_parameters
+        self._num_parameters = num_parameters
         self.restart(0)
 
     def steps_in(self, count: int, total_steps: int) -> int:
@@ -33,7 +33,7 @@ class UnsentSteps:
 
     def restart(self, total_steps: int) -> None:
         """Treat all steps up to `total_steps` as sent."""
-        self._queue: deque[tuple[int, int]] = deque([(self._dimension, total_steps)])
+        self._queue: deque[tuple[int, int]] = deque([(self._num_parameters, total_steps)])
 
     def on_included(self, count: int, total_steps: int) -> None:
         """Record that a round has included `count` coordinates as of step count `total_steps`."""

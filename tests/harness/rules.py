@@ -245,7 +245,7 @@ def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
 def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
     """Off: what was taken in from aside, and no round had carried, is given back if a server goes on without its
     remainder. It counts as included."""
-    patch.setattr(reconcile, "_not_carried", lambda *_: None)
+    patch.setattr(reconcile, "_uncovered_values", lambda *_: None)
     return Links(("a thin link", "the server dies"))
 
 
