@@ -173,7 +173,7 @@ def figures() -> str:
         (MemberStatus, "Each of `members`"),
         (DepartureStatus, "Each of `departures`"),
         (RejectionStatus, "Each of `rejections`"),
-        (AllReduceStatus, "Each of `averages`"),
+        (AllReduceStatus, "Each of `all_reduces`"),
     ):
         rows = [f"| `{each.name}` | {each.metadata['heading']} | {each.metadata['text']} |" for each in fields(kind)]
         pieces.append("\n".join([f"**{title}**", "", "| field | shown as | |", "|---|---|---|", *rows]))

@@ -22,6 +22,7 @@ from loscar_core.data.ranges import (
     merge_ranges,
     subtract_ranges,
 )
+from loscar_core.units import ceil_div
 
 INITIAL_PREFETCH_BATCHES = 8
 """Number of batches that a worker requests from the server at first."""
@@ -261,7 +262,7 @@ class DataCursor:
         start = self._highest_stop
         if not self._is_offline or start % length == 0:
             first_unused = max(start, self._trained.low_watermark)
-            epoch_start = (first_unused + length - 1) // length * length
+            epoch_start = ceil_div(first_unused, length) * length
             start = _RANDOM.randrange(epoch_start, epoch_start + length)
         self._is_offline = True
         epoch_end = (start // length + 1) * length

@@ -70,7 +70,7 @@ class DatasetState:
         )
 
     def reserve_for_unknown_workers(self, report: DataAssignment) -> bool:
-        """Hold back the ranges that a previous server may have assigned, given the first report that this server receives.
+        """Hold back the ranges that a previous server may have assigned. Call this for the first report.
 
         Workers that have not reported yet may hold or have trained some of the next samples. New assignments therefore
         begin halfway to the end of the epoch, and the skipped ranges are reserved for `UNKNOWN_WORKER`.
@@ -86,7 +86,7 @@ class DatasetState:
         return first > 0
 
     def on_report(self, worker_id: bytes, report: DataAssignment) -> DataAssignment:
-        """Record the ranges that a worker has trained and still holds, and return a reply with newly assigned ranges."""
+        """Record the ranges that a worker has trained and still holds, and return a reply with new ranges."""
         accounted = [(0, report.low_watermark), *report.trained, *report.assigned]
         if UNKNOWN_WORKER in self.assigned:
             self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.assigned[UNKNOWN_WORKER], accounted)
@@ -186,7 +186,7 @@ class DataDispatcher:
         return dataset.on_report(worker_id, report)
 
     def on_disconnect(self, worker_id: bytes, now: float) -> None:
-        """Keep a disconnected worker's ranges for one lease, because the worker continues to train and may reconnect."""
+        """Keep a disconnected worker's ranges for one lease, because it continues to train and may reconnect."""
         self._reconnect_deadlines[worker_id] = now + self._lease_s
 
     def on_leave(self, worker_id: bytes) -> None:

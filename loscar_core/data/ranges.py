@@ -45,8 +45,8 @@ class DataAssignment:
         is_itemized: Whether the dataset consists of large items, such as files, that are assigned one at a time.
         low_watermark: All sample numbers below this one are trained.
         trained: In a report, the ranges above the watermark that the worker has trained.
-        assigned: In a report, the ranges that the worker still has to train. In a reply, the newly assigned ranges. In a
-            checkpoint, all untrained ranges.
+        assigned: In a report, the ranges that the worker still has to train. In a reply, the newly assigned ranges. In
+            a checkpoint, all untrained ranges.
         requested: In a report, the number of additional samples that the worker requests.
     """
 

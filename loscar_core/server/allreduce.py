@@ -155,14 +155,16 @@ class AllReducer:
         """Finish the all-reduces that are complete or have timed out. Return the streams that have a reply to send."""
         members = self._machine.members.by_peer
         self._calls = {peer: call for peer, call in self._calls.items() if peer in members}
-        self._reconnect_deadlines = {w: until for w, until in self._reconnect_deadlines.items() if until > now}
+        self._reconnect_deadlines = {
+            worker: deadline_s for worker, deadline_s in self._reconnect_deadlines.items() if deadline_s > now
+        }
         alive = {member.incarnation for member in members.values()} | self._reconnect_deadlines.keys()
-        self._missed_calls = Counter({w: count for w, count in self._missed_calls.items() if w in alive})
+        self._missed_calls = Counter({worker: count for worker, count in self._missed_calls.items() if worker in alive})
         is_returning = now < self._restart_deadline_s and len(members) < self._workers_before_restart
         is_stable = self._machine.running_position is not None and not is_returning
         # Like a round, an all-reduce waits only for members that contribute (R11).
-        active = {m.incarnation for m in members.values() if m.is_contributing}
-        active -= {w for w, count in self._missed_calls.items() if count >= MAX_MISSED_CALLS}
+        active = {member.incarnation for member in members.values() if member.is_contributing}
+        active -= {worker for worker, count in self._missed_calls.items() if count >= MAX_MISSED_CALLS}
         open_calls = self._open_calls()
         self._expected = {label: self._expected[label] & alive for label in open_calls if label in self._expected}
         for label, calls in open_calls.items():
@@ -174,7 +176,7 @@ class AllReducer:
             missing = expected - {call.member.incarnation for call in uploaded}
             # Medians keep a single worker's arguments from deciding for the others.
             has_enough = len(uploaded) >= median_low(call.request.at_least for call in uploaded)
-            if (is_stable and has_enough and not missing) or now >= median_high(c.deadline_s for c in uploaded):
+            if (is_stable and has_enough and not missing) or now >= median_high(call.deadline_s for call in uploaded):
                 self._reduce(label, calls, missing, now)
         self._evict(now)
         return [peer for peer, call in self._calls.items() if call.reply is not None]
@@ -260,7 +262,7 @@ class AllReducer:
 
     def _reserved_bytes(self) -> int:
         """Return the memory of all calls: each holds either its tensor or its result."""
-        return sum(c.request.total_bytes for c in self._calls.values() if not isinstance(c.reply, LoscarError))
+        return sum(call.request.total_bytes for call in self._calls.values() if not isinstance(call.reply, LoscarError))
 
     def _evict(self, now: float) -> None:
         """Drop the oldest cached results until the cache is within its limits."""

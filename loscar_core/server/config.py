@@ -1,4 +1,4 @@
-"""The limits of one server: deadlines, sizes and protections. Unlike the run's configuration, they are never sent."""
+"""Settings of one server process: timeouts, size limits and safeguards. Unlike `RunConfig`, they stay on the server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.sizes import Sizes
 
 
-def _factor(text: str) -> float:
+def _parse_divergence_factor(text: str) -> float:
     """Parse a number, or `off` for infinity. Raises ConfigError for other text."""
     try:
         return math.inf if text == "off" else float(text)
@@ -29,44 +29,46 @@ class InitialModel(Protocol):
     name: str
 
     def check(self, layout: Layout) -> None:
-        """Raise ModelMismatchError if it does not fit this layout."""
+        """Raise ModelMismatchError if the initial model does not match `layout`."""
 
     def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
-        """Overwrite the flat float32 vectors of a worker's model."""
+        """Write the initial model into the flat float32 arrays `parameters` and `buffers`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerLimits:
-    """The limits of one server. Beside the options, which describe themselves:
+    """Settings of one server process. Fields that are declared with `option` are also command-line options.
 
     Attributes:
-        min_workers: None opens round 1 `start_delay_s` after the last join.
-        heartbeat_s: interval of the members' heartbeats.
-        deadline_latency_factor: a member's deadline in units of its own median cycle.
-        max_backlog_rounds: unsent rounds after which a member is sent values instead of answers.
-        minority: a position from which a minority may resume the run here, although the members know other addresses
-            (R5). If the run also goes on elsewhere, the progress of one of the two is lost.
-        full_sync_fraction: largest share of the values sent that dense rounds may have; 0 for no such rounds. At a low
-            density the consensus lags behind the workers, and a dense round makes it a model worth saving.
-        file_allocator: allocates a zeroed float32 array of the given size in a file, or returns None if there is no space.
-        initial_model: the file with the initial model, or None to take a worker's.
-        sizes: how models are cut; workers must have the same.
+        min_workers: Number of workers that round 1 waits for. If None, it opens `start_delay_s` after the last join.
+        minority: A position from which a minority of the workers may resume the run on this server, although they know
+            other servers (R5). If the run also continues elsewhere, the progress of one of the two sides is lost.
+        heartbeat_s: Seconds between two heartbeats of a worker.
+        deadline_latency_factor: How long a round waits for a worker, as a multiple of that worker's median latency.
+        max_backlog_rounds: Number of undelivered rounds after which a worker gets a catch-up instead of the aggregates.
+        full_sync_fraction: Maximum fraction of all sent values that full syncs may take; 0 disables them. At a low
+            density the global model lags behind the workers, and a full sync brings it up to date for saving.
+        file_allocator: Allocates a zeroed float32 array of the given size in a file; returns None if there is no space.
+        initial_model: Source of the initial model, or None to take it from a worker.
+        sizes: Bucket and chunk sizes, which must equal those of the workers.
     """
 
-    min_workers: int | None = option(None, "round 1 waits for this many workers", "N", minimum=1)
+    min_workers: int | None = option(None, "number of workers that round 1 waits for", "N", minimum=1)
     init_from_worker: str | None = option(None, "take the initial model from this worker, and wait for it", "NAME")
-    start_delay_s: float = option(5.0, "without --min-workers: the wait after a join", "TIME", minimum=0)
-    worker_timeout_s: float = option(15.0, "silence after which a member is gone", "TIME", exclusive_minimum=0)
-    round_timeout_s: float = option(120.0, "longest time one member can hold up a round", "TIME", exclusive_minimum=0)
+    start_delay_s: float = option(5.0, "without --min-workers, start this long after the last join", "TIME", minimum=0)
+    worker_timeout_s: float = option(15.0, "remove a worker that is silent for this long", "TIME", exclusive_minimum=0)
+    round_timeout_s: float = option(
+        120.0, "maximum time that a round waits for one worker", "TIME", exclusive_minimum=0
+    )
     recovery_timeout_s: float = option(
-        60.0, "longest wait for lost workers, at a restart and at the end", "TIME", minimum=0
+        60.0, "maximum wait for disconnected workers, after a restart and at the end", "TIME", minimum=0
     )
     divergence_factor: float = option(
         6.0,
         "discard updates that are F times as large as usual; off disables this guard",
         "F",
         exclusive_minimum=1,
-        parse=_factor,
+        parse=_parse_divergence_factor,
     )
     minority: Position | None = option(
         None,
@@ -75,11 +77,11 @@ class ServerLimits:
         name="without_majority",
         parse=parse_position,
     )
-    max_workers: int = option(4096, "members at a time", "N", minimum=1)
-    max_parameters: int = option(64 * 10**9, "largest model, in coordinates", "N", name="max_params", minimum=1)
+    max_workers: int = option(4096, "maximum number of workers", "N", minimum=1)
+    max_parameters: int = option(64 * 10**9, "maximum number of model parameters", "N", name="max_params", minimum=1)
     heartbeat_s: float = 2.0
     deadline_latency_factor: float = 4.0
-    slot_ttl_s: float = option(600.0, "keep a member's slot this long after it has left", "TIME", minimum=0)
+    slot_ttl_s: float = option(600.0, "reserve a worker's slot for this long after it leaves", "TIME", minimum=0)
     max_backlog_rounds: int = 8
     full_sync_fraction: float = 0.0
     file_allocator: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
@@ -89,14 +91,14 @@ class ServerLimits:
     def __post_init__(self) -> None:
         check_bounds(self)
         if self.init_from_worker is not None and self.initial_model is not None:
-            raise ConfigError("--init-from and --init-from-worker both choose the initial model: give one of them")
+            raise ConfigError("--init-from and --init-from-worker both choose the initial model; use only one of them")
         if self.min_workers is not None and self.min_workers > self.max_workers:
             raise ConfigError(f"--min-workers {self.min_workers} is above --max-workers {self.max_workers}")
         for name in ("heartbeat_s", "deadline_latency_factor"):
             if not getattr(self, name) > 0:
-                raise ConfigError(f"{name} {getattr(self, name)} is not positive")
+                raise ConfigError(f"{name} must be positive, got {getattr(self, name)}")
         if not 0 <= self.full_sync_fraction < 1:
-            raise ConfigError(f"full_sync_fraction {self.full_sync_fraction} is outside 0..1")
+            raise ConfigError(f"full_sync_fraction must be in [0, 1), got {self.full_sync_fraction}")
         if self.heartbeat_s * 2 > self.worker_timeout_s:
             raise ConfigError(
                 f"a worker timeout of {self.worker_timeout_s} s needs heartbeats "

@@ -1,7 +1,7 @@
 """Status of a run at one moment, the single source for everything that displays or records a run.
 
 `loscar status`, the dashboard, metrics.jsonl, Prometheus, TensorBoard and Weights & Biases all iterate over the fields
-of `RunStatus`. To report a new value, add a field here and fill it in `status_of`.
+of `RunStatus`. To report a new value, add a field here and fill it in `build_status`.
 
 The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since an event, and `bytes_` is bytes.
 `_fraction`, `progress` and `density` are fractions between 0 and 1.
@@ -39,11 +39,10 @@ def status_field(default: T, text: str, heading: str = "") -> T:
         text: Description for the JSON schema, the documentation and Prometheus.
         heading: Label of the field's column or tile. Fields without a label appear only in JSON.
     """
-    about = {"text": text, "heading": heading}
-    found: Any = (
-        field(default_factory=dict, metadata=about) if default == {} else field(default=default, metadata=about)
-    )
-    return cast(T, found)
+    metadata = {"text": text, "heading": heading}
+    if default == {}:
+        return cast(T, field(default_factory=dict, metadata=metadata))
+    return field(default=default, metadata=metadata)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +120,7 @@ class MemberStatus:
         "none", "State of the contribution to the open round: none (not in the round), pending, arriving or complete."
     )
     address: str = status_field("", "Host that the worker connects from; empty in a simulation.")
-    join_url_name: str = status_field("", "Name of the worker's ticket; empty if the server issues no tickets.")
+    join_url_name: str = status_field("", "Name of the worker's join URL; empty if the server issues no join URLs.")
     joined_ago_s: float = status_field(0.0, "Seconds since the worker joined.")
     stream: int = status_field(0, "ID of the worker's stream, unique within this server process.")
 
@@ -153,11 +152,11 @@ class RejectionStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllReduceStatus:
-    """An all-reduce that is waiting for vectors."""
+    """An all-reduce that is waiting for tensors."""
 
-    label: str = status_field("", "Label of the all-reduce; vectors with the same label are averaged together.")
-    offered: int = status_field(0, "Number of vectors that were received.")
-    missing: int = status_field(0, "Number of workers that have not sent their vector.")
+    label: str = status_field("", "Label of the all-reduce; tensors with the same label are averaged together.")
+    offered: int = status_field(0, "Number of tensors that were received.")
+    missing: int = status_field(0, "Number of workers that have not sent their tensor.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -220,7 +219,7 @@ class RunStatus:
     departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
     rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
     rejections: tuple[RejectionStatus, ...] = status_field((), "Rejections by peer and error class, latest first.")
-    averages: tuple[AllReduceStatus, ...] = status_field((), "All-reduces that are waiting for vectors.")
+    all_reduces: tuple[AllReduceStatus, ...] = status_field((), "All-reduces that are waiting for tensors.")
 
 
 def is_fraction(name: str) -> bool:
@@ -230,17 +229,17 @@ def is_fraction(name: str) -> bool:
 
 def numeric_fields(status: RunStatus | MemberStatus) -> dict[str, float | None]:
     """Return the numeric fields that have a heading, by name."""
-    values = {each.name: getattr(status, each.name) for each in fields(status) if each.metadata["heading"]}
+    values = {spec.name: getattr(status, spec.name) for spec in fields(status) if spec.metadata["heading"]}
     return {name: value for name, value in values.items() if not isinstance(value, str)}
 
 
 def config_to_dict(config: RunConfig) -> dict[str, Any]:
-    """A run's settings as its options spell them."""
-    found: dict[str, Any] = {"name": config.name, "shard": str(config.shard)}
-    for name, each, option in iter_options(RunConfig):
-        value = getattr(config, each.name)
-        found.setdefault(name, "auto" if value is None and option.allows_auto else getattr(value, "value", value))
-    return found
+    """Return the run's settings by command-line option name, with "auto" for those that are chosen automatically."""
+    settings: dict[str, Any] = {"name": config.name, "shard": str(config.shard)}
+    for name, spec, option in iter_options(RunConfig):
+        value = getattr(config, spec.name)
+        settings.setdefault(name, "auto" if value is None and option.allows_auto else getattr(value, "value", value))
+    return settings
 
 
 def build_status(
@@ -253,22 +252,37 @@ def build_status(
     phase: str | None = None,
     rejection_counts: Mapping[str, int] | None = None,
     rejections: Iterable[RejectionStatus] = (),
-    averages: Iterable[AllReduceStatus] = (),
+    all_reduces: Iterable[AllReduceStatus] = (),
 ) -> RunStatus:
-    """The status, from the machine's state and what is only known around it.
+    """Return the status of the run on `machine`, combined with values that only the transport layer knows.
 
     Args:
-        now: server clock.
-        phase: instead of the machine's.
+        machine: The server's state machine.
+        now: Current time of the server's clock in seconds.
+        bytes_in: Message bytes received from workers.
+        bytes_out: Message bytes sent to workers.
+        first_round: First round that this server process committed; 0 if there is none yet.
+        phase: Phase to report in place of the machine's.
+        rejection_counts: Number of rejections by error class, to report in place of the machine's.
+        rejections: Recent rejections by peer.
+        all_reduces: All-reduces that are waiting for tensors.
     """
-    state, open_round = machine.replica, machine.open_round
-    rounds, elapsed_s = state.position.round if state else 0, machine.elapsed_s(now)
+    replica = machine.replica
+    open_round = machine.open_round
+    rounds = replica.position.round if replica else 0
+    elapsed_s = machine.elapsed_s(now)
     phase = phase or machine.phase.value
-    over = phase == Phase.FINISHED.value
-    done = 1.0 if over else None if elapsed_s < 0 else machine.config.progress(rounds, elapsed_s, machine.steps)
-    here = _parts_here(open_round)
+    finished = phase == Phase.FINISHED.value
+    progress = None
+    if finished:
+        progress = 1.0
+    elif elapsed_s >= 0:
+        progress = machine.config.progress(rounds, elapsed_s, machine.steps)
+    received_buckets = _count_received_buckets(open_round)
     members = machine.members.workers()
-    shares = machine.aggregator.weighting.work_fractions([m.name for m in members]) if machine.aggregator else {}
+    work_fractions = (
+        machine.aggregator.weighting.work_fractions([member.name for member in members]) if machine.aggregator else {}
+    )
     return RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -276,89 +290,99 @@ def build_status(
         phase=phase,
         stop_reason=machine.stop_reason or "",
         lost_progress=dict(machine.lost_progress),
-        progress=done,
-        eta_s=None if over else estimate_remaining_s(elapsed_s, done),
+        progress=progress,
+        eta_s=None if finished else estimate_remaining_s(elapsed_s, progress),
         elapsed_s=elapsed_s,
         round=rounds,
         term=machine.term,
-        epochs=next((each.epochs for each in machine.data_dispatcher.datasets.values()), 0.0),
+        epochs=next((dataset.epochs for dataset in machine.data_dispatcher.datasets.values()), 0.0),
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
         memory_policy=machine.aggregator.memory_policy.name if machine.aggregator else "",
         coordinates=open_round.plan.count if open_round else 0,
-        density=open_round.plan.count / state.vector.size if open_round and state else 0.0,
+        density=open_round.plan.count / replica.vector.size if open_round and replica else 0.0,
         wire_dtype=open_round.plan.wire_dtype.value if open_round else "",
         sync_interval_s=machine.aggregator.tuner.pause_s if machine.aggregator else 0.0,
         round_open_s=now - machine.aggregator.opened_s if open_round and machine.aggregator else 0.0,
         bytes_in=bytes_in,
         bytes_out=bytes_out,
         first_round=first_round,
-        digest=state.digest if state else 0,
+        digest=replica.digest if replica else 0,
         min_workers=machine.limits.min_workers,
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
         config=config_to_dict(machine.config),
-        members=tuple(_member(m, machine, now, _upload_state(m, open_round, here), shares) for m in members),
+        members=tuple(
+            _member_status(member, machine, now, _upload_state(member, open_round, received_buckets), work_fractions)
+            for member in members
+        ),
         departure_counts={reason.value: count for reason, count in machine.members.departure_counts.items()},
         departures=tuple(
-            DepartureStatus(name=d.name, slot=d.slot, reason=d.reason.value, detail=d.detail, ago_s=now - d.left_at_s)
-            for d in machine.members.departures
+            DepartureStatus(
+                name=departure.name,
+                slot=departure.slot,
+                reason=departure.reason.value,
+                detail=departure.detail,
+                ago_s=now - departure.left_at_s,
+            )
+            for departure in machine.members.departures
         ),
         rejection_counts=dict(machine.rejection_counts if rejection_counts is None else rejection_counts),
         rejections=tuple(rejections),
-        averages=tuple(averages),
+        all_reduces=tuple(all_reduces),
     )
 
 
-_REPORTED = [each.name for each in fields(WorkerReport)]
+_REPORT_FIELDS = [spec.name for spec in fields(WorkerReport)]
 
 
-def _member(
-    m: Member, machine: ServerMachine, now: float, upload_state: str, shares: Mapping[str, float]
+def _member_status(
+    member: Member, machine: ServerMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
-    is_quarantined = machine.aggregator is not None and m.name in machine.aggregator.weighting.guard.quarantined
-    report = m.report
+    is_quarantined = machine.aggregator is not None and member.name in machine.aggregator.weighting.guard.quarantined
+    report = member.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
     return MemberStatus(
-        name=m.name,
-        slot=m.slot,
-        state=QUARANTINED if is_quarantined else m.state.value,
-        steps_per_second=m.speed.steps_per_s,
-        work_fraction=shares.get(m.name, 0.0),
+        name=member.name,
+        slot=member.slot,
+        state=QUARANTINED if is_quarantined else member.state.value,
+        steps_per_second=member.speed.steps_per_s,
+        work_fraction=work_fractions.get(member.name, 0.0),
         idle_fraction=report.idle_s / report.elapsed_s if report.elapsed_s > 0 else 0.0,
-        staleness=m.staleness,
-        missed=m.rounds_missed,
-        local_steps=m.local_steps,
-        overlap_steps=m.overlap_steps,
-        last_seen_s=now - m.last_seen_s,
-        latency_s=m.latency_s,
-        deadline_s=m.deadline_s(machine.limits),
-        contributed_ago_s=now - m.last_contribution_s if m.last_contribution_s else None,
-        contributed=m.rounds_contributed,
-        merged_round=m.merged_round,
+        staleness=member.staleness,
+        missed=member.rounds_missed,
+        local_steps=member.local_steps,
+        overlap_steps=member.overlap_steps,
+        last_seen_s=now - member.last_seen_s,
+        latency_s=member.latency_s,
+        deadline_s=member.deadline_s(machine.limits),
+        contributed_ago_s=now - member.last_contribution_s if member.last_contribution_s else None,
+        contributed=member.rounds_contributed,
+        merged_round=member.merged_round,
         upload_state=upload_state,
-        address=m.caller.address,
-        join_url_name=m.caller.join_url_name,
-        joined_ago_s=now - m.joined_s,
-        stream=m.peer,
-        **{name: getattr(report, name) for name in _REPORTED},
+        address=member.caller.address,
+        join_url_name=member.caller.join_url_name,
+        joined_ago_s=now - member.joined_s,
+        stream=member.peer,
+        **{name: getattr(report, name) for name in _REPORT_FIELDS},
     )
 
 
-def _parts_here(open_round: RoundAccumulator | None) -> Counter[int]:
-    """Slot -> how many parts of its contribution are here."""
-    here: Counter[int] = Counter()
+def _count_received_buckets(open_round: RoundAccumulator | None) -> Counter[int]:
+    """Return how many of the round's first `MAX_INSPECTED_BUCKETS` buckets have arrived from each slot."""
+    received_buckets: Counter[int] = Counter()
     if open_round is not None:
-        for part in range(min(MAX_INSPECTED_BUCKETS, len(open_round.buckets))):
-            here.update(open_round.contributors(part))
-    return here
+        for bucket in range(min(MAX_INSPECTED_BUCKETS, len(open_round.buckets))):
+            received_buckets.update(open_round.contributors(bucket))
+    return received_buckets
 
 
-def _upload_state(member: Member, open_round: RoundAccumulator | None, here: Counter[int]) -> str:
+def _upload_state(member: Member, open_round: RoundAccumulator | None, received_buckets: Counter[int]) -> str:
     if member.straggler_aggregator is not None:
-        open_round, here = member.straggler_aggregator.open_round, _parts_here(member.straggler_aggregator.open_round)
+        open_round = member.straggler_aggregator.open_round
+        received_buckets = _count_received_buckets(open_round)
     if open_round is None or member.slot not in open_round.slots:
         return "none"
-    if here[member.slot] == min(MAX_INSPECTED_BUCKETS, len(open_round.buckets)):
+    if received_buckets[member.slot] == min(MAX_INSPECTED_BUCKETS, len(open_round.buckets)):
         return "complete"
-    return "arriving" if here[member.slot] else "pending"
+    return "arriving" if received_buckets[member.slot] else "pending"

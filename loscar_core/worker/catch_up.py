@@ -1,4 +1,4 @@
-"""Sends and receives states by value."""
+"""Transfers snapshots of the global model: from the server during a catch-up, and to the server during a recovery."""
 
 from __future__ import annotations
 
@@ -24,18 +24,19 @@ from loscar_core.worker.round import WorkerRound
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """A state whose values are arriving.
+    """A snapshot of the global model that is being received.
 
     Attributes:
-        catch_up: its announcement, updated by rounds that are committed meanwhile.
-        indices: its coordinates, int64; None for all.
-        values: the vector's values on them, then the statistics; float32.
-        num_parameters: the number of the vector's values among them.
-        filled: number of values that have arrived.
-        patch_indices: for a resumed transfer: coordinates that had arrived before, but have changed since. They are sent first.
-        num_patched: number of these that have arrived.
-        previous_vectors: if it replaces all of an anchor: that one's vector, and a copy of it for the merge. The copy is made as
-            the values arrive. At once it could take longer than a lease, and the worker would have to catch up again.
+        catch_up: The message that announced the snapshot, advanced by the rounds committed during the transfer.
+        indices: Coordinates of a partial snapshot, int64; None for a full snapshot.
+        values: The parameters at these coordinates, followed by the buffers; float32.
+        num_parameters: Number of parameters in `values`.
+        filled: Number of values that have arrived.
+        patch_indices: In a resumed transfer, the coordinates that arrived before the interruption but changed since.
+            The server sends them first. None once they have arrived.
+        num_patched: Number of values for `patch_indices` that have arrived.
+        previous_vectors: If the snapshot replaces an entire anchor, the anchor's vector and a copy of it for the merge.
+            The copy grows with each chunk, because copying a large model at once could outlast the worker's lease.
     """
 
     catch_up: CatchUp
@@ -52,140 +53,169 @@ class IncomingSnapshot:
         return self.patch_indices is None and self.filled == self.values.size
 
     def add_chunk(self, chunk: SnapshotChunk) -> None:
-        """Receive the next values. Raises MalformedMessageError if they are not the next ones, and NonFiniteError."""
-        patch, values = self.patch_indices, chunk.decoded_values
-        total, next_ = (self.values.size, self.filled) if patch is None else (patch.size, self.num_patched)
+        """Store the next chunk of values.
+
+        Raises:
+            MalformedMessageError: If the chunk is out of order or does not match the announced size.
+            NonFiniteError: If a parameter is NaN or infinite.
+        """
+        patch = self.patch_indices
+        values = chunk.decoded_values
+        total, start = (self.values.size, self.filled) if patch is None else (patch.size, self.num_patched)
         if chunk.total != total:
-            raise MalformedMessageError(f"values of {chunk.total} that were not announced")
-        end = next_ + values.size
-        if chunk.offset != next_ or end > total:
-            raise MalformedMessageError(f"catch-up values at {chunk.offset}; {next_} was next")
-        require_finite(values[: max(0, self.num_parameters - next_)], "the catch-up")
+            raise MalformedMessageError(
+                f"the snapshot chunk has a total of {chunk.total} values, but {total} were announced"
+            )
+        end = start + values.size
+        if chunk.offset != start or end > total:
+            raise MalformedMessageError(
+                f"expected the snapshot chunk at offset {start} of {total}, got {chunk.offset} to {end}"
+            )
+        require_finite(values[: max(0, self.num_parameters - start)], "the catch-up")
         if patch is None:
-            self.values[next_:end] = values
+            self.values[start:end] = values
             self.filled = end
             if self.previous_vectors is not None:
                 vector, copy = self.previous_vectors
-                copy[next_:end] = vector[next_:end]
+                copy[start:end] = vector[start:end]
         else:
-            self.values[patch[next_:end]] = values
-            self.num_patched, self.patch_indices = end, None if end == total else patch
+            self.values[patch[start:end]] = values
+            self.num_patched = end
+            if end == total:
+                self.patch_indices = None
 
-    def apply_round(self, term: int, current: WorkerRound, commit: Commit, roster: Sequence[bytes | None]) -> None:
-        """Add a round that was committed meanwhile to the values that have arrived.
+    def apply_round(self, term: int, open_round: WorkerRound, commit: Commit, roster: Sequence[bytes | None]) -> None:
+        """Add the aggregate of a round that was committed during the transfer to the values that have already arrived.
 
-        Later values include the round already, and overwrite the sum. The digest cannot be checked before all values
-        have arrived.
+        The values that arrive later already include the round. The digest is not verified, since that needs all values.
         """
         if self.indices is not None:
-            raise MalformedMessageError("a commit in the middle of a partial catch-up")
-        here = positions_within(current.indexer, 0, self.filled)
-        self.values[slice_indexer(current.indexer, here)] += current.delta[here]
-        statistics = self.values[self.num_parameters :]
-        if (after := current.updated_buffers(statistics)) is not None:
-            statistics[:] = after
-        told, position = self.catch_up, Position(term, current.plan.round)
-        table = InclusionTable(told.inclusion)
-        aside = current.plan.kind.is_async  # as in `Anchor.apply_round`
-        table.record_async({} if aside else commit.async_applied)
-        table.record_round(position.round, current.included, roster)
-        table.record_async(commit.async_applied if aside else {})
+            raise MalformedMessageError("received a commit during a partial catch-up")
+        positions = positions_within(open_round.indexer, 0, self.filled)
+        self.values[slice_indexer(open_round.indexer, positions)] += open_round.delta[positions]
+        buffers = self.values[self.num_parameters :]
+        if (new_buffers := open_round.updated_buffers(buffers)) is not None:
+            buffers[:] = new_buffers
+        catch_up = self.catch_up
+        position = Position(term, open_round.plan.round)
+        table = InclusionTable(catch_up.inclusion)
+        # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
+        is_async = open_round.plan.kind.is_async
+        table.record_async({} if is_async else commit.async_applied)
+        table.record_round(position.round, open_round.included, roster)
+        table.record_async(commit.async_applied if is_async else {})
+        history = (*catch_up.recent_rounds, HistoryEntry(position, open_round.plan, commit.digest))
         self.catch_up = replace(
-            told,
+            catch_up,
             position=position,
             digest=commit.digest,
-            term_history=told.term_history.with_commit(position),
+            term_history=catch_up.term_history.with_commit(position),
             inclusion=table.entries(),
-            recent_rounds=(*told.recent_rounds, HistoryEntry(position, current.plan, commit.digest))[-HISTORY_ROUNDS:],
+            recent_rounds=history[-HISTORY_ROUNDS:],
             members=commit.members,
         )
 
 
 class SnapshotReceiver:
-    """The transfer of a state to this worker.
+    """Receives snapshots from the server, and resumes a full snapshot after a broken stream.
 
     Args:
-        sizes, array_pool: the worker's.
+        sizes: Bucket and chunk sizes of the run.
+        array_pool: Allocator for snapshots that the memory policy keeps on disk.
 
     Attributes:
-        incoming: the state that is arriving, or None.
+        incoming: The snapshot that is being received, or None.
     """
 
     def __init__(self, sizes: Sizes, array_pool: ArrayPool) -> None:
-        self._buffers = array_pool
+        self._array_pool = array_pool
         self._sizes = sizes
         self.incoming: IncomingSnapshot | None = None
         self._interrupted: IncomingSnapshot | None = None
 
     def interrupt(self) -> None:
-        """The stream broke. The values of a whole state are kept, to resume the transfer."""
-        state, self.incoming = self.incoming, None
-        if state is not None and state.indices is None and state.filled and state.patch_indices is None:
-            self._interrupted = state
+        """Abort the current transfer. The received values of a full snapshot are kept, so that it can be resumed."""
+        snapshot = self.incoming
+        self.incoming = None
+        if snapshot is not None and snapshot.indices is None and snapshot.filled and snapshot.patch_indices is None:
+            self._interrupted = snapshot
+
+    def finish(self) -> None:
+        """End the transfer new_buffers the last value has arrived."""
+        self.incoming = None
 
     def partial_snapshot(self, num_parameters: int) -> PartialSnapshot | None:
-        """The description of an interrupted state, for the hello; None without one."""
-        state = self._interrupted
-        if state is None:
+        """Return how far the interrupted transfer got, for the next hello; None if there is no such transfer."""
+        snapshot = self._interrupted
+        if snapshot is None:
             return None
-        return PartialSnapshot(state.catch_up.position, state.catch_up.digest, min(state.filled, num_parameters))
+        return PartialSnapshot(
+            snapshot.catch_up.position, snapshot.catch_up.digest, min(snapshot.filled, num_parameters)
+        )
 
     def begin(self, catch_up: CatchUp, config: RunConfig, anchor: Replica, *, is_first: bool) -> IncomingSnapshot:
-        """A server has announced the values that this worker lacks.
+        """Start or resume the transfer that `catch_up` announces, and return the incoming snapshot.
 
         Args:
-            is_first: whether it has no state of the run yet, so that a whole one becomes its anchor.
+            catch_up: The server's announcement.
+            config: Configuration of the run.
+            anchor: The worker's current replica.
+            is_first: Whether the worker has no state of the run yet. The old values are then not kept for a merge.
 
         Raises:
-            MalformedMessageError: there are too many for a partial state, or they do not continue the interrupted transfer.
+            MalformedMessageError: If the announced sizes are invalid, or the transfer cannot be resumed at that offset.
         """
         self.interrupt()
-        before, self._interrupted = self._interrupted, None
-        dimension = anchor.vector.size
         missed = None
         if catch_up.resume_offset or not catch_up.full:
-            missed = missed_coordinates(config.seed, dimension, catch_up.plans, self._sizes)
+            missed = missed_coordinates(config.seed, anchor.vector.size, catch_up.plans, self._sizes)
         if catch_up.resume_offset:
-            if (
-                not catch_up.full
-                or before is None
-                or catch_up.resume_offset > min(before.filled, dimension)
-                or missed is None
-            ):
-                raise MalformedMessageError(
-                    f"{catch_up.resume_offset} values are to be kept of a transfer that did not stop there"
-                )
-            patch = missed[missed < catch_up.resume_offset]
-            self.incoming = replace(
-                before,
-                catch_up=catch_up,
-                filled=catch_up.resume_offset,
-                patch_indices=patch if patch.size else None,
-                num_patched=0,
-            )
-            return self.incoming
-        del before  # its room is needed
-        if missed is None and not catch_up.full:
-            raise MalformedMessageError("a partial catch-up over more coordinates than are sent in one go")
-        size = dimension if missed is None else missed.size
-        nothing = missed is not None and not catch_up.plans
-        statistics = anchor.buffers.size if missed is None else catch_up.buffers
-        if statistics > anchor.buffers.size:
-            raise MalformedMessageError(f"{statistics} statistics are to follow, of {anchor.buffers.size}")
-        replaces = missed is None and not is_first
-        spills = replaces and MemoryPolicy.for_model(dimension, self._sizes).spills_to_disk
-
-        def room(count: int) -> Floats:
-            return self._buffers.allocate_on_disk(count) if spills else np.empty(count, np.float32)
-
-        values, former = room(0 if nothing else size + statistics), (anchor.vector, room(size)) if replaces else None
-        self.incoming = IncomingSnapshot(catch_up, missed, values, 0 if nothing else size, previous_vectors=former)
+            self.incoming = self._resume(catch_up, missed, anchor.vector.size)
+        else:
+            self._interrupted = None  # Free its memory before allocating the new snapshot.
+            self.incoming = self._allocate(catch_up, missed, anchor, is_first=is_first)
         return self.incoming
 
+    def _resume(self, catch_up: CatchUp, missed: Indices | None, num_parameters: int) -> IncomingSnapshot:
+        """Continue the interrupted transfer. `missed` are the coordinates that changed since the interruption."""
+        interrupted = self._interrupted
+        self._interrupted = None
+        offset = catch_up.resume_offset
+        max_offset = min(interrupted.filled, num_parameters) if catch_up.full and interrupted is not None else 0
+        if offset > max_offset or interrupted is None or missed is None:
+            raise MalformedMessageError(f"cannot resume a snapshot at offset {offset}: no transfer stopped there")
+        patch = missed[missed < offset]
+        patch_indices = patch if patch.size else None
+        return replace(interrupted, catch_up=catch_up, filled=offset, patch_indices=patch_indices, num_patched=0)
 
-def snapshot_chunks(state: Replica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:
-    """A whole state's values, vector and statistics, as messages of `size` values that refer to its memory."""
-    total = state.vector.size + state.buffers.size
+    def _allocate(
+        self, catch_up: CatchUp, missed: Indices | None, anchor: Replica, *, is_first: bool
+    ) -> IncomingSnapshot:
+        """Allocate a new snapshot for the coordinates `missed`, or for the entire model if that is None."""
+        if missed is None and not catch_up.full:
+            raise MalformedMessageError("a partial catch-up covers too many coordinates")
+        size = anchor.vector.size if missed is None else missed.size
+        buffer_size = anchor.buffers.size if missed is None else catch_up.buffers
+        if buffer_size > anchor.buffers.size:
+            raise MalformedMessageError(
+                f"the catch-up announces {buffer_size} buffer values, but the model has {anchor.buffers.size}"
+            )
+        if missed is not None and not catch_up.plans:  # The worker has missed no round.
+            size = buffer_size = 0
+        replaces_anchor = missed is None and not is_first
+        on_disk = replaces_anchor and MemoryPolicy.for_model(anchor.vector.size, self._sizes).spills_to_disk
+
+        def allocate(count: int) -> Floats:
+            return self._array_pool.allocate_on_disk(count) if on_disk else np.empty(count, np.float32)
+
+        values = allocate(size + buffer_size)
+        previous_vectors = (anchor.vector, allocate(size)) if replaces_anchor else None
+        return IncomingSnapshot(catch_up, missed, values, size, previous_vectors=previous_vectors)
+
+
+def snapshot_chunks(replica: Replica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:
+    """Yield a replica's parameters and buffers as messages of `chunk_size` values, which may share its memory."""
+    total = replica.vector.size + replica.buffers.size
     for start in range(0, total, chunk_size):
-        values = state.snapshot_values(None, start, min(start + chunk_size, total))
+        values = replica.snapshot_values(None, start, min(start + chunk_size, total))
         yield SnapshotChunk(kind, start, total, as_bytes(values.astype("<f4", copy=False)))

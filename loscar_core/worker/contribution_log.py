@@ -1,15 +1,18 @@
-"""The ledger of a worker's contributions: whether each is in the consensus, and whether it was subtracted.
+"""Tracks which of a worker's contributions the global model includes, so that each one counts exactly once.
 
-The invariant, per coordinate: x − a = (this worker's local steps) − (its contributions that are in c). A contribution
-is taken once per round, and resent byte for byte. For each of its parts a bit says whether it was *subtracted* from the
-progress x − a. When the worker learns what a state includes, it corrects the difference: included but not subtracted →
-subtract; subtracted but not included (a recovery has abandoned the round) → add back.
+A worker's progress is its local model minus its anchor. The invariant, for each coordinate, is
+
+    progress = (sum of the worker's local steps) - (its contributions that the global model includes)
+
+A contribution is taken once per round and is resent unchanged. For each of its buckets, a bit records whether it has
+been subtracted from the progress. When the worker learns what a state includes, it subtracts the included buckets that
+are not subtracted yet, and adds back the subtracted buckets that a recovery has dropped.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -26,21 +29,21 @@ from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexe
 
 @dataclass(slots=True)
 class ContributionRecord:
-    """One contribution.
+    """One contribution of this worker and what is known about its outcome.
 
     Attributes:
-        plan: of its round.
-        indexer: its coordinates, K int64 or a range of them.
-        cached_values: δ̂, or None if `sent` has to decode it.
-        buckets: the round's parts, in positions of `where`.
-        messages: as they were sent, to be resent unchanged.
-        subtracted_mask: bitmap of the parts that are subtracted from x − a.
-        decided: whether the state that the worker follows has closed the round, with or without it.
-        terms: server terms that it was sent to; other servers cannot have it.
-        outcomes: the included parts, for each term that has closed the round.
-        sent_all_progress: whether there was no progress on other coordinates.
-        async_applied: if it was made aside: the run's round after which it was taken in; 0 as long as that is unknown.
-        outdated: whether it belongs to a final round and lacks progress that was added back to the model since.
+        plan: Plan of the round that it was made for.
+        indexer: Its K coordinates, as int64 indices or a slice.
+        cached_values: Its values as the server decodes them, K float32; None if only the messages are kept.
+        buckets: Buckets of the round, as ranges of positions in `indexer`.
+        messages: The encoded messages, kept for resending.
+        subtracted_mask: Bit mask of the buckets that have been subtracted from the worker's progress.
+        decided: Whether the round has closed in the anchor's history, with or without this contribution.
+        terms: Terms of the servers that it was sent to. No other server can have included it.
+        outcomes: Bit mask of the included buckets, for each term in which the round closed.
+        sent_all_progress: In a top-k round, whether the other coordinates had no significant progress.
+        async_applied: For a straggler's update, the round of the run after which the server applied it; 0 if unknown.
+        outdated: Whether it is for a final round and lacks progress that has since been added back to the model.
     """
 
     plan: RoundPlan
@@ -58,7 +61,7 @@ class ContributionRecord:
 
     @property
     def sort_key(self) -> tuple[int, int]:
-        """As that of its entry in the inclusion table."""
+        """The contribution's place in the run's history, comparable with `InclusionEntry.sort_key`."""
         return (self.async_applied, self.plan.round) if self.plan.kind.is_async else (self.plan.round, 0)
 
     @property
@@ -67,54 +70,66 @@ class ContributionRecord:
 
     @property
     def sent(self) -> Floats:
-        """δ̂ as the server decodes it, K float32."""
+        """The contribution's values as the server decodes them, K float32."""
         if self.cached_values is not None:
             return self.cached_values
         sent = ArrayPool().allocate(indexer_size(self.indexer))
-        for here, values in self.iter_decoded():
-            sent[here] = values
+        for positions, values in self.iter_decoded():
+            sent[positions] = values
         return sent
 
+    def resend(self, term: int) -> tuple[Contribution, ...]:
+        """Return the same messages for the server of `term`, and record that this server may have them."""
+        self.messages = tuple(replace(message, term=term) for message in self.messages)
+        self.terms.add(term)
+        return self.messages
+
+    def set_async_applied(self, round_: int) -> None:
+        self.async_applied = round_
+
     def iter_decoded(self) -> Iterator[tuple[slice, Floats]]:
-        """Positions and δ̂ of each part, decoded from the messages."""
-        kind = self.plan.wire_dtype
-        for part in self.buckets:
-            if part.is_buffer:
+        """Decode the messages, and yield the positions and the float32 values of each parameter bucket."""
+        dtype = self.plan.wire_dtype
+        for bucket in self.buckets:
+            if bucket.is_buffer:
                 continue
-            values = np.zeros(part.size, np.float32)
+            values = np.zeros(bucket.size, np.float32)
             for message in self.messages:
-                if message.bucket == part.index and message.values:
-                    rest = values[message.offset :]
-                    decode_into(message.values, kind, rest[: value_count(kind, len(message.values), rest.size)])
-            yield slice(part.start, part.stop), values
+                if message.bucket == bucket.index and message.values:
+                    remaining = values[message.offset :]
+                    decode_into(
+                        message.values, dtype, remaining[: value_count(dtype, len(message.values), remaining.size)]
+                    )
+            yield slice(bucket.start, bucket.stop), values
 
     def buckets_in_mask(self, mask: int) -> list[Bucket]:
-        """The parts of a bitmap that have values."""
-        return [p for p in self.buckets if not p.is_buffer and mask >> p.index & 1]
+        """Return the parameter buckets whose bit is set in `mask`."""
+        return [bucket for bucket in self.buckets if not bucket.is_buffer and mask >> bucket.index & 1]
 
     def masked_values(self, mask: int) -> Floats | None:
-        """δ̂ on the parts of a bitmap and 0 elsewhere; None if the bitmap has none."""
-        chosen = self.buckets_in_mask(mask)
-        if not chosen:
+        """Return the K values with 0 outside the buckets in `mask`, or None if `mask` selects no parameter bucket."""
+        selected = self.buckets_in_mask(mask)
+        if not selected:
             return None
         sent = self.sent
-        if len(chosen) == sum(not p.is_buffer for p in self.buckets):
+        if len(selected) == sum(not bucket.is_buffer for bucket in self.buckets):
             return sent
         masked = np.zeros_like(sent)
-        for p in chosen:
-            masked[p.start : p.stop] = sent[p.start : p.stop]
+        for bucket in selected:
+            masked[bucket.start : bucket.stop] = sent[bucket.start : bucket.stop]
         return masked
 
 
 @dataclass(slots=True)
 class UnconfirmedSum:
-    """The sum of dropped contributions to rounds of a new server term, which may still be abandoned as a whole.
+    """The sum of the pruned contributions to a new term, kept in case a recovery abandons the entire term.
 
     Attributes:
-        term_start_s: run time when this worker saw the term's first round.
-        first_round: the first of those rounds.
-        values: their sum, d float32; empty for a large model, whose worker would lose this progress.
-        count: their number.
+        term_start_s: Run time in seconds at which this worker saw the first round of the term.
+        first_round: Round of the first contribution in the sum.
+        values: The sum, one float32 per parameter. Empty if the memory policy keeps no sum; the progress is then lost
+            if the term is abandoned.
+        count: Number of contributions in the sum.
     """
 
     term_start_s: float
@@ -125,12 +140,16 @@ class UnconfirmedSum:
 
 @dataclass(slots=True)
 class ContributionLog:
-    """The records that may still change, by round, and the number of all contributions by outcome.
+    """The contributions whose outcome may still change, and counters of all contributions by outcome.
 
-    `sent` = `included` + `deferred` + `outstanding` at any time.
-
-    A round may be planned again after a recovery, for example as the final one. A contribution by the earlier plan is
-    kept as `superseded`, since the next recovery may return to a state that has it.
+    Attributes:
+        records: The current contribution to each round, by round.
+        superseded: Contributions to rounds that were planned again after a recovery. They are kept because another
+            recovery may return to a state that includes them.
+        sent: Number of contributions that were taken. It always equals `included + deferred + outstanding`.
+        included: Number of contributions of which the global model includes at least one bucket.
+        deferred: Number of contributions that missed their round, so that a later round sends their progress.
+        unconfirmed_sums: Sums of pruned contributions, by term.
     """
 
     records: dict[int, ContributionRecord] = field(default_factory=dict)
@@ -139,14 +158,13 @@ class ContributionLog:
     included: int = 0
     deferred: int = 0
     unconfirmed_sums: dict[int, UnconfirmedSum] = field(default_factory=dict)
-    """By term."""
 
     @property
     def outstanding(self) -> int:
         return self.sent - self.included - self.deferred
 
     def counts(self) -> dict[str, int]:
-        """sent = included + deferred + outstanding"""
+        """Return the counters `sent`, `included`, `deferred` and `outstanding` by name."""
         return {
             "sent": self.sent,
             "included": self.included,
@@ -162,27 +180,30 @@ class ContributionLog:
         self.sent += 1
 
     def in_flight_record(self, round_: int) -> ContributionRecord | None:
-        """The contribution to a round that is not decided yet."""
+        """Return the contribution to `round_` if its outcome is still unknown, otherwise None."""
         record = self.records.get(round_)
         return record if record is not None and not record.decided else None
 
     def last_in_flight_round_after(self, round_: int) -> int | None:
-        """The last round after this one with an undecided contribution, or None."""
-        return max((r.plan.round for r in self.all_records() if not r.decided and r.plan.round > round_), default=None)
+        """Return the last round after `round_` that has an undecided contribution, or None."""
+        return max(
+            (record.plan.round for record in self.all_records() if not record.decided and record.plan.round > round_),
+            default=None,
+        )
 
     def on_round_opened(self, plan: RoundPlan) -> bool:
-        """A round is open with this plan; set aside a contribution that was taken by another plan.
+        """Supersede an earlier contribution with the same round number if it is decided or was made for another plan.
 
         Returns:
-            Whether a contribution in flight was set aside.
+            Whether this deferred a contribution in flight, so that the worker must stop waiting for its aggregate.
         """
-        current = self.records.get(plan.round)
-        if current is not None and (current.plan != plan or current.decided):  # aside, numbers may come again
+        existing = self.records.get(plan.round)
+        if existing is not None and (existing.plan != plan or existing.decided):  # Asynchronous rounds reuse numbers.
             self.superseded.append(self.records.pop(plan.round))
-        given_back = [r for r in self.superseded if r.plan.round == plan.round and not r.decided]
-        for record in given_back:
+        deferred = [record for record in self.superseded if record.plan.round == plan.round and not record.decided]
+        for record in deferred:
             self.record_outcome(record, 0)
-        return bool(given_back) and plan.round not in self.records
+        return bool(deferred) and plan.round not in self.records
 
     def mark_final_contributions_outdated(self) -> None:
         """Record that the model has regained progress that the contributions to final rounds do not contain."""
@@ -191,7 +212,7 @@ class ContributionLog:
                 record.outdated = True
 
     def supersede_if_outdated(self, round_: int, term: int) -> bool:
-        """Give up an outdated contribution to this round, unless the server of this term may have it already.
+        """Defer an outdated contribution to `round_`, unless the server of `term` may already have it.
 
         No round follows a final round, so resending the old values (R6) would lose the regained progress.
 
@@ -206,155 +227,172 @@ class ContributionLog:
         return True
 
     def record_outcome(self, record: ContributionRecord, mask: int, term: int | None = None) -> tuple[int, int]:
-        """The followed state has closed the record's round, and includes the parts in `mask`.
+        """Record that the contribution's round has closed and includes the buckets in `mask`.
 
         Args:
-            term: the server term that closed it; None if the round is planned again.
+            record: The contribution.
+            mask: Bit mask of the included buckets.
+            term: Term in which the round closed; None if the contribution was given up without a commit.
 
         Returns:
-            Bitmaps of the parts to subtract now and of the parts to add back now.
+            Bit masks of the buckets to subtract from the progress now, and of the buckets to add back.
         """
         if term is not None:
             record.outcomes[term] = mask
-        was = record.subtracted_mask
+        previous_mask = record.subtracted_mask
         if not record.decided:
             record.decided = True
             self._count(mask, +1)
-        elif bool(was) != bool(mask):
-            self._count(was, -1)
+        elif bool(previous_mask) != bool(mask):
+            self._count(previous_mask, -1)
             self._count(mask, +1)
         record.subtracted_mask = mask
-        return mask & ~was, was & ~mask
+        return mask & ~previous_mask, previous_mask & ~mask
 
     def revert_outcome(self, record: ContributionRecord) -> int:
-        """The followed state went back to before the record's round: the contribution is in flight again.
+        """Mark a contribution as in flight again, because the run was recovered from a state before its round.
 
         Returns:
-            Bitmap of the parts to add back now.
+            Bit mask of the buckets to add back to the progress.
         """
-        was = record.subtracted_mask
+        previous_mask = record.subtracted_mask
         if record.decided:
-            self._count(was, -1)
+            self._count(previous_mask, -1)
         record.decided = False
         record.subtracted_mask = 0
-        return was
+        return previous_mask
 
     def reconcile(
         self, entry: InclusionEntry | None, round_: int, term_history: TermHistory
     ) -> list[tuple[ContributionRecord, int, int]]:
-        """Make all records agree with a state that was received by value.
+        """Update the outcome of every record to match a snapshot of the global model.
 
         Args:
-            entry: this worker's entry in the state's inclusion table; None if the table may have forgotten it.
-            round_: the state's round.
-            term_history: the state's lineage.
+            entry: This worker's entry in the snapshot's inclusion table; None if the table may have evicted it.
+            round_: Last committed round of the snapshot.
+            term_history: Term history of the snapshot.
 
         Returns:
-            (record, parts to subtract, parts to add back) for each record that needs a correction.
+            For each record whose outcome changed: the record, and bit masks of the buckets to subtract and to add back.
         """
-        todo = []
-        last = round_ if entry is None else max(round_, entry.round)  # the exchange aside has numbers of its own
+        corrections = []
+        # A straggler's rounds are numbered separately, so its entry may be ahead of `round_`.
+        last_round = round_ if entry is None else max(round_, entry.round)
         for record in self.all_records():
             if record.plan.kind.is_async and not record.async_applied:
                 if entry is None or entry.async_round != record.plan.round:
-                    if not record.decided and record.plan.round != round_ + 1:  # else its round may go on
+                    if not record.decided and record.plan.round != round_ + 1:  # The next round may still be open.
                         self.record_outcome(record, 0)
                     continue
                 record.async_applied = entry.round
-            number = record.sort_key[0]
-            term = term_history.term_of(number)
-            if number > last:
+            run_round = record.sort_key[0]
+            term = term_history.term_of(run_round)
+            if run_round > last_round:
                 subtract, add_back = 0, self.revert_outcome(record)
             elif entry is None:
                 subtract, add_back = self.record_outcome(record, record.outcomes.get(term, 0), term)
             elif entry.sort_key == record.sort_key:
                 subtract, add_back = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
             elif entry.sort_key > record.sort_key:
-                # A later contribution is in. When it was taken, this worker knew whether the state has this one.
+                # A later contribution is included, and the worker knew this record's outcome when it sent that one.
                 subtract, add_back = self.record_outcome(record, record.outcomes.get(term, 0), term)
             else:
                 subtract, add_back = self.record_outcome(record, 0, term)
             if subtract or add_back:
-                todo.append((record, subtract, add_back))
-        return todo
+                corrections.append((record, subtract, add_back))
+        return corrections
+
+    def clear(self) -> None:
+        """Forget all records and sums. The counters stay unchanged."""
+        self.records.clear()
+        self.superseded.clear()
+        self.unconfirmed_sums.clear()
 
     def drop(self, record_ids: Container[int]) -> None:
-        """Forget these records, by their `id`."""
-        self.records = {n: r for n, r in self.records.items() if id(r) not in record_ids}
-        self.superseded = [r for r in self.superseded if id(r) not in record_ids]
+        """Remove the records whose `id()` is in `record_ids`."""
+        self.records = {round_: record for round_, record in self.records.items() if id(record) not in record_ids}
+        self.superseded = [record for record in self.superseded if id(record) not in record_ids]
 
     def prune_before(self, round_: int, *, term_unconfirmed: bool) -> list[ContributionRecord]:
-        """Drop the decided records of rounds before this one, which can no longer be abandoned one by one (R7).
+        """Remove and return the decided records of the rounds before `round_`.
 
         Args:
-            term_unconfirmed: whether the newest term may still be abandoned as a whole. Then records that were sent to an earlier
-                term are kept, since the state before this term may have them.
-
-        Returns:
-            The dropped records.
+            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable (R7).
+            term_unconfirmed: Whether a recovery may still abandon the entire newest term. Records that were sent in
+                several terms are then kept, because the state before the newest term may include them.
         """
 
-        def over(record: ContributionRecord) -> bool:
-            kept = NUM_RECENT_ROUNDS if record.plan.kind.is_async else 0  # until the run's rounds have carried it
-            over = record.sort_key[0] + kept < round_
-            return over and record.decided and not (term_unconfirmed and len(record.terms) > 1)
+        def is_durable(record: ContributionRecord) -> bool:
+            # An asynchronous update can be lost with the server's residual until later rounds have covered it.
+            extra_rounds = NUM_RECENT_ROUNDS if record.plan.kind.is_async else 0
+            is_old = record.sort_key[0] + extra_rounds < round_
+            spans_unconfirmed_term = term_unconfirmed and len(record.terms) > 1
+            return is_old and record.decided and not spans_unconfirmed_term
 
-        forgotten = [r for r in self.all_records() if over(r)]
-        self.drop({id(r) for r in forgotten})
-        return forgotten
+        pruned = [record for record in self.all_records() if is_durable(record)]
+        self.drop({id(record) for record in pruned})
+        return pruned
 
-    def prune(self, round_: int, term_history: TermHistory, term_start_s: float, now_s: float, size: int) -> None:
-        """Drop records that a majority has gone on from, since their rounds can no longer be abandoned one by one (R7).
-        While the newest term can still be abandoned as a whole, the sum of the dropped records is kept.
+    def prune(self, round_: int, term_history: TermHistory, term_start_s: float, now_s: float, sum_size: int) -> None:
+        """Remove the records of durable rounds, but keep their sum while a recovery may still abandon the newest term.
 
         Args:
-            term_history: of the followed state.
-            term_start_s, now_s: run time when the newest term began here, and now.
-            size: of the sum: d, or 0 for a large model, which has none.
+            round_: A round to which a majority has contributed, which makes earlier rounds of the term durable (R7).
+            term_history: Term history of the anchor.
+            term_start_s: Run time in seconds at which this worker saw the first round of the newest term.
+            now_s: Current run time in seconds.
+            sum_size: Number of parameters, or 0 to keep only the number of the removed records.
         """
         self.unconfirmed_sums = {
-            term: e for term, e in self.unconfirmed_sums.items() if now_s < e.term_start_s + TERM_CONFIRMATION_S
+            term: unconfirmed
+            for term, unconfirmed in self.unconfirmed_sums.items()
+            if now_s < unconfirmed.term_start_s + TERM_CONFIRMATION_S
         }
-        young = now_s < term_start_s + TERM_CONFIRMATION_S
-        forgotten = self.prune_before(round_, term_unconfirmed=young)
+        term_unconfirmed = now_s < term_start_s + TERM_CONFIRMATION_S
+        pruned = self.prune_before(round_, term_unconfirmed=term_unconfirmed)
+        if not term_unconfirmed:
+            return
         term = term_history.term_starts[-1][0] if term_history.term_starts else 0
-        for record in forgotten if young else ():
+        for record in pruned:
             if not record.buckets_in_mask(record.subtracted_mask) or term_history.term_of(record.sort_key[0]) != term:
                 continue
             if term not in self.unconfirmed_sums:
                 self.unconfirmed_sums[term] = UnconfirmedSum(
-                    term_start_s, record.sort_key[0], np.zeros(size, np.float32)
+                    term_start_s, record.sort_key[0], np.zeros(sum_size, np.float32)
                 )
-            early = self.unconfirmed_sums[term]
-            sent = record.masked_values(record.subtracted_mask) if size else None
-            if sent is not None and sent.any():  # otherwise the zeros are never written, and take no memory
-                early.values[record.indexer] += sent
-            early.count += 1
+            unconfirmed = self.unconfirmed_sums[term]
+            sent = record.masked_values(record.subtracted_mask) if sum_size else None
+            if sent is not None and sent.any():  # Zero pages take no memory until they are written.
+                unconfirmed.values[record.indexer] += sent
+            unconfirmed.count += 1
 
     def pop_abandoned_sums(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
-        """Remove the sums that a new state does not contain: those of terms that its lineage lacks, or without an entry
-        in its inclusion table (two servers may have used the same term number).
+        """Remove and return the sums of contributions that a new snapshot lacks, so that they can be added back.
+
+        A sum is missing if its term is not in the snapshot's history, or if the worker's last included contribution
+        precedes it. The second check is needed because two servers may have used the same term number.
 
         Args:
-            entry: as in `resolve`.
+            entry: This worker's entry in the snapshot's inclusion table; None if the table may have evicted it.
+            term_history: Term history of the snapshot.
 
         Returns:
-            The removed sums, d float32 each, which have to be added to the model again.
+            The removed sums, each with one float32 per parameter.
         """
-        known = {term for term, _ in term_history.term_starts}
-        missing = [
+        surviving_terms = {term for term, _ in term_history.term_starts}
+        abandoned_terms = [
             term
-            for term, e in self.unconfirmed_sums.items()
-            if term not in known or (entry is not None and entry.round < e.first_round)
+            for term, unconfirmed in self.unconfirmed_sums.items()
+            if term not in surviving_terms or (entry is not None and entry.round < unconfirmed.first_round)
         ]
-        given_up = [self.unconfirmed_sums.pop(term) for term in missing]
-        for early in given_up:
-            self.included -= early.count
-            self.deferred += early.count
-        return [early.values for early in given_up if early.values.size]
+        abandoned = [self.unconfirmed_sums.pop(term) for term in abandoned_terms]
+        for unconfirmed in abandoned:
+            self.included -= unconfirmed.count
+            self.deferred += unconfirmed.count
+        return [unconfirmed.values for unconfirmed in abandoned if unconfirmed.values.size]
 
-    def _count(self, mask: int, by: int) -> None:
+    def _count(self, mask: int, change: int) -> None:
         if mask:
-            self.included += by
+            self.included += change
         else:
-            self.deferred += by
+            self.deferred += change

@@ -1,13 +1,18 @@
-"""The worker's half of the protocol as a state machine: it turns messages into messages and updates for the model.
+"""The worker's side of the protocol: a state machine that turns server messages into replies and model updates.
 
-It has no sockets, threads or clock, and does not use torch. A connection passes messages in both directions. A session
-applies the updates to the live model between two steps, and provides snapshots. The engine's parts never call it:
+The engine has no sockets, threads or clock, and does not use PyTorch. The I/O thread owns it, feeds it messages and
+executes its effects. The training thread applies the model updates between two steps and provides snapshots.
 
-    anchor       the worker's copy of the consensus
-    open_round   the contribution to the open round, and its answer
-    ledger       this worker's contributions: sent, included, subtracted
-    transfer     a state that is arriving by value
-    settlement   finds out which of the worker's contributions such a state contains
+The engine coordinates these components, none of which calls it back:
+
+    Membership            the worker's identity, slot and readiness
+    JoinedRun             the run's ID and configuration
+    RunProgress           the run's term, run time and step count
+    Anchor                the worker's replica of the global model
+    WorkerRound           the open round and its aggregate
+    ContributionBuilder   encodes snapshots of the local model
+    ContributionLog       tracks which contributions the global model includes
+    SnapshotReceiver      receives the global model during a catch-up
 """
 
 from __future__ import annotations
@@ -20,13 +25,10 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import (
     MalformedMessageError,
-    NonFiniteError,
     ProtocolError,
-    RoundMismatchError,
-    RunFinishedError,
     RunMismatchError,
 )
-from loscar_core.protocol.buffers import diff_buffers
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout, Shard
@@ -43,7 +45,6 @@ from loscar_core.protocol.messages import (
     Hello,
     LogMessage,
     OpenRound,
-    Ready,
     ResyncRequest,
     RosterChange,
     ServerMessage,
@@ -58,10 +59,12 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_async_round
 from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.selectors import SelectionKind, indexer_size
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.units import ceil_div
 from loscar_core.worker.anchor import Anchor, AnchorStatus
 from loscar_core.worker.catch_up import IncomingSnapshot, SnapshotReceiver, snapshot_chunks
-from loscar_core.worker.contribution_log import ContributionLog
+from loscar_core.worker.contribution_builder import ContributionBuilder
+from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.effects import (
     AggregateUpdate,
     BFloat16Bits,
@@ -79,53 +82,40 @@ from loscar_core.worker.effects import (
     WorkerEffect,
 )
 from loscar_core.worker.low_precision import LowPrecisionRounder
+from loscar_core.worker.membership import Membership, ServerRoute
 from loscar_core.worker.reconcile import PredecessorState, discard_progress, last_included, reconcile
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.round import WorkerRound, make_worker_round
+from loscar_core.worker.run_state import JoinedRun, RunProgress
 from loscar_core.worker.unsent_steps import UnsentSteps
 
 
 class WorkerEngine:
-    """One worker of one run.
+    """The protocol state of one worker for one shard of a run.
+
+    Only the engine's methods change its state. Other modules may read its attributes and properties.
 
     Args:
-        name: the worker's name.
-        incarnation: 16 bytes, new in every process: random, or from `history.make_incarnation`.
-        layout: the model's.
-        vector: its parameters, d float32; kept as the anchor and changed in place.
-        buffers: its statistics, float32.
-        run_id: 16 bytes, to insist on one run; or empty to join any.
-        slot: the wanted slot, or None.
-        shard: the shard of the server that it connects to.
-        secret: 16 random bytes that prove the ownership of incarnation and name (R10); or empty.
-        run_finished: the `RunConfig.end_marker` of a run that it does not join, since it has seen that end; or empty.
-        sizes: how the model is cut; the server must have the same.
-        array_pool: see below.
+        name: Name of the worker.
+        incarnation: ID of this process, 16 bytes: random, or from `make_incarnation`.
+        layout: Layout of the model.
+        vector: The model's parameters, flat float32. The array becomes the anchor and is changed in place.
+        buffers: The model's buffers, flat float32.
+        run_id: ID of the run to join, 16 bytes; empty to join any run.
+        slot: Slot to request, or None for any.
+        shard: The shard that the server must serve.
+        secret: 16 random bytes that prove ownership of the incarnation and the name (R10); may be empty.
+        finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
+        sizes: Bucket and chunk sizes, which must equal the server's.
+        array_pool: Allocator for large arrays; a new one if None.
 
     Attributes:
-        run_id: of the run that it is in, or shall join.
-        accepts_any_run: whether it may join another one, as long as it holds no round of this one.
-        initialized: whether the anchor is a state of the run, and no longer this worker's own model.
-        term: the latest server term in which this worker has seen a round open.
-        highest_seen_term: the latest term that any server has named; its run may never have continued in that term.
-        plan: of the open round, or None.
-        elapsed_s: run time at its opening; negative before the run.
-        term_start_s: run time when this worker saw the first round of `term`.
-        has_other_servers: whether the worker knows several addresses, so that the run may be at another server (R9).
-        is_fallback_address: whether the present server is not at the first of them.
-        probed_position: see `Hello`; a process that `has_never_contributed` has to look before each stream.
-        unsent_steps: counts the steps that a contribution contains.
-        ready_withheld: whether rounds do not wait for this worker yet, see `announce_ready`.
-        predecessor_may_be_active: whether the worker was resumed from a saved state, and the process that saved it may have
-            contributed to the open round, or to one that was missed.
-        pending_workers: number of workers that the run's start, or its end, still waits for, as the server last said.
-        global_steps: the most optimizer steps that any worker has taken, as a server last said.
-        global_round: while this worker is aside, the last round of the run that a server has told it; otherwise 0.
-        message_bytes: approximate size of a contribution's messages; the connection fits it to the link.
-        wanted: the last request for this worker's progress, until every coordinate was in a round since.
-        buffers: provides the memory of its large arrays, and of the copies for it.
-        rounder: rounds values as the model stores them.
-        bytes_up, bytes_down: payload of contributions and answers so far.
+        anchor: The worker's replica of the global model.
+        contribution_log: The worker's recent contributions and their outcomes.
+        snapshot_receiver: Receives the snapshot during a catch-up.
+        plan: Plan of the open round; None while the worker is disconnected or no round is open.
+        open_round: State of the open round; None if `plan` is None or announces the end of the run.
+        bytes_down: Payload bytes of all aggregates that were received.
     """
 
     def __init__(
@@ -144,81 +134,114 @@ class WorkerEngine:
         sizes: Sizes = Sizes(),
         array_pool: ArrayPool | None = None,
     ) -> None:
-        self.name = name
-        self.secret = secret
-        self.incarnation = incarnation
         self.layout = layout
         self.sizes = sizes
-        self.run_id = run_id
-        self.accepts_any_run = not run_id
-        self._over = finished_run_marker
-        self.requested_slot = slot
-        self.shard = shard
-        self.anchor = Anchor.initial(vector, buffers)
-        self.open_round: WorkerRound | None = None
-        self.contribution_log = ContributionLog()
-        self.unsent_steps = UnsentSteps(layout.num_parameters)
         self.array_pool = array_pool or ArrayPool()
+        self.anchor = Anchor.initial(vector, buffers)
+        self.contribution_log = ContributionLog()
         self.snapshot_receiver = SnapshotReceiver(sizes, self.array_pool)
-        self.initialized = False
-        self.term = 0
-        self.highest_seen_term = 0
-        self.slot = -1
-        self.welcome: Welcome | None = None
-        self.config: RunConfig | None = None
         self.plan: RoundPlan | None = None
-        self.elapsed_s = -1.0
-        self.term_start_s = -1.0
-        self.has_other_servers = False
-        self.is_fallback_address = False
-        self.probed_position: Position | None = None
-        self.ready_withheld = False
-        self.predecessor_may_be_active = False
-        self.pending_workers = 0
-        self.global_steps = 0
-        self.global_round = 0
-        self.message_bytes = sizes.message_bytes
-        self.bytes_up = 0
+        self.open_round: WorkerRound | None = None
         self.bytes_down = 0
-        self._ready_held = False
-        self._pause_s = 0.0  # of the open round
-        self._stop: StopRun | None = None  # the request for the run's end, once this worker knows of one
-        self._next_generation: RunConfig | None = None  # replaces `config` once its state has arrived
-        self.rounder = LowPrecisionRounder(layout)
+        self._membership = Membership(name, incarnation, secret, shard, requested_slot=slot)
+        self._route = ServerRoute()
+        self._run = JoinedRun(run_id, finished_run_marker)
+        self._progress = RunProgress()
+        self._builder = ContributionBuilder(layout, sizes.message_bytes)
 
-    # --- the connection -------------------------------------------------------------------------------------
+    # --- Read-only state, documented in the classes that own it ---------------------------------------------
 
-    def make_hello(self) -> Hello:
-        """The first message of a new stream."""
-        self.on_disconnect()
-        anchor = self.anchor
-        checksum, previous = anchor.checksums()
-        return Hello(
-            protocol_version=PROTOCOL_VERSION,
-            run_id=self.run_id,
-            name=self.name,
-            incarnation=self.incarnation,
-            slot=self.slot if self.slot >= 0 else self.requested_slot,
-            layout=self.layout,
-            vector_checksum=checksum,
-            term=max(self.term, self.highest_seen_term),
-            members=anchor.members,
-            position=anchor.position if self.initialized else Position(),
-            digest=anchor.reported_digest,
-            term_history=anchor.term_history,
-            recent_rounds=anchor.history.last(NUM_RECENT_ROUNDS),
-            other_servers=self.has_other_servers,
-            further_address=self.is_fallback_address,
-            any_run=self._is_free,
-            partial_snapshot=self.snapshot_receiver.partial_snapshot(anchor.vector.size),
-            shard=self.shard,
-            secret=self.secret,
-            previous_checksum=previous,
-            config=self.config if self.initialized else None,
-            elapsed_s=max(0.0, self.elapsed_s),
-            inclusion=anchor.inclusion.entries_for_worker(self.incarnation),
-            probed_position=self.probed_position,
-        )
+    @property
+    def name(self) -> str:
+        return self._membership.name
+
+    @property
+    def incarnation(self) -> bytes:
+        return self._membership.incarnation
+
+    @property
+    def secret(self) -> bytes:
+        return self._membership.secret
+
+    @property
+    def shard(self) -> Shard:
+        return self._membership.shard
+
+    @property
+    def slot(self) -> int:
+        return self._membership.slot
+
+    @slot.setter
+    def slot(self, value: int) -> None:
+        self._membership.slot = value
+
+    @property
+    def predecessor_may_be_active(self) -> bool:
+        return self._membership.predecessor_may_be_active
+
+    @property
+    def run_id(self) -> bytes:
+        return self._run.run_id
+
+    @run_id.setter
+    def run_id(self, value: bytes) -> None:
+        self._run.run_id = value
+
+    @property
+    def accepts_any_run(self) -> bool:
+        return self._run.accepts_any_run
+
+    @accepts_any_run.setter
+    def accepts_any_run(self, value: bool) -> None:
+        self._run.accepts_any_run = value
+
+    @property
+    def welcome(self) -> Welcome | None:
+        return self._run.welcome
+
+    @property
+    def config(self) -> RunConfig | None:
+        return self._run.config
+
+    @property
+    def initialized(self) -> bool:
+        return self._run.initialized
+
+    @property
+    def term(self) -> int:
+        return self._progress.term
+
+    @property
+    def term_start_s(self) -> float:
+        return self._progress.term_start_s
+
+    @property
+    def elapsed_s(self) -> float:
+        return self._progress.elapsed_s
+
+    @property
+    def pending_workers(self) -> int:
+        return self._progress.pending_workers
+
+    @property
+    def global_steps(self) -> int:
+        return self._progress.global_steps
+
+    @property
+    def rounder(self) -> LowPrecisionRounder:
+        return self._builder.rounder
+
+    @property
+    def message_bytes(self) -> int:
+        return self._builder.message_bytes
+
+    @message_bytes.setter
+    def message_bytes(self, value: int) -> None:
+        self._builder.message_bytes = value
+
+    @property
+    def bytes_up(self) -> int:
+        return self._builder.bytes_up
 
     @property
     def memory_policy(self) -> MemoryPolicy:
@@ -226,19 +249,148 @@ class WorkerEngine:
         return MemoryPolicy.for_model(self.layout.num_parameters, self.sizes)
 
     @property
-    def _is_free(self) -> bool:
-        """Whether it may join another run, such as that of a restarted server: it has nothing to lose there."""
-        return self.accepts_any_run and self.anchor.position.round == 0
+    def last_round(self) -> int:
+        """Last known round of the run. For a straggler, it differs from the anchor's round."""
+        return self._progress.global_round or self.anchor.position.round
 
     @property
     def has_never_contributed(self) -> bool:
-        """Whether no round that this worker knows of has a contribution of this process."""
+        """Whether the anchor includes no contribution of this process."""
         return self.anchor.inclusion.entry_for(self.incarnation).round == 0
 
+    @property
+    def run_finished(self) -> bool:
+        """Whether the run has ended; its final model may still be arriving. Any thread may read it."""
+        plan = self.plan
+        return plan is not None and plan.kind is RoundKind.END
+
+    @property
+    def download_progress(self) -> float:
+        """Received fraction of the incoming snapshot, or else of the open round's aggregate. Any thread may read it."""
+        snapshot = self.snapshot_receiver.incoming
+        if snapshot is not None:
+            return snapshot.filled / max(1, snapshot.values.size)
+        open_round = self.open_round
+        if open_round is None:
+            return 0.0
+        return sum(open_round.filled) / max(1, sum(bucket.size for bucket in open_round.buckets))
+
+    def run_progress(self, elapsed_s: float, steps: int) -> float | None:
+        """Return the completed fraction of the run at this run time and step count; None if its length is unknown."""
+        config = self._run.config
+        return None if config is None else config.progress(self.last_round, elapsed_s, steps)
+
+    @property
+    def _may_switch_run(self) -> bool:
+        """Whether the worker may join another run, such as that of a restarted server, because it loses nothing."""
+        return self._run.accepts_any_run and self.anchor.position.round == 0
+
+    @property
+    def _awaits_resync(self) -> bool:
+        """Whether the anchor has diverged and the snapshot that replaces it has not been announced yet."""
+        return self.anchor.status is AnchorStatus.RESYNCING and self.snapshot_receiver.incoming is None
+
+    # --- Setup and teardown ---------------------------------------------------------------------------------
+
+    def pin_run(self, run_id: bytes, slot: int) -> None:
+        """Join only the run `run_id` and request `slot`, so that this shard matches what shard 0 was assigned."""
+        self._run.pin(run_id)
+        self._membership.assign_slot(slot)
+
+    def set_layout(self, layout: Layout) -> None:
+        """Replace the layout by one that differs only in the fingerprints of frozen tensors."""
+        self.layout = layout
+
+    def restore(
+        self,
+        state: SavedState,
+        contribution_log: ContributionLog,
+        *,
+        name: str,
+        secret: bytes,
+        slot: int,
+        term_start_s: float,
+        bytes_up: int,
+        bytes_down: int,
+    ) -> None:
+        """Load the fields of a `SavedWorker` before the first hello. Use `import_worker`, which validates them."""
+        self.anchor = Anchor.from_replica(state.replica)
+        self.contribution_log = contribution_log
+        self.bytes_down = bytes_down
+        self._membership.resume(name, secret, slot)
+        self._run.resume(state.run_id, state.config)
+        self._progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
+        self._builder = ContributionBuilder(self.layout, self.message_bytes, bytes_up)
+
+    def withhold_ready(self) -> None:
+        """Keep rounds from waiting for this worker until `announce_ready` is called."""
+        self._membership.withhold_ready()
+
+    def announce_ready(self) -> list[WorkerMessage]:
+        """Undo `withhold_ready`, and return the Ready message if the worker has caught up in the meantime."""
+        return self._membership.release_ready(self.anchor.position)
+
+    def start_counting_steps(self, total_steps: int) -> None:
+        """Treat the first `total_steps` optimizer steps as sent, because a resumed worker does not start at step 0."""
+        self._builder.unsent_steps.restart(total_steps)
+
+    def release_anchor(self) -> None:
+        """Free the anchor's parameters after the run has ended. The engine cannot process messages afterwards."""
+        self.anchor.release_vector()
+
+    # --- Connection -----------------------------------------------------------------------------------------
+
+    def set_addresses(self, *, has_other_servers: bool, is_fallback_address: bool) -> None:
+        """Set whether the next hello reports that other addresses are known, and that this one is not the first."""
+        self._route = ServerRoute(has_other_servers, is_fallback_address, self._route.probed_position)
+
+    def set_probed_position(self, position: Position | None) -> None:
+        """Set the run's position on the other servers for the next hello; None if they were not probed.
+
+        A worker that `has_never_contributed` must probe them before each stream.
+        """
+        self._route = replace(self._route, probed_position=position)
+
+    def set_message_bytes(self, message_bytes: int) -> None:
+        """Set the approximate size of the messages of future contributions, to adapt it to the bandwidth."""
+        self._builder.set_message_bytes(message_bytes)
+
+    def make_hello(self) -> Hello:
+        """Discard the state of the previous stream, and return the first message of a new stream."""
+        self.on_disconnect()
+        anchor = self.anchor
+        checksum, previous_checksum = anchor.checksums()
+        return Hello(
+            protocol_version=PROTOCOL_VERSION,
+            run_id=self.run_id,
+            name=self.name,
+            incarnation=self.incarnation,
+            slot=self._membership.preferred_slot,
+            layout=self.layout,
+            vector_checksum=checksum,
+            term=max(self.term, self._progress.highest_seen_term),
+            members=anchor.members,
+            position=anchor.position if self.initialized else Position(),
+            digest=anchor.reported_digest,
+            term_history=anchor.term_history,
+            recent_rounds=anchor.history.last(NUM_RECENT_ROUNDS),
+            other_servers=self._route.has_other_servers,
+            further_address=self._route.is_fallback_address,
+            any_run=self._may_switch_run,
+            partial_snapshot=self.snapshot_receiver.partial_snapshot(anchor.vector.size),
+            shard=self.shard,
+            secret=self.secret,
+            previous_checksum=previous_checksum,
+            config=self.config if self.initialized else None,
+            elapsed_s=max(0.0, self.elapsed_s),
+            inclusion=anchor.inclusion.entries_for_worker(self.incarnation),
+            probed_position=self._route.probed_position,
+        )
+
     def on_disconnect(self) -> None:
-        """The stream broke. Training goes on, and the contribution in flight will be resent (R6)."""
+        """Discard the state of a broken stream. A contribution in flight is kept, to be sent again (R6)."""
         self.plan = self.open_round = None
-        self._ready_held = False
+        self._membership.on_disconnect()
         self.snapshot_receiver.interrupt()
         self.array_pool.clear()
 
@@ -246,70 +398,51 @@ class WorkerEngine:
         return Heartbeat(timestamp_ns, self.anchor.position.round, report)
 
     def request_stop(self, reason: str) -> list[WorkerMessage]:
-        """Ask for the run's end. This is repeated with every further round (R16), since the server may be away, or be
-        killed before it has ended the run."""
-        if self._stop is None or not self._stop.relayed:
-            self._stop = StopRun(reason, relayed=self.shard.index > 0)  # Only shard 0 decides when a run ends.
-        return [] if self.plan is None else [self._stop]
+        """Request the end of the run, and return the messages to send now.
 
-    @property
-    def download_progress(self) -> float:
-        """The share of a state, or of the open round's answer, that has arrived. Any thread may call it."""
-        state, current = self.snapshot_receiver.incoming, self.open_round
-        if state is not None:
-            return state.filled / max(1, state.values.size)
-        return 0.0 if current is None else sum(current.filled) / max(1, sum(p.size for p in current.buckets))
-
-    def run_progress(self, elapsed_s: float, steps: int) -> float | None:
-        """The share of the run that is over at this run time, when a worker has taken so many steps; None if its end is
-        not known."""
-        return None if self.config is None else self.config.progress(self.last_round, elapsed_s, steps)
-
-    @property
-    def last_round(self) -> int:
-        """The run's last round that this worker knows of. Aside, its own rounds have other numbers."""
-        return self.global_round or self.anchor.position.round
-
-    @property
-    def run_finished(self) -> bool:
-        """Whether the run has ended, and its model is here or on its way. Any thread may call it."""
-        plan = self.plan
-        return plan is not None and plan.kind is RoundKind.END
+        The request is repeated in every further round, because the server may be unreachable or may crash before it
+        has ended the run (R16).
+        """
+        request = self._run.stop_request
+        if request is None or not request.relayed:
+            request = StopRun(reason, relayed=self.shard.index > 0)  # Only shard 0 decides when a run ends.
+            self._run.set_stop_request(request)
+        return [] if self.plan is None else [request]
 
     def on_message(self, message: ServerMessage) -> list[WorkerEffect]:
-        """Process a message from the server.
+        """Process a message from the server, and return the effects that the caller must execute in order.
 
         Raises:
-            ProtocolError: the server broke the protocol's rules.
-            RoundMismatchError: the server is stale: this worker has met a later term (R4).
-            ReplicaDivergedError: the anchor left the digest chain twice in a row.
+            ProtocolError: If the server violates the protocol.
+            RoundMismatchError: If the server is stale, because this worker has seen a later term (R4).
+            RunMismatchError: If the server serves another shard.
+            RunFinishedError: If the worker already has the final model of the server's run.
+            ReplicaDivergedError: If the anchor diverges from the global model twice in a row.
         """
         match message:
-            case AggregateChunk() | Commit() | OpenRound() if self._awaits_refresh:
-                return []  # about a state that was given up
+            case AggregateChunk() | Commit() | OpenRound() if self._awaits_resync:
+                return []  # The message refers to the diverged anchor.
             case AggregateChunk():
-                self._answer(message)
+                self._on_aggregate_chunk(message)
             case Commit():
-                return self._commit(message)
+                return self._on_commit(message)
             case SnapshotChunk():
-                return self._vector_chunk(message)
+                return self._on_snapshot_chunk(message)
             case OpenRound():
-                return self._open(message.plan, message.elapsed_s, message.pause_ms)
+                return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
             case HeartbeatReply():
-                self.pending_workers = message.pending_workers
-                self.global_steps = max(self.global_steps, message.steps)
-                self.global_round = message.round or self.global_round
+                self._progress.on_heartbeat_reply(message)
                 return [HeartbeatAcked(message.timestamp_ns, message.data)]
             case RosterChange():
-                self._roster_changed(message)
+                self._on_roster_change(message)
             case Welcome():
-                self._welcome(message)
+                self._on_welcome(message)
             case CatchUp():
-                return self._catch_up(message)
+                return self._on_catch_up(message)
             case SnapshotRequest():
-                return self._send_state(message.kind)
+                return self._on_snapshot_request(message.kind)
             case StopRun():
-                self._stop = message
+                self._run.set_stop_request(message)
                 return [SendMessage(message)]
             case LogMessage():
                 return [LogWarning(message.text)]
@@ -317,138 +450,114 @@ class WorkerEngine:
                 return [GoodbyeReceived(message)]
         return []
 
-    @property
-    def _awaits_refresh(self) -> bool:
-        return self.anchor.status is AnchorStatus.RESYNCING and self.snapshot_receiver.incoming is None
+    # --- Membership -----------------------------------------------------------------------------------------
 
-    def _configured(self) -> RunConfig:
-        if self.config is None:
-            raise MalformedMessageError("the first message of a server must be a welcome")
-        return self.config
-
-    # --- membership -----------------------------------------------------------------------------------------
-
-    def _welcome(self, welcome: Welcome) -> None:
+    def _on_welcome(self, welcome: Welcome) -> None:
         if self.run_id and welcome.run_id != self.run_id:
-            if not self._is_free:
-                raise ProtocolError("the server answered for another run")
-            self.term = self.highest_seen_term = 0
-        self._next_generation = None
-        if self._is_outdated_by(welcome):
-            # Terms, steps and a request to stop all belong to the history that was abandoned.
-            self._next_generation, self._stop = welcome.config, None
-            self.term = self.highest_seen_term = self.global_steps = 0
-        if welcome.term < self.term and not welcome.recovering:
-            raise RoundMismatchError(f"the server is in term {welcome.term}; this worker has been in {self.term}")
-        if welcome.config.shard != self.shard:  # checked here, since a server without shards accepts every worker
+            if not self._may_switch_run:
+                raise ProtocolError(f"the server is in another run: {welcome.run_id.hex()}, not {self.run_id.hex()}")
+            self._progress.forget_terms()
+        self._run.track_generation(welcome)
+        if self._run.generation_changed:
+            self._progress.forget_generation()
+        self._progress.check_term(welcome)
+        if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
-        if self._over.startswith(welcome.run_id) and welcome.config.end_marker(welcome.run_id) <= self._over:
-            name = welcome.config.name or welcome.run_id.hex()
-            error = RunFinishedError(f"run {name} is over: this worker has been there")
-            error.participated = True
-            raise error
-        self.run_id = welcome.run_id
-        self.welcome = welcome
-        self.pending_workers = welcome.pending_workers
-        self.global_steps = max(self.global_steps, welcome.steps)
-        self.slot = welcome.slot
-        self.highest_seen_term = max(self.highest_seen_term, welcome.term)
-        roster = Roster(i or None for i in welcome.roster) if welcome.roster else EMPTY_ROSTER
+        self._run.check_not_finished(welcome)
+        self._membership.assign_slot(welcome.slot)
+        self._progress.on_welcome(welcome, use_run_time=self._run.trusts_config_of(welcome))
+        self._run.on_welcome(welcome)
+        roster = Roster(holder or None for holder in welcome.roster) if welcome.roster else EMPTY_ROSTER
         self.anchor.set_roster(roster, self.incarnation)
-        if not (welcome.recovering and self.initialized) and self._next_generation is None:
-            # A server without a state gets configuration and run time from the workers, so its own do not count.
-            self.config = welcome.config
-            self.elapsed_s = welcome.elapsed_s
 
-    def _is_outdated_by(self, welcome: Welcome) -> bool:
-        """Return whether the run was rolled back or extended since this worker received its state."""
-        if self.config is None or not self.initialized or welcome.recovering:
-            return False
-        return welcome.config.generation > self.config.generation
-
-    def _roster_changed(self, change: RosterChange) -> None:
+    def _on_roster_change(self, change: RosterChange) -> None:
         self.anchor.set_roster(self.anchor.roster.with_change(change), self.incarnation)
-        if self.predecessor_may_be_active and self.snapshot_receiver.incoming is None:
-            # Once it has a slot, the next round belongs to this incarnation.
-            self.predecessor_may_be_active = all(taken.incarnation != self.incarnation for taken in change.slots)
+        if not self.predecessor_may_be_active or self.snapshot_receiver.incoming is not None:
+            return
+        # Once this incarnation holds a slot, the next round belongs to it.
+        if any(entry.incarnation == self.incarnation for entry in change.slots):
+            self._membership.on_predecessor_replaced()
 
-    def announce_ready(self) -> list[WorkerMessage]:
-        """Tell the server that rounds may wait for this worker, which was held back until now."""
-        self.ready_withheld = False
-        return self._ready() if self._ready_held else []
+    def _send_ready(self) -> list[WorkerEffect]:
+        return [SendMessage(message) for message in self._membership.ready_messages(self.anchor.position)]
 
-    def _ready(self) -> list[WorkerMessage]:
-        self._ready_held = self.ready_withheld
-        return [] if self.ready_withheld else [Ready(self.anchor.position)]
+    # --- Rounds ---------------------------------------------------------------------------------------------
 
-    # --- a round, from its opening to its commit ------------------------------------------------------------
-
-    def _open(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
-        config, state = self._configured(), self.snapshot_receiver.incoming
-        below = self.anchor.position if state is None else state.catch_up.position
-        if plan.round != below.round + 1:
-            raise MalformedMessageError(f"round {plan.round} is opened on top of {below}")
-        if self.welcome is not None and self.welcome.term > self.term:
-            # Not before a round opens: a server may open a term and never get a majority.
-            self.term, self.term_start_s = self.welcome.term, elapsed_s
-        self.plan, self.elapsed_s, self.open_round = plan, elapsed_s, None
-        self._pause_s = pause_ms / 1000
-        effects: list[WorkerEffect] = [] if self._stop is None else [SendMessage(self._stop)]  # R16
-        if self.contribution_log.on_round_opened(plan):
-            effects.append(RoundResolved(plan.round))  # planned again after a recovery: the progress is sent later
-        if plan.kind is not RoundKind.END:
-            dimension, statistics = self.anchor.vector.size, self.anchor.buffers.size
-            if plan.count > dimension:
-                raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {dimension} coordinates")
-            self.open_round = make_worker_round(plan, config.seed, dimension, statistics, self.sizes, self.array_pool)
-        return effects if state is not None else effects + self._announce()
-
-    def _announce(self) -> list[WorkerEffect]:
-        """The anchor has reached the state that the open round builds on: take part in it, or end with it."""
-        current = self.open_round
-        if current is None:
-            return [] if self.plan is None else self._end()
-        if self.predecessor_may_be_active:
-            return []  # the former process may have contributed to it: take part from the next one on
+    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
+        config = self._run.require_config()
+        snapshot = self.snapshot_receiver.incoming
+        position = self.anchor.position if snapshot is None else snapshot.catch_up.position
+        if plan.round != position.round + 1:
+            raise MalformedMessageError(f"the server opened round {plan.round}, but the worker is at {position}")
+        welcome = self._run.welcome
+        self._progress.on_round_opened(0 if welcome is None else welcome.term, elapsed_s, pause_ms / 1000)
+        self.plan = plan
+        self.open_round = None
         effects: list[WorkerEffect] = []
-        if self.contribution_log.supersede_if_outdated(current.plan.round, self.term):
-            effects.append(RoundResolved(current.plan.round))
-        record = self.contribution_log.in_flight_record(current.plan.round)
-        if record is not None:  # R6: the same bytes again
-            record.messages = tuple(replace(m, term=self.term) for m in record.messages)
-            record.terms.add(self.term)
-            effects += map(SendMessage, record.messages)
-        elif (later := self.contribution_log.last_in_flight_round_after(current.plan.round)) is not None:
-            effects.append(
-                RoundResolved(later)
-            )  # the run was recovered from before that round: do not wait for its answer
-        current.announcement = RoundOpened(current.plan, current.candidate_indexer, record is not None, self._pause_s)
-        return [*effects, current.announcement]
+        if self._run.stop_request is not None:  # Repeat the request, in case the server has lost it (R16).
+            effects.append(SendMessage(self._run.stop_request))
+        if self.contribution_log.on_round_opened(plan):
+            effects.append(RoundResolved(plan.round))  # A recovery changed the plan; the progress is sent later.
+        if plan.kind is not RoundKind.END:
+            size = self.anchor.vector.size
+            if plan.count > size:
+                raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
+            buffer_size = self.anchor.buffers.size
+            self.open_round = make_worker_round(plan, config.seed, size, buffer_size, self.sizes, self.array_pool)
+        if snapshot is None:
+            effects += self._enter_round()
+        return effects
 
-    def _end(self) -> list[WorkerEffect]:
+    def _enter_round(self) -> list[WorkerEffect]:
+        """Take part in the open round, or end the run, now that the anchor has reached the preceding round."""
+        open_round = self.open_round
+        if open_round is None:
+            return [] if self.plan is None else self._end_run()
+        if self.predecessor_may_be_active:
+            return []  # The previous process may have contributed to this round, so wait for the next one.
+        plan = open_round.plan
+        effects: list[WorkerEffect] = []
+        if self.contribution_log.supersede_if_outdated(plan.round, self.term):
+            effects.append(RoundResolved(plan.round))
+        record = self.contribution_log.in_flight_record(plan.round)
+        if record is not None:  # Send the same values again instead of taking a new snapshot (R6).
+            effects += map(SendMessage, record.resend(self.term))
+        elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
+            # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
+            effects.append(RoundResolved(later_round))
+        effects.append(open_round.announce(contributed=record is not None, pause_s=self._progress.sync_interval_s))
+        return effects
+
+    def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
-        if self._configured().final_round is FinalRound.DENSE:
+        if self._run.require_config().final_round is FinalRound.DENSE:
             return [RunEnded(self.anchor.vector, self.anchor.buffers)]
         return [RunEnded(None, None)]
 
     def anchor_reader(self, plan: RoundPlan) -> Callable[[slice], Floats] | None:
-        """The anchor's values at positions of a round's range, as the model holds them, to copy no more than the
-        progress since. None if the values are to be copied as they are: of models that are not very large, without
-        ranges, and at the run's end, where what is rounded off would be lost.
+        """Return a function that reads the anchor, so that a snapshot can be stored as a bfloat16 difference from it.
 
-        Another thread may call both: if the anchor changes meanwhile, the copy is old, and is not contributed.
+        The function maps a slice of positions within the round to the anchor's values there, rounded to the model's
+        precision. Any thread may call this method and the function: if the anchor changes in the meantime, the snapshot
+        is outdated and `make_contribution` rejects it.
+
+        Returns:
+            The function, or None if the snapshot must be stored as float32: if the memory policy does not stage in
+            bfloat16, if the round's coordinates are not contiguous, or if the round ends training, since no later round
+            would send the rounding error.
         """
-        if self.config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
+        config = self._run.config
+        if config is None or plan.kind.ends_training or not self.memory_policy.stages_in_bfloat16:
             return None
-        where = plan.indexer(self.config.seed, self.anchor.vector.size)
-        if not isinstance(where, slice):
+        indexer = plan.indexer(config.seed, self.anchor.vector.size)
+        if not isinstance(indexer, slice):
             return None
 
-        def values(here: slice) -> Floats:
-            at = slice_indexer(where, here)
-            return self.rounder.rounded(at, self.anchor.vector[at])
+        def read(positions: slice) -> Floats:
+            coordinates = slice_indexer(indexer, positions)
+            return self.rounder.rounded(coordinates, self.anchor.vector[coordinates])
 
-        return values
+        return read
 
     def make_contribution(
         self,
@@ -459,206 +568,270 @@ class WorkerEngine:
         overlap_steps: int,
         total_steps: int = 0,
     ) -> Sequence[Contribution] | None:
-        """Make this worker's contribution to the open round.
+        """Turn a snapshot of the local model into this worker's contribution to the open round.
 
         Args:
-            opened: the effect that asked for the snapshot.
-            values: x at its coordinates, float32, taken after all earlier updates of these were merged; the engine
-                keeps and changes the array. Or x − a there as bfloat16, see `anchor_reader`. None if there is no progress
-                since the last contribution of these.
-            buffers: the model's statistics, float32.
-            local_steps, overlap_steps, total_steps: see `Contribution`.
+            opened: The effect that requested the snapshot.
+            values: The local model at the round's coordinates, float32, read after all earlier updates of these
+                coordinates were merged. The engine keeps and overwrites the array. Alternatively, the local model minus
+                the anchor as bfloat16 (see `anchor_reader`), or None if there is no progress to send.
+            buffers: The model's buffers, flat float32.
+            local_steps: Steps from the previous merge to this snapshot (N).
+            overlap_steps: Steps from the previous snapshot to the previous merge (Q).
+            total_steps: Number of optimizer steps that the worker has taken.
 
         Returns:
-            The messages. None if the round was closed meanwhile, or announced again with another state or plan: then
-            the progress stays in x − a.
+            The messages to send; empty if the worker has already contributed to the round. None if the round was closed
+            or announced again since `opened`; the progress then stays in the local model.
 
         Raises:
-            NonFiniteError: the model holds NaN or infinity.
+            NonFiniteError: If the snapshot contains NaN or infinity.
         """
-        current, round_ = self.open_round, opened.plan.round
-        if current is None or current.announcement is not opened:
+        open_round = self.open_round
+        if open_round is None or open_round.announcement is not opened:
             return None
-        if round_ in self.contribution_log.records:
-            return []  # R6: a contribution is taken only once
-        if values is None:
-            delta: Floats | BFloat16Bits = np.broadcast_to(np.uint16(0), indexer_size(current.candidate_indexer))
-        elif values.dtype == np.uint16:
-            delta = values
-        else:
-            anchor = self.anchor.gather(opened.plan, current.candidate_indexer, 0, values.size)
-            delta = self.rounder.subtract_rounded(current.candidate_indexer, anchor, values.view(np.float32))
-        news, plan = diff_buffers(buffers, self.anchor.buffers), opened.plan
-        if news is not None and plan.kind.is_regular and round_ % -(-np.count_nonzero(~np.isnan(news)) // plan.count):
-            news = None  # they cost as much as the progress at most: large ones are told less often
-        try:
-            record = current.contribute(
-                delta,
-                news,
-                term=self.term,
-                local_steps=local_steps,
-                overlap_steps=overlap_steps,
-                total_steps=total_steps,
-                update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
-                message_bytes=self.message_bytes,
-            )
-        except NonFiniteError as error:
-            raise NonFiniteError(f"round {round_}: {error}; nothing was sent") from None
-        self.bytes_up += sum(len(m.values) + len(m.indices) for m in record.messages)
+        if opened.plan.round in self.contribution_log.records:
+            return []  # A worker takes at most one contribution per round (R6).
+        record = self._builder.build(
+            open_round,
+            self.anchor,
+            values,
+            buffers,
+            term=self.term,
+            local_steps=local_steps,
+            overlap_steps=overlap_steps,
+            total_steps=total_steps,
+        )
         self.contribution_log.add(record)
         return record.messages
 
-    def _answer(self, answer: AggregateChunk) -> None:
-        current, state = self.open_round, self.snapshot_receiver.incoming
-        if current is None or answer.round != current.plan.round:
-            raise MalformedMessageError(f"an answer to round {answer.round}, which is not open")
-        if state is None or not current.try_skip_chunk(answer):
-            current.add_chunk(answer)
-        self.bytes_down += len(answer.values) + len(answer.indices)
+    def _on_aggregate_chunk(self, chunk: AggregateChunk) -> None:
+        open_round = self.open_round
+        if open_round is None or chunk.round != open_round.plan.round:
+            raise MalformedMessageError(f"received an aggregate for round {chunk.round}, which is not open")
+        if self.snapshot_receiver.incoming is None or not open_round.try_skip_chunk(chunk):
+            open_round.add_chunk(chunk)
+        self.bytes_down += len(chunk.values) + len(chunk.indices)
 
-    def _commit(self, commit: Commit) -> list[WorkerEffect]:
-        current, state = self.open_round, self.snapshot_receiver.incoming
-        if current is None or commit.round != current.plan.round:
-            raise MalformedMessageError(f"a commit of round {commit.round}, which is not open")
-        if not current.is_complete:
-            raise MalformedMessageError(f"round {commit.round} is committed before all of it was answered")
-        if current.has_skipped_below(self.layout.num_parameters if state is None else state.filled):
+    def _on_commit(self, commit: Commit) -> list[WorkerEffect]:
+        open_round = self.open_round
+        snapshot = self.snapshot_receiver.incoming
+        if open_round is None or commit.round != open_round.plan.round:
+            raise MalformedMessageError(f"received a commit of round {commit.round}, which is not open")
+        if not open_round.is_complete:
+            raise MalformedMessageError(f"round {commit.round} was committed before its aggregate was complete")
+        if open_round.has_skipped_below(self.layout.num_parameters if snapshot is None else snapshot.filled):
             raise MalformedMessageError(
-                f"round {commit.round} is committed without the values of coordinates that are here"
+                f"round {commit.round} was committed without the values of coordinates that the worker already has"
             )
-        if state is None:
-            effects = self._take_average(current, commit)
-            if self._awaits_refresh:
+        if snapshot is None:
+            effects = self._apply_round(open_round, commit)
+            if self._awaits_resync:
                 return effects
         else:
-            state.apply_round(self.term, current, commit, self.anchor.roster)
+            snapshot.apply_round(self.term, open_round, commit, self.anchor.roster)
             effects = []
-        return effects + self._open(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms)
+        return effects + self._open_round(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms)
 
-    def _take_average(self, current: WorkerRound, commit: Commit) -> list[WorkerEffect]:
-        anchor, ledger, plan, where = self.anchor, self.contribution_log, current.plan, current.indexer
-        number, record = plan.round, ledger.in_flight_record(plan.round)
-        if plan.kind.is_async:
-            if self.incarnation not in commit.async_applied:
-                raise MalformedMessageError(f"round {number}, which was made aside, is committed and was not taken in")
-            number = commit.async_applied[self.incarnation].round
-        mask = anchor.included_bucket_mask(current.included)
-        complete, covers = mask == (1 << len(current.buckets)) - 1, None
-        undecoded = record if complete and record is not None and record.cached_values is None else None
-        if undecoded is not None:
-            sent: Floats | None = np.empty(0, np.float32)
-        else:
-            sent = None if record is None else current.included_values(record, mask)
-        known = anchor.buffers
-        moved = anchor.apply_round(self.term, current, commit, self.array_pool)
-        if moved is None:
+    def _apply_round(self, open_round: WorkerRound, commit: Commit) -> list[WorkerEffect]:
+        """Apply a committed round to the anchor and the contribution log, and return the updates for the model."""
+        anchor = self.anchor
+        plan = open_round.plan
+        if plan.kind.is_async and self.incarnation not in commit.async_applied:
+            raise MalformedMessageError(f"asynchronous round {plan.round} was committed without this worker's update")
+        record = self.contribution_log.in_flight_record(plan.round)
+        mask = anchor.included_bucket_mask(open_round.included)
+        all_included = mask == (1 << len(open_round.buckets)) - 1
+        encoded_record = None
+        sent: Floats | None = None
+        covered_indexer = None
+        if record is not None:
+            if all_included and record.cached_values is None:  # Let the merge decode it bucket by bucket.
+                encoded_record = record
+                sent = np.empty(0, np.float32)
+            else:
+                sent = open_round.included_values(record, mask)
+            if all_included and plan.is_top_k:
+                covered_indexer = slice(0, anchor.vector.size) if record.sent_all_progress else record.indexer
+
+        old_buffers = anchor.buffers
+        change = anchor.apply_round(self.term, open_round, commit, self.array_pool)
+        if change is None:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
-        if plan.kind.is_async:
-            self.global_round = number
-        if record is not None:
-            record.async_applied = number if plan.kind.is_async else 0
-            ledger.record_outcome(record, mask, self.term)
-            if mask and any(m.values for m in record.messages if m.bucket < len(current.parameter_buckets)):
-                self.unsent_steps.on_included(plan.count, record.messages[0].total_steps)
-        if 2 * current.min_contributors > commit.members:  # R7: a majority has committed the round before
-            size = anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
-            ledger.prune(number, anchor.term_history, self.term_start_s, self.elapsed_s, size)
-        if complete and record is not None and plan.is_top_k:
-            covers = slice(0, anchor.vector.size) if record.sent_all_progress else record.indexer
-        indices = None if plan.selection is SelectionKind.ALL else where
-        before, after = moved[0], self.rounder.round_in_place(indices, moved[1])
-        statistics = None if anchor.buffers is known else anchor.buffers
-        contributed = record is not None
-        before, sent = read_only_view(before), None if sent is None else read_only_view(sent)
-        effects: list[WorkerEffect] = [
-            AggregateUpdate(
-                plan, indices, before, after, sent, statistics, contributed, complete and contributed, covers, undecoded
-            )
-        ]
+        self._log_outcome(open_round, commit, record, mask)
+
+        indices = None if plan.selection is SelectionKind.ALL else open_round.indexer
+        before, after = change
+        self.rounder.round_in_place(indices, after)
+        update = AggregateUpdate(
+            plan=plan,
+            indices=indices,
+            anchor=read_only_view(before),
+            new_anchor=after,
+            sent=None if sent is None else read_only_view(sent),
+            buffers=None if anchor.buffers is old_buffers else anchor.buffers,
+            contributed=record is not None,
+            fully_included=all_included and record is not None,
+            covered_indexer=covered_indexer,
+            record=encoded_record,
+        )
+        effects: list[WorkerEffect] = [update]
         if self.predecessor_may_be_active:
-            self.predecessor_may_be_active = False
-            if record is None and mask:
-                effects.append(ResetUpdate(indices, after.copy()))  # a merge uses the memory of the other
-        if not complete:
-            effects += map(SendMessage, self._ready())  # the server may have stopped waiting for this worker
+            self._membership.on_predecessor_replaced()
+            if record is None and mask:  # The previous process has sent the progress that the checkpoint contains.
+                effects.append(ResetUpdate(indices, after.copy()))  # The merge overwrites `after`.
+        if not all_included:
+            effects += self._send_ready()  # The server may have stopped waiting for this worker.
         return effects
 
-    # --- states by value ------------------------------------------------------------------------------------
+    def _log_outcome(
+        self, open_round: WorkerRound, commit: Commit, record: ContributionRecord | None, mask: int
+    ) -> None:
+        """Record which buckets (`mask`) of the contribution the round includes, and prune older records."""
+        is_async = open_round.plan.kind.is_async
+        run_round = commit.round
+        if is_async:
+            run_round = commit.async_applied[self.incarnation].round
+            self._progress.set_global_round(run_round)
+        if record is not None:
+            record.set_async_applied(run_round if is_async else 0)
+            self.contribution_log.record_outcome(record, mask, self.term)
+            if mask:
+                self._builder.on_included(record, open_round)
+        # If a majority contributed to this round, it has committed the previous one, which is therefore durable (R7).
+        if 2 * open_round.min_contributors > commit.members:
+            sum_size = self.anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
+            self.contribution_log.prune(
+                run_round, self.anchor.term_history, self.term_start_s, self.elapsed_s, sum_size
+            )
 
-    def _catch_up(self, told: CatchUp) -> list[WorkerEffect]:
-        config = self._configured()
-        self.on_disconnect()  # drop everything that came before on this stream
-        state = self.snapshot_receiver.begin(told, config, self.anchor, is_first=not self.initialized)
-        if not self.initialized and state.indices is None and state.values.size:
-            self.anchor.begin_receiving(state.values[: self.layout.num_parameters])
-        return self._take_state(state) if state.is_complete else []
+    # --- Snapshots of the global model ----------------------------------------------------------------------
 
-    def _vector_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:
-        state = self.snapshot_receiver.incoming
-        if state is None or chunk.kind is not SnapshotKind.CATCH_UP:
-            raise MalformedMessageError("values that were not announced")
-        state.add_chunk(chunk)
-        return self._take_state(state) if state.is_complete else []
+    def _on_catch_up(self, catch_up: CatchUp) -> list[WorkerEffect]:
+        config = self._run.require_config()
+        self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
+        snapshot = self.snapshot_receiver.begin(catch_up, config, self.anchor, is_first=not self.initialized)
+        if not self.initialized and snapshot.indices is None and snapshot.values.size:
+            self.anchor.begin_receiving(snapshot.values[: self.layout.num_parameters])
+        return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
-    def _take_state(self, state: IncomingSnapshot) -> list[WorkerEffect]:
-        """All values have arrived: move the anchor, settle the ledger, and tell the model and the server."""
-        anchor, told, indices = self.anchor, state.catch_up, state.indices
-        self.snapshot_receiver.incoming = None
-        missed = told.position.round - self.last_round
-        last = last_included(anchor, self.incarnation)
-        before, after = anchor.apply_snapshot(state)
-        if not ends_with_async_round(told.recent_rounds):
-            self.global_round = 0
+    def _on_snapshot_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:
+        snapshot = self.snapshot_receiver.incoming
+        if snapshot is None or chunk.kind is not SnapshotKind.CATCH_UP:
+            raise MalformedMessageError("received snapshot values that were not announced")
+        snapshot.add_chunk(chunk)
+        return self._apply_snapshot(snapshot) if snapshot.is_complete else []
+
+    def _apply_snapshot(self, snapshot: IncomingSnapshot) -> list[WorkerEffect]:
+        """Apply a complete snapshot to the anchor, correct the local model, and rejoin the rounds."""
+        anchor = self.anchor
+        catch_up = snapshot.catch_up
+        self.snapshot_receiver.finish()
+        missed_rounds = catch_up.position.round - self.last_round
+        predecessor = None
+        if self.predecessor_may_be_active:
+            predecessor = PredecessorState(catch_up.base_round, last_included(anchor, self.incarnation))
+        before, after = anchor.apply_snapshot(snapshot)
+        if not ends_with_async_round(catch_up.recent_rounds):
+            self._progress.set_global_round(0)
+
         effects: list[WorkerEffect] = []
         if not self.initialized:
-            self.initialized = True
-            # If nothing was missing, the run's state is this worker's own model.
-            effects.append(InitializeModel(anchor.vector if after.size else None, anchor.buffers))
-            if after.size:
-                source = (
-                    f"the global model of round {told.position.round}" if told.position.round else "the initial model"
-                )
-                effects.append(
-                    LogWarning(
-                        f"the weights of worker {self.name} differed from {source} and were replaced; the server's "
-                        "--init-from-worker or --init-from chooses the initial model"
-                    )
-                )
-        elif self._next_generation is not None:
-            self.config, self._next_generation = self._next_generation, None
-            effects += discard_progress(self.contribution_log, anchor, anchor.buffers)
-            text = f"the run was restarted from round {self.config.generation_round}"
-            effects.append(LogWarning(f"{text}: worker {self.name} discards its own state and takes the global model"))
+            effects += self._initialize_model(weights_differ=after.size > 0)
+        elif self._run.generation_changed:
+            effects += self._enter_next_generation()
         else:
-            former = PredecessorState(told.base_round, last) if self.predecessor_may_be_active else None
-            seed, lost = self._configured().seed, told.residual_lost_round
-            settled = reconcile(
-                self.contribution_log, anchor, self.incarnation, seed=seed, residual_lost_round=lost, predecessor=former
+            corrections = reconcile(
+                self.contribution_log,
+                anchor,
+                self.incarnation,
+                seed=self._run.require_config().seed,
+                residual_lost_round=catch_up.residual_lost_round,
+                predecessor=predecessor,
             )
-            if after.size and not any(isinstance(update, ResetUpdate) for update in settled):
-                least = min((e.plan.count for e in told.recent_rounds if e.plan.count), default=1)
-                long_absence = missed > -(-anchor.vector.size // least)
-                effects.append(CatchUpUpdate(indices, before, after, anchor.buffers, long_absence))
-            effects += settled
-        if self.incarnation in anchor.roster:
-            self.predecessor_may_be_active = False
-        if self._awaits_refresh:  # only some values came, but a whole state is needed
-            return [*effects, SendMessage(ResyncRequest(anchor.position.round))]
-        return [*effects, *map(SendMessage, self._ready()), *self._announce()]
+            if after.size and not any(isinstance(update, ResetUpdate) for update in corrections):
+                min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
+                long_absence = missed_rounds > ceil_div(anchor.vector.size, min_count)
+                effects.append(CatchUpUpdate(snapshot.indices, before, after, anchor.buffers, long_absence))
+            effects += corrections
 
-    def _send_state(self, purpose: SnapshotKind) -> list[WorkerEffect]:
-        """Send the anchor: as the initial model, or to a server that lost its state (R5)."""
+        if self.incarnation in anchor.roster:
+            self._membership.on_predecessor_replaced()
+        if self._awaits_resync:  # The snapshot was partial, but a diverged anchor needs a full one.
+            return [*effects, SendMessage(ResyncRequest(anchor.position.round))]
+        return [*effects, *self._send_ready(), *self._enter_round()]
+
+    def _initialize_model(self, *, weights_differ: bool) -> list[WorkerEffect]:
+        """Return the effects that load the worker's first snapshot of the run into the local model."""
+        self._run.mark_initialized()
+        if not weights_differ:
+            return [InitializeModel(None, self.anchor.buffers)]
+        round_ = self.anchor.position.round
+        source = f"the global model of round {round_}" if round_ else "the initial model"
+        warning = LogWarning(
+            f"the weights of worker {self.name} differed from {source} and were replaced; the server's "
+            "--init-from-worker or --init-from chooses the initial model"
+        )
+        return [InitializeModel(self.anchor.vector, self.anchor.buffers), warning]
+
+    def _enter_next_generation(self) -> list[WorkerEffect]:
+        """Return the effects that reset the local model after the run was rolled back or extended."""
+        config = self._run.enter_next_generation()
+        warning = LogWarning(
+            f"the run was restarted from round {config.generation_round}: "
+            f"worker {self.name} discards its own state and takes the global model"
+        )
+        return [*discard_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
+
+    def _on_snapshot_request(self, kind: SnapshotKind) -> list[WorkerEffect]:
+        """Send the anchor, either as the run's initial model or to a recovering server (R5)."""
         anchor = self.anchor
-        if purpose is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
+        if kind is SnapshotKind.INITIAL_MODEL and anchor.status is AnchorStatus.RECEIVING:
             return [InitialModelRequested()]
         effects: list[WorkerEffect] = []
-        if purpose is SnapshotKind.ANCHOR:
-            offer = anchor.snapshot_header(self._configured(), self.elapsed_s, NUM_RECENT_ROUNDS)
-            effects.append(SendMessage(replace(offer, digest=anchor.reported_digest)))
-        return [*effects, *map(SendMessage, snapshot_chunks(anchor, purpose, self.sizes.snapshot_chunk_size))]
+        if kind is SnapshotKind.ANCHOR:
+            header = anchor.snapshot_header(self._run.require_config(), self.elapsed_s, NUM_RECENT_ROUNDS)
+            effects.append(SendMessage(replace(header, digest=anchor.reported_digest)))
+        return [*effects, *map(SendMessage, snapshot_chunks(anchor, kind, self.sizes.snapshot_chunk_size))]
 
     def initial_model_chunks(self, vector: Floats) -> Iterator[SnapshotChunk]:
-        """Messages with this worker's model, which is the anchor again; `vector` as for the engine."""
-        self.anchor.vector, self.anchor.status = vector, AnchorStatus.IN_SYNC
+        """Make `vector`, the model's flat float32 parameters, the anchor and return the messages that upload it."""
+        self.anchor.restore_initial_vector(vector)
         return snapshot_chunks(self.anchor, SnapshotKind.INITIAL_MODEL, self.sizes.snapshot_chunk_size)
+
+    @property
+    def unsent_steps(self) -> UnsentSteps:
+        return self._builder.unsent_steps
+
+    @property
+    def ready_withheld(self) -> bool:
+        return self._membership._withholds_ready
+
+    @ready_withheld.setter
+    def ready_withheld(self, value: bool) -> None:
+        self._membership._withholds_ready = value
+
+    @property
+    def has_other_servers(self) -> bool:
+        return self._route.has_other_servers
+
+    @has_other_servers.setter
+    def has_other_servers(self, value: bool) -> None:
+        self._route = replace(self._route, has_other_servers=value)
+
+    @property
+    def is_fallback_address(self) -> bool:
+        return self._route.is_fallback_address
+
+    @is_fallback_address.setter
+    def is_fallback_address(self, value: bool) -> None:
+        self._route = replace(self._route, is_fallback_address=value)
+
+    @property
+    def probed_position(self) -> Position | None:
+        return self._route.probed_position
+
+    @probed_position.setter
+    def probed_position(self, value: Position | None) -> None:
+        self._route = replace(self._route, probed_position=value)

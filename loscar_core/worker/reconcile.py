@@ -66,7 +66,9 @@ def reconcile(
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     entry = anchor.inclusion.latest_for_worker(incarnation)
     known_entry = entry if entry.round > 0 or anchor.inclusion.knows_outcome(incarnation, 1) else None
-    is_ambiguous = known_entry is None and any(_is_inclusion_unknown(record, anchor, incarnation) for record in contribution_log.all_records())
+    is_ambiguous = known_entry is None and any(
+        _is_inclusion_unknown(record, anchor, incarnation) for record in contribution_log.all_records()
+    )
     corrections = contribution_log.reconcile(known_entry, anchor.position.round, anchor.term_history)
     resolved_round = max((record.plan.round for record in in_flight if record.decided), default=None)
     updates: list[ModelUpdate] = [] if resolved_round is None else [RoundResolved(resolved_round)]
@@ -78,7 +80,8 @@ def reconcile(
         if (sent := record.masked_values(add_back)) is not None:
             updates.append(CorrectionUpdate(record.indexer, read_only_view(sent)))
     regained = [
-        CorrectionUpdate(None, values) for values in contribution_log.pop_abandoned_sums(known_entry, anchor.term_history)
+        CorrectionUpdate(None, values)
+        for values in contribution_log.pop_abandoned_sums(known_entry, anchor.term_history)
     ]
     if predecessor is not None and _predecessor_contributed(contribution_log, anchor, incarnation, predecessor):
         return [*updates, *regained, *discard_progress(contribution_log, anchor)]
@@ -103,7 +106,9 @@ def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnatio
     return not anchor.inclusion.knows_outcome(incarnation, round_)
 
 
-def _predecessor_contributed(contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PredecessorState) -> bool:
+def _predecessor_contributed(
+    contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PredecessorState
+) -> bool:
     """Return whether the anchor may include contributions that the previous process made after the checkpoint.
 
     The restored log lacks such contributions, so it is unknown how much of the restored progress they contained.
@@ -117,8 +122,10 @@ def _predecessor_contributed(contribution_log: ContributionLog, anchor: Anchor, 
     return last.round > predecessor.last_common_round and (matching is None or term not in matching.terms)
 
 
-def _restore_lost_residual(contribution_log: ContributionLog, anchor: Anchor, seed: int, residual_lost_round: int) -> list[ModelUpdate]:
-    """Drop the records of asynchronous updates whose residual was lost, and return updates that restore the lost values."""
+def _restore_lost_residual(
+    contribution_log: ContributionLog, anchor: Anchor, seed: int, residual_lost_round: int
+) -> list[ModelUpdate]:
+    """Drop the records of asynchronous updates whose residual was lost, and return updates that restore them."""
     affected = [
         record
         for record in contribution_log.all_records()
@@ -155,7 +162,7 @@ def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, res
 def discard_progress(
     contribution_log: ContributionLog, anchor: Anchor, buffers: Floats | None = None
 ) -> list[ModelUpdate]:
-    """Clear the contribution log, and return updates that reset the local model to the anchor and to `buffers`, if given."""
+    """Clear the contribution log, and return updates that reset the model to the anchor and to `buffers`, if given."""
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     for record in in_flight:
         contribution_log.record_outcome(record, 0)

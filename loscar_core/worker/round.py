@@ -1,4 +1,4 @@
-"""The open round in a worker: makes its contribution, and collects the answer."""
+"""A worker's view of the open round: encodes the worker's contribution and collects the aggregate."""
 
 from __future__ import annotations
 
@@ -24,38 +24,41 @@ from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import BFloat16Bits, RoundOpened
 
 NEGLIGIBLE_MAGNITUDE = 1e-12
-"""No worker stays to send changes below it. Narrow value types send a share of each change, and never quite all."""
+"""Progress below this magnitude counts as sent, because a low-precision wire dtype never sends a change exactly."""
 
 
 MAX_CACHED_PAYLOAD_BYTES = 1 << 16
-"""An answer of so many bytes is decoded once for all workers of a process."""
+"""Maximum size of an aggregate chunk that is decoded only once for all workers in a process."""
 
-_decoded = lru_cache(maxsize=4)(decode)
+_cached_decode = lru_cache(maxsize=4)(decode)
 
 
-def _floats(values: Floats | BFloat16Bits) -> Floats:
-    """The same values as float32: a new array for those of bfloat16."""
+def _to_float32(values: Floats | BFloat16Bits) -> Floats:
+    """Return `values` as float32. Values in bfloat16 are converted into a new array."""
     bits = values if values.dtype == np.float32 else np.left_shift(values, 16, dtype=np.uint32)
     return bits.view(np.float32)
 
 
 class WorkerRound:
-    """A round with a seeded selection.
+    """A round with a shared selection, in which all workers send the same coordinates.
 
     Args:
-        plan: of the round.
-        seed: the run's seed.
-        num_parameters, buffer_size: sizes of the vectors.
-        sizes: of the parts.
-        array_pool: provides the memory for the answer.
+        plan: Plan of the round.
+        seed: Seed of the run, from which the coordinates are derived.
+        num_parameters: Number of parameters of the model.
+        buffer_size: Number of values in the model's buffers.
+        sizes: Bucket and chunk sizes of the run.
+        array_pool: Allocator for the aggregate; a new one if None.
 
     Attributes:
-        candidate_indexer: the coordinates of a snapshot.
-        announcement: the effect that asked for a snapshot, or None.
-        checksum: of the selection.
-        buckets: the round's parts; `parameter_buckets` are those of the selection.
-        included: for each part the slots in the sum.
-        filled: for each part the number of values that have arrived; with an explicit selection none, or all.
+        announcement: The latest effect that requested a snapshot for this round, or None.
+        candidate_indexer: Coordinates that the snapshot must contain.
+        checksum: Checksum of the selection, with which the server verifies that it has derived the same one.
+        buckets: All buckets of the round, parameters first and buffers last.
+        parameter_buckets: The buckets that hold parameters.
+        included: For each bucket, a bitmap of the slots that its aggregate includes.
+        filled: For each bucket, the number of aggregate values that have arrived. For the parameters of a top-k round,
+            it stays 0 until the bucket is complete.
     """
 
     def __init__(
@@ -72,22 +75,25 @@ class WorkerRound:
         self.candidate_indexer: Indexer = plan.indexer(seed, num_parameters)
         self.checksum = plan.checksum(seed, num_parameters, sizes)
         self.buckets = plan.buckets(seed, num_parameters, buffer_size, sizes)
-        self.parameter_buckets = [part for part in self.buckets if not part.is_buffer]
-        self._buffers = array_pool or ArrayPool()
-        self._keeps = not MemoryPolicy.for_model(
-            num_parameters, sizes
-        ).keeps_contributions_encoded  # what it sends; else that is decoded from the messages
-        self._statistics: dict[int, Floats] = {}  # by part, the new ones of those that have changed
-        self._skipped: list[int] = []  # where these parts begin
+        self.parameter_buckets = [bucket for bucket in self.buckets if not bucket.is_buffer]
+        self._array_pool = array_pool or ArrayPool()
+        self._caches_values = not MemoryPolicy.for_model(num_parameters, sizes).keeps_contributions_encoded
+        self._new_buffers: dict[int, Floats] = {}  # New values of the changed buffer buckets, by bucket index.
+        self._skipped_starts: list[int] = []  # Start positions of the buckets that the server skipped.
         self.included = [b""] * len(self.buckets)
         self.filled = [0] * len(self.buckets)
 
     @cached_property
     def delta(self) -> Floats:
-        """Δ̂ on `where`, once the answer is complete. It takes memory from its first values on."""
-        return self._buffers.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
+        """The aggregate at the coordinates `indexer`, float32; allocated on first use and valid once `is_complete`."""
+        return self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
 
-    # --- the contribution -----------------------------------------------------------------------------------
+    def announce(self, *, contributed: bool, pause_s: float) -> RoundOpened:
+        """Return a new effect that requests a snapshot, and invalidate the earlier announcements."""
+        self.announcement = RoundOpened(self.plan, self.candidate_indexer, contributed, pause_s)
+        return self.announcement
+
+    # --- Contribution ---------------------------------------------------------------------------------------
 
     def contribute(
         self,
@@ -101,30 +107,34 @@ class WorkerRound:
         update_steps: int = 0,
         message_bytes: int,
     ) -> ContributionRecord:
-        """Make this worker's contribution.
+        """Encode this worker's contribution and return its record.
 
         Args:
-            delta: its progress x − a on `offered`; overwritten if it is float32.
-            buffers: `diff_buffers` the model's, or None.
-            term, local_steps, overlap_steps, total_steps, update_steps: see `Contribution`.
-            message_bytes: approximate size of a message.
+            delta: The local model minus the anchor at `candidate_indexer`. A float32 array may be kept and overwritten.
+            buffers: Changed buffer values from `diff_buffers`, or None to send none.
+            term: Term of the server.
+            local_steps: Steps from the previous merge to the snapshot (N).
+            overlap_steps: Steps from the previous snapshot to the previous merge (Q).
+            total_steps: Number of optimizer steps that the worker has taken.
+            update_steps: Number of optimizer steps whose progress `delta` contains.
+            message_bytes: Approximate size of one message in bytes.
 
         Raises:
-            NonFiniteError: the progress holds NaN or infinity.
+            NonFiniteError: If `delta` contains NaN or infinity.
         """
-        like = Contribution(term, self.plan.round, 0, 0, b"", self.checksum)
-        record = self._encode(delta, like, message_bytes)
+        template = Contribution(term, self.plan.round, 0, 0, b"", self.checksum)
+        record = self._encode(delta, template, message_bytes)
         messages = list(record.messages)
-        for part in self.buckets:
-            if not part.is_buffer:
+        for bucket in self.buckets:
+            if not bucket.is_buffer:
                 continue
-            news = None if buffers is None else buffers[part.start : part.stop]
-            if news is None or np.isnan(news).all():
-                messages.append(replace(like, bucket=part.index))
+            changes = None if buffers is None else buffers[bucket.start : bucket.stop]
+            if changes is None or np.isnan(changes).all():
+                messages.append(replace(template, bucket=bucket.index))
                 continue
-            for offset, length in chunk_ranges(part, message_bytes // 4):
-                values = to_bytes(news[offset : offset + length])
-                messages.append(replace(like, bucket=part.index, offset=offset, values=values))
+            for offset, length in chunk_ranges(bucket, message_bytes // 4):
+                values = to_bytes(changes[offset : offset + length])
+                messages.append(replace(template, bucket=bucket.index, offset=offset, values=values))
         messages[0] = replace(
             messages[0],
             local_steps=local_steps,
@@ -132,148 +142,190 @@ class WorkerRound:
             total_steps=total_steps,
             update_steps=update_steps,
         )
-        record.messages, record.terms = tuple(messages), {term}
+        record.messages = tuple(messages)
+        record.terms = {term}
         return record
 
-    def _encode(self, delta: Floats | BFloat16Bits, like: Contribution, message_bytes: int) -> ContributionRecord:
-        """Encode the contribution without statistics; `like` has the common fields of its messages."""
-        kind, messages = self.plan.wire_dtype, list[Contribution]()
-        keeps = self._keeps and delta.dtype == np.float32  # otherwise the messages are decoded when that is needed
-        for part in self.parameter_buckets:
-            here, moved = [], False
-            for offset, length in chunk_ranges(part, int(message_bytes / kind.itemsize)):
-                values = _floats(delta[part.start + offset : part.start + offset + length])
+    def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
+        """Encode the parameter buckets of a contribution. `template` provides the fields that all messages share."""
+        dtype = self.plan.wire_dtype
+        messages: list[Contribution] = []
+        cache_values = self._caches_values and delta.dtype == np.float32
+        for bucket in self.parameter_buckets:
+            chunks = []
+            has_progress = False
+            for offset, length in chunk_ranges(bucket, int(message_bytes / dtype.itemsize)):
+                values = _to_float32(delta[bucket.start + offset : bucket.start + offset + length])
                 try:
-                    payload = encode_view(values, kind)
+                    payload = encode_view(values, dtype)
                 except NonFiniteError:
-                    require_finite(_floats(delta), "the model's progress")
+                    require_finite(_to_float32(delta), "the model's progress")
                     raise
-                if kind is not WireDtype.FLOAT32 and keeps:
-                    decode_into(payload, kind, values)
-                moved = moved or bool(values[0] or values.any())
-                here.append(Contribution(like.term, like.round, part.index, offset, payload, like.checksum))
-            # Without progress no values travel.
-            messages += here if moved else [replace(like, bucket=part.index)]
+                if dtype is not WireDtype.FLOAT32 and cache_values:
+                    decode_into(payload, dtype, values)
+                has_progress = has_progress or bool(values[0] or values.any())
+                chunks.append(
+                    Contribution(template.term, template.round, bucket.index, offset, payload, template.checksum)
+                )
+            # A bucket without progress is sent as one empty message.
+            messages += chunks if has_progress else [replace(template, bucket=bucket.index)]
         return ContributionRecord(
-            self.plan, self.candidate_indexer, _floats(delta) if keeps else None, self.buckets, tuple(messages)
+            self.plan,
+            self.candidate_indexer,
+            _to_float32(delta) if cache_values else None,
+            self.buckets,
+            tuple(messages),
         )
 
     def restore_record(self, messages: Sequence[Contribution]) -> ContributionRecord:
-        """Restore a contribution from its messages, decoded as the server does.
+        """Rebuild the record of a saved contribution by decoding its messages.
 
         Raises:
-            MalformedMessageError, NonFiniteError: they do not fit this round, or some are missing.
+            MalformedMessageError: If the messages do not match this round or are incomplete.
+            NonFiniteError: If they contain NaN or infinity.
         """
-        for m in messages:
-            if not m.values and self._without_values(m):
+        for message in messages:
+            if not message.values and self._try_fill_zeros(message):
                 continue
-            self.add_chunk(AggregateChunk(m.round, m.bucket, m.offset, m.values, b"", m.indices, m.base, m.total))
+            chunk = AggregateChunk(
+                round=message.round,
+                bucket=message.bucket,
+                offset=message.offset,
+                values=message.values,
+                included=b"",
+                indices=message.indices,
+                base=message.base,
+                total=message.total,
+            )
+            self.add_chunk(chunk)
         if not self.is_complete:
-            raise MalformedMessageError(f"a contribution to round {self.plan.round} of which messages are missing")
-        return ContributionRecord(self.plan, self.indexer, self.delta, self._parts_of(self.indexer), tuple(messages))
+            raise MalformedMessageError(f"the saved contribution to round {self.plan.round} is incomplete")
+        return ContributionRecord(self.plan, self.indexer, self.delta, self._buckets_for(self.indexer), tuple(messages))
 
-    def _without_values(self, message: Contribution | AggregateChunk) -> bool:
-        """Take zeros for a part that was sent without values, unless the message makes no sense."""
-        part = self.buckets[message.bucket] if 0 <= message.bucket < len(self.buckets) else None
-        if part is None or part.is_buffer or message.offset or self.filled[part.index] or self.plan.is_top_k:
+    def _try_fill_zeros(self, message: Contribution | AggregateChunk) -> bool:
+        """Fill the bucket of an empty message with zeros. Return False if this bucket must not be empty."""
+        if self.plan.is_top_k or not 0 <= message.bucket < len(self.buckets):
             return False
-        self.delta[part.start : part.stop] = 0
-        self.filled[part.index] = part.size
+        bucket = self.buckets[message.bucket]
+        if bucket.is_buffer or message.offset or self.filled[bucket.index]:
+            return False
+        self.delta[bucket.start : bucket.stop] = 0
+        self.filled[bucket.index] = bucket.size
         return True
 
-    def _parts_of(self, where: Indexer) -> tuple[Bucket, ...]:
-        """The parts, as positions in a contribution on these coordinates."""
+    def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
+        """Return the round's buckets as ranges of positions in a contribution with the coordinates `indexer`."""
         return self.buckets
 
-    # --- the answer -----------------------------------------------------------------------------------------
+    # --- Aggregate ------------------------------------------------------------------------------------------
 
     @property
     def indexer(self) -> Indexer:
-        """The coordinates of the answer, once it is complete."""
+        """Coordinates of the aggregate; valid once `is_complete`."""
         return self.candidate_indexer
 
     @property
     def is_complete(self) -> bool:
-        """Whether the answer is complete."""
-        return all(f == p.size for f, p in zip(self.filled, self.buckets, strict=True))
+        """Whether all values of the aggregate have arrived."""
+        return all(filled == bucket.size for filled, bucket in zip(self.filled, self.buckets, strict=True))
 
     @property
     def min_contributors(self) -> int:
-        """The smallest number of workers in the sum of any part."""
+        """Smallest number of workers that the aggregate of any bucket includes."""
         return min(int.from_bytes(bitmap, "little").bit_count() for bitmap in self.included)
 
     def add_chunk(self, chunk: AggregateChunk) -> None:
-        """Receive a slice of the answer. Raises MalformedMessageError or NonFiniteError if it does not fit."""
+        """Store a chunk of the aggregate.
+
+        Raises:
+            MalformedMessageError: If the chunk is out of order or does not match its bucket.
+            NonFiniteError: If it contains NaN or infinity.
+        """
         if not 0 <= chunk.bucket < len(self.buckets):
-            raise MalformedMessageError(f"an answer to part {chunk.bucket} of {len(self.buckets)}")
-        part = self.buckets[chunk.bucket]
-        (self._take_dense if part.is_buffer else self._take)(part, chunk)
+            raise MalformedMessageError(
+                f"received an aggregate for bucket {chunk.bucket}, but the round has {len(self.buckets)} buckets"
+            )
+        bucket = self.buckets[chunk.bucket]
+        if bucket.is_buffer:
+            self._add_dense_chunk(bucket, chunk)
+        else:
+            self._add_parameter_chunk(bucket, chunk)
 
     def try_skip_chunk(self, chunk: AggregateChunk) -> bool:
-        """Receive the answer to a part whose coordinates are still to come with a state. False if it is none."""
-        if chunk.values or not self._without_values(chunk):
+        """Mark a bucket as skipped if `chunk` is an empty placeholder, and return whether it is one.
+
+        During a catch-up, the server omits the aggregate for coordinates that the rest of the snapshot will deliver.
+        """
+        if chunk.values or not self._try_fill_zeros(chunk):
             return False
         self.included[chunk.bucket] = chunk.included
-        self._skipped.append(self.buckets[chunk.bucket].start)
+        self._skipped_starts.append(self.buckets[chunk.bucket].start)
         return True
 
     def has_skipped_below(self, num_received: int) -> bool:
-        """Whether a skipped part has one of the first so many coordinates."""
-        return (
-            bool(self._skipped) and min(self._skipped) < positions_within(self.candidate_indexer, 0, num_received).stop
-        )
+        """Return whether a skipped bucket contains a coordinate below `num_received`."""
+        if not self._skipped_starts:
+            return False
+        received_positions: int = positions_within(self.candidate_indexer, 0, num_received).stop
+        return min(self._skipped_starts) < received_positions
 
-    def _take(self, part: Bucket, answer: AggregateChunk) -> None:
-        """Receive a slice of a part of the selection."""
-        self._take_dense(part, answer)
+    def _add_parameter_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
+        self._add_dense_chunk(bucket, chunk)
 
-    def _take_dense(self, part: Bucket, answer: AggregateChunk) -> None:
-        """The same for a part whose positions follow from the plan."""
-        if answer.indices:
-            raise MalformedMessageError(f"an answer with coordinates to part {part.index}, where they are known")
-        kind = WireDtype.FLOAT32 if part.is_buffer else self.plan.wire_dtype
-        filled = self.filled[part.index]
-        count = value_count(kind, len(answer.values), part.size - filled)
-        unchanged = part.is_buffer and not answer.values and filled == 0
-        if answer.offset != filled or not (unchanged or 0 < count <= part.size - filled):
-            raise MalformedMessageError(f"part {part.index}: {count} values at {answer.offset}; {filled} was next")
+    def _add_dense_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
+        """Store a chunk without indices, whose coordinates follow from the plan."""
+        if chunk.indices:
+            raise MalformedMessageError(
+                f"the aggregate for bucket {bucket.index} has indices, although the plan defines them"
+            )
+        dtype = WireDtype.FLOAT32 if bucket.is_buffer else self.plan.wire_dtype
+        filled = self.filled[bucket.index]
+        count = value_count(dtype, len(chunk.values), bucket.size - filled)
+        unchanged = bucket.is_buffer and not chunk.values and filled == 0
+        if chunk.offset != filled or not (unchanged or 0 < count <= bucket.size - filled):
+            raise MalformedMessageError(
+                f"bucket {bucket.index}: got {count} values at offset {chunk.offset}, expected offset {filled}"
+            )
         if unchanged:
-            count = part.size
-        elif part.is_buffer:
-            new = self._statistics.setdefault(part.index, np.empty(part.size, np.float32))
-            new[filled : filled + count] = from_bytes(answer.values)
+            count = bucket.size
+        elif bucket.is_buffer:
+            new_values = self._new_buffers.setdefault(bucket.index, np.empty(bucket.size, np.float32))
+            new_values[filled : filled + count] = from_bytes(chunk.values)
         else:
-            start = part.start + filled
-            here = self.delta[start : start + count]
-            if isinstance(answer.values, bytes) and len(answer.values) <= MAX_CACHED_PAYLOAD_BYTES:
-                here[:] = _decoded(answer.values, kind, count)
+            start = bucket.start + filled
+            target = self.delta[start : start + count]
+            if isinstance(chunk.values, bytes) and len(chunk.values) <= MAX_CACHED_PAYLOAD_BYTES:
+                target[:] = _cached_decode(chunk.values, dtype, count)
             else:
-                decode_into(answer.values, kind, here)
+                decode_into(chunk.values, dtype, target)
         if filled == 0:
-            self.included[part.index] = answer.included
-        self.filled[part.index] = filled + count
+            self.included[bucket.index] = chunk.included
+        self.filled[bucket.index] = filled + count
 
     def updated_buffers(self, previous: Floats) -> Floats | None:
-        """All statistics after the round, a new array; None if they are the `known` ones of before."""
-        if not self._statistics:
+        """Return a copy of the buffers `previous` with this round's changes, or None if the round changed no buffer."""
+        if not self._new_buffers:
             return None
         after = previous.copy()
-        for index, values in self._statistics.items():
+        for index, values in self._new_buffers.items():
             after[self.buckets[index].start : self.buckets[index].stop] = values
         return after
 
     def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
-        """The part of this worker's contribution that the answer includes, at `where`; None if it includes nothing of
-        it.
+        """Return the values of this worker's contribution that the aggregate includes.
 
         Args:
-            mask: bitmap of the parts that include it.
+            record: This worker's contribution to the round.
+            mask: Bit mask of the buckets that include the contribution.
+
+        Returns:
+            Float32 values at `indexer`, with 0 in the other buckets. None if `mask` selects no parameter bucket.
         """
         return record.masked_values(mask)
 
 
 class TopKWorkerRound(WorkerRound):
-    """A round with an explicit selection: each worker chooses its coordinates, and they come with the values."""
+    """A round in which each worker chooses its own coordinates. The aggregate covers the union of all choices."""
 
     def __init__(
         self,
@@ -285,87 +337,102 @@ class TopKWorkerRound(WorkerRound):
         array_pool: ArrayPool | None = None,
     ) -> None:
         super().__init__(plan, seed, num_parameters, buffer_size, sizes, array_pool)
-        self._arriving: dict[int, SparseBucket] = {}
-        self._union: Indexer | None = None
+        self._sparse_buckets: dict[int, SparseBucket] = {}
+        self._union_indices: Indexer | None = None
 
-    def _encode(self, delta: Floats | BFloat16Bits, like: Contribution, message_bytes: int) -> ContributionRecord:
-        delta = _floats(delta)
+    def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
+        delta = _to_float32(delta)
         try:
             chosen = self.plan.selection.selector.choose(delta, self.plan.count)
         except NonFiniteError:
             require_finite(delta, "the model's progress")
             raise
-        kind = self.plan.wire_dtype
+        dtype = self.plan.wire_dtype
         values = delta[chosen]
-        nothing_left = not np.abs(values).min() > 0
+        has_zero = not np.abs(values).min() > 0
         messages = []
-        own_parts = self._parts_of(chosen)
-        for part in self.parameter_buckets:
-            own = own_parts[part.index]
-            at = slice(own.start, own.stop)
-            for p in encode_sparse_chunks(part, chosen[at], values[at], kind, message_bytes):
-                if kind is not WireDtype.FLOAT32:
-                    decode_into(p.values, kind, values[own.start + p.offset : own.start + p.offset + p.count])
-                found = replace(like, bucket=part.index, offset=p.offset, values=p.values, indices=p.indices)
-                messages.append(replace(found, base=p.base, total=p.total))
-        record = ContributionRecord(self.plan, chosen, values, own_parts, tuple(messages))
-        record.sent_all_progress = nothing_left or not np.abs(values).max() > NEGLIGIBLE_MAGNITUDE
+        local_buckets = self._buckets_for(chosen)
+        for bucket in self.parameter_buckets:
+            local_bucket = local_buckets[bucket.index]
+            positions = slice(local_bucket.start, local_bucket.stop)
+            for chunk in encode_sparse_chunks(bucket, chosen[positions], values[positions], dtype, message_bytes):
+                if dtype is not WireDtype.FLOAT32:
+                    start = local_bucket.start + chunk.offset
+                    decode_into(chunk.values, dtype, values[start : start + chunk.count])
+                message = replace(
+                    template,
+                    bucket=bucket.index,
+                    offset=chunk.offset,
+                    values=chunk.values,
+                    indices=chunk.indices,
+                    base=chunk.base,
+                    total=chunk.total,
+                )
+                messages.append(message)
+        record = ContributionRecord(self.plan, chosen, values, local_buckets, tuple(messages))
+        record.sent_all_progress = has_zero or not np.abs(values).max() > NEGLIGIBLE_MAGNITUDE
         return record
 
-    def _parts_of(self, where: Indexer) -> tuple[Bucket, ...]:
-        cuts = np.searchsorted(as_indices(where), [part.start for part in self.parameter_buckets]).tolist()
-        cuts.append(indexer_size(where))
-        return tuple(p if p.is_buffer else Bucket(p.index, cuts[p.index], cuts[p.index + 1]) for p in self.buckets)
+    def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
+        bounds = np.searchsorted(as_indices(indexer), [bucket.start for bucket in self.parameter_buckets]).tolist()
+        bounds.append(indexer_size(indexer))
+        return tuple(
+            bucket if bucket.is_buffer else Bucket(bucket.index, bounds[bucket.index], bounds[bucket.index + 1])
+            for bucket in self.buckets
+        )
 
     @property
     def indexer(self) -> Indexer:
-        if self._union is None:
-            raise AssertionError("the union is asked for before it is there")
-        return self._union
+        if self._union_indices is None:
+            raise AssertionError("the coordinates of a top-k round are unknown until its aggregate is complete")
+        return self._union_indices
 
     @property
     def is_complete(self) -> bool:
-        if self._union is None and super().is_complete:
-            joined = [self._arriving[part.index].concatenate() for part in self.parameter_buckets]
-            self._union = np.concatenate([indices for indices, _ in joined])
-            self.delta = np.concatenate([values for _, values in joined])
-            self._arriving.clear()
-        return self._union is not None
+        if self._union_indices is None and super().is_complete:
+            decoded = [self._sparse_buckets[bucket.index].concatenate() for bucket in self.parameter_buckets]
+            self._union_indices = np.concatenate([indices for indices, _ in decoded])
+            self.delta = np.concatenate([values for _, values in decoded])
+            self._sparse_buckets.clear()
+        return self._union_indices is not None
 
-    def _take(self, part: Bucket, answer: AggregateChunk) -> None:
-        if self._union is not None:
-            raise MalformedMessageError(f"an answer to part {part.index}, which has been answered")
-        found = self._arriving.get(part.index)
-        if found is None:
-            found = SparseBucket(part, self.plan.wire_dtype, answer.total)
-            found.add(answer)
-            self._arriving[part.index] = found
-            self.included[part.index] = answer.included
+    def _add_parameter_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
+        if self._union_indices is not None:
+            raise MalformedMessageError(f"received an aggregate for bucket {bucket.index}, which is already complete")
+        sparse_bucket = self._sparse_buckets.get(bucket.index)
+        if sparse_bucket is None:
+            sparse_bucket = SparseBucket(bucket, self.plan.wire_dtype, chunk.total)
+            sparse_bucket.add(chunk)
+            self._sparse_buckets[bucket.index] = sparse_bucket
+            self.included[bucket.index] = chunk.included
         else:
-            found.add(answer)
-        if found.is_complete:
-            self.filled[part.index] = part.size
+            sparse_bucket.add(chunk)
+        if sparse_bucket.is_complete:
+            self.filled[bucket.index] = bucket.size
 
     def included_values(self, record: ContributionRecord, mask: int) -> Floats | None:
-        """As for a seeded selection; 0 on coordinates that only other workers have sent.
+        """Return this worker's included values at `indexer`, with 0 where only other workers contributed; or None.
 
         Raises:
-            MalformedMessageError: the answer lacks coordinates of a part that it claims to include.
+            MalformedMessageError: If a bucket in `mask` lacks coordinates that this worker sent.
         """
-        chosen = [p for p in record.buckets if not p.is_buffer and mask >> p.index & 1]
-        if not chosen:
+        included = record.buckets_in_mask(mask)
+        if not included:
             return None
-        union, own = self.indexer, record.indices
-        assert isinstance(union, np.ndarray)
-        sent = np.zeros(union.size, np.float32)
-        for part in chosen:
-            mine = own[part.start : part.stop]
-            at = np.searchsorted(union, mine)
-            if mine.size and (int(at[-1]) >= union.size or not np.array_equal(union[at], mine)):
+        union_indices = self.indexer
+        sent_indices = record.indices
+        assert isinstance(union_indices, np.ndarray)
+        sent = np.zeros(union_indices.size, np.float32)
+        for bucket in included:
+            indices = sent_indices[bucket.start : bucket.stop]
+            positions = np.searchsorted(union_indices, indices)
+            if indices.size and (
+                int(positions[-1]) >= union_indices.size or not np.array_equal(union_indices[positions], indices)
+            ):
                 raise MalformedMessageError(
-                    f"part {part.index} is said to hold this worker's contribution, and does not"
+                    f"bucket {bucket.index} is marked as including this worker's contribution, but lacks its indices"
                 )
-            sent[at] = record.sent[part.start : part.stop]
+            sent[positions] = record.sent[bucket.start : bucket.stop]
         return sent
 
 
@@ -377,7 +444,6 @@ def make_worker_round(
     sizes: Sizes = Sizes(),
     array_pool: ArrayPool | None = None,
 ) -> WorkerRound:
-    """Make the object for a plan's kind of selection; arguments as for `WorkerRound`."""
-    return (TopKWorkerRound if plan.is_top_k else WorkerRound)(
-        plan, seed, num_parameters, buffer_size, sizes, array_pool
-    )
+    """Create a `TopKWorkerRound` for a top-k plan, and a `WorkerRound` for any other plan."""
+    cls = TopKWorkerRound if plan.is_top_k else WorkerRound
+    return cls(plan, seed, num_parameters, buffer_size, sizes, array_pool)

@@ -58,7 +58,7 @@ class SyncSchedule:
         return self.local_steps is None and self.overlap_steps is None
 
     def drain(self) -> None:
-        """Set N and Q to 0 after training has ended, so that the worker contributes to every remaining round at once."""
+        """Set N and Q to 0 after training has ended, so that the worker contributes to each round immediately."""
         self.local_steps = self.overlap_steps = 0
 
     def on_step(self) -> None:
@@ -71,7 +71,7 @@ class SyncSchedule:
 
         Args:
             update: The oldest model update that is not merged yet, or None.
-            opened: The open round, or None. If the worker has already contributed to it, it becomes the round in flight.
+            opened: The open round, or None. If the worker has contributed to it, it becomes the round in flight.
             now: Current time in seconds.
 
         Returns:

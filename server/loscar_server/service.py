@@ -333,7 +333,7 @@ class ParameterService:
             phase=self.phase.value,
             rejection_counts=self.rejections.count_by_kind(),
             rejections=self.rejections.status(now),
-            averages=self._all_reducer.status(),
+            all_reduces=self._all_reducer.status(),
         )
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:

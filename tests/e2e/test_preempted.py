@@ -208,7 +208,7 @@ def test_a_damaged_or_foreign_state_is_refused_with_a_reason(processes: Processe
     state = whole["session"]
     with pytest.raises(ConfigError, match="state is not what"):
         loscar.join(listen, model, state_dict=whole)
-    with pytest.raises(RunMismatchError, match="the saved state is of run"):
+    with pytest.raises(RunMismatchError, match="the saved state belongs to run"):
         loscar.join(listen, model, state_dict=state, run_name="another")
     with pytest.raises(ModelMismatchError):
         loscar.join(listen, load_task("tiny_task:Other").make_model(0), state_dict=state)

@@ -314,7 +314,7 @@ def test_a_worker_whose_replica_diverges_leaves_with_its_reason(processes: Proce
     anchor = crew.sessions["bad"].engine.anchor
     right = anchor.next_digest
     anchor.next_digest = lambda *round_: right(*round_) ^ 1  # type: ignore[method-assign]
-    with pytest.raises(ReplicaDivergedError, match="left the digest chain again"):
+    with pytest.raises(ReplicaDivergedError, match="diverged from the global model again"):
         crew.train_until(lambda: False, "it ends")
     bad = crew.sessions.pop("bad")
     crew.train_until(lambda: len(status_of(server.address).members) == 2, "it is gone")

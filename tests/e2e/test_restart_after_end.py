@@ -43,7 +43,7 @@ def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, ke
     first.wait()
     second, again = ours.server(), ours.worker()
     assert again.wait() == 0, again.err
-    assert f"run mine is over: this worker has been there; {file} is left unchanged" in again.err
+    assert f"already has its final model; {file} is left unchanged" in again.err
     second.signal(signal.SIGKILL)
     second.wait()
     alone = ours.worker("--run-name", "mine")

@@ -183,7 +183,7 @@ class Audit:
     def check_one_run(self, server: ServerMachine, term: int) -> None:
         """Where workers know two addresses, a server closes at most the round that was open when the run went on at the
         other one."""
-        if term < self._newest and any(w.engine.has_other_servers for w in self.workers):
+        if term < self._newest and any(w.engine._route.has_other_servers for w in self.workers):
             self._after[server] = self._after.get(server, 0) + 1
             assert self._after[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
         self._newest = max(self._newest, term)

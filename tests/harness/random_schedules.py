@@ -163,13 +163,13 @@ class _Schedule:
         self.traitors = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.traitors)]
         if self.traitors:
             for worker in self.cluster.workers:
-                worker.engine.requested_slot = None  # a slot that is taken is refused, whoever has it
+                worker.engine._membership.requested_slot = None  # a slot that is taken is refused, whoever has it
         if chaos.slow:
             for worker in self.cluster.workers:
                 worker.speed = pick([1.0, 1.0, 0.2, 0.05])
                 worker.link = pick([1.0, 1.0, 0.3, 0.1])
         if chaos.unready:
-            self.cluster.workers[-1].engine.ready_withheld = True
+            self.cluster.workers[-1].engine.withhold_ready()
         self.asked: SimWorker | None = None
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
@@ -420,9 +420,9 @@ class _Schedule:
         if self.chaos.standby:
             attempt = self.tried[worker] = self.tried.get(worker, -1) + 1
             server = self.addresses[attempt % len(self.addresses)]
-            worker.engine.has_other_servers, worker.engine.is_fallback_address = True, server is not self.addresses[0]
+            worker.engine.set_addresses(has_other_servers=True, is_fallback_address=server is not self.addresses[0])
             other = self.addresses[(attempt + 1) % len(self.addresses)]
-            worker.engine.probed_position = None if other is None else other.running_position or Position()
+            worker.engine.set_probed_position(None if other is None else other.running_position or Position())
             if server is not None:
                 cluster.connect(worker, server)
             return

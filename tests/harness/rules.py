@@ -119,7 +119,7 @@ def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
 
 def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a contribution is never re-taken. After a break the worker takes another one for the same round."""
-    announce = WorkerEngine._announce
+    announce = WorkerEngine._enter_round
 
     def forget(self: WorkerEngine) -> list[WorkerEffect]:
         record = None if self.open_round is None else self.contribution_log.in_flight_record(self.open_round.plan.round)
@@ -128,13 +128,13 @@ def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
             del self.contribution_log.records[record.plan.round]
         return announce(self)
 
-    patch.setattr(WorkerEngine, "_announce", forget)
+    patch.setattr(WorkerEngine, "_enter_round", forget)
     return CUTS
 
 
 def forgotten_at_once(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: what was sent is kept until a majority has gone on. It is dropped with the answer."""
-    patch.setattr(ContributionLog, "prune_before", lambda self, round_, *, young: self.records.clear() or [])
+    patch.setattr(ContributionLog, "prune_before", lambda self, round_, *, term_unconfirmed: self.records.clear() or [])
     return KILLS
 
 
@@ -218,7 +218,7 @@ def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
     hello = WorkerEngine.make_hello
 
     def forget(self: WorkerEngine) -> Hello:
-        self._stop = None
+        self._run.stop_request = None
         return hello(self)
 
     patch.setattr(WorkerEngine, "make_hello", forget)

@@ -61,7 +61,7 @@ def together(crew: Crew, pool: ThreadPoolExecutor, tensors: dict[str, Tensor], *
 
 
 def offered(server: Server, count: int) -> Callable[[], bool]:
-    return lambda: [a.offered for a in status_of(server.address).averages] == [count]
+    return lambda: [a.offered for a in status_of(server.address).all_reduces] == [count]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -90,7 +90,7 @@ def test_rounds_go_on_afterwards_and_the_books_balance(
     [first, *others] = together(crew, pool, {name: torch.full((5,), float(i)) for i, name in enumerate(NAMES)})
     assert torch.equal(first, torch.ones(5))
     assert all(torch.equal(first, other) for other in others)
-    wait_until(lambda: not status_of(server.address).averages, "the average is forgotten")
+    wait_until(lambda: not status_of(server.address).all_reduces, "the average is forgotten")
     goal = status_of(server.address).round + 3
     crew.train_until(lambda: status_of(server.address).round >= goal, "rounds go on")
     server.end_run()
@@ -141,7 +141,7 @@ def test_a_worker_that_joins_meanwhile_gets_the_others_average(
     crew.join({"late": server.address})
     assert float(crew.sessions["w1"].all_reduce(torch.tensor(3.0), "epoch 1")) == 2.0
     assert float(first.result(DEADLINE_S)) == 2.0
-    wait_until(lambda: not status_of(server.address).averages, "all have it that were waited for")
+    wait_until(lambda: not status_of(server.address).all_reduces, "all have it that were waited for")
     assert float(crew.sessions["late"].all_reduce(torch.tensor(100.0), "epoch 1")) == 2.0
 
 
@@ -195,7 +195,7 @@ def test_worker_that_reconnects_during_a_call_gets_the_same_mean(
         calls = [pool.submit(crew.sessions["w2"].all_reduce, values["w2"])]
         wait_until(offered(server, 1), "its vector is there")
         gate.shut()
-        wait_until(lambda: not status_of(server.address).averages, "the call has ended with its stream")
+        wait_until(lambda: not status_of(server.address).all_reduces, "the call has ended with its stream")
         gate.open()
         wait_until(offered(server, 1), "it has sent its vector again")
         calls += [pool.submit(crew.sessions["w0"].all_reduce, values["w0"])]
@@ -331,5 +331,5 @@ def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, 
                 for message in (other.make_hello(), *chunks):
                     stream.send(message)
                 assert stream.status()[1].startswith(reason)
-    wait_until(lambda: not status_of(server.address).averages, "the calls are dropped")
+    wait_until(lambda: not status_of(server.address).all_reduces, "the calls are dropped")
     assert "Traceback" not in server.err

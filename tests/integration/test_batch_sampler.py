@@ -112,7 +112,7 @@ def test_numbers_that_make_no_sense(session: loscar.Session, wrong: dict[str, An
 def test_another_workers_data_set_is_another_one(server: Server, session: loscar.Session) -> None:
     next(iter(session.batch_sampler(40, 4)))
     with loscar.join(server.address, nn.Linear(2, 1), name="two") as two:
-        with pytest.raises(ConfigError, match="'data' has the length 41 at this worker, and 40 in the run"):
+        with pytest.raises(ConfigError, match="'data' has length 41 on this worker, but 40 in the run"):
             one_pass(two, loader_of(41, two.batch_sampler(41, 4)))
         two.close()
 

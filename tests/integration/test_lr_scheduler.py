@@ -64,7 +64,7 @@ def an_engine(**end: Any) -> WorkerEngine:
     """As of round 3, 30 s after the run's beginning."""
     view = FlatModel(nn.Linear(2, 2))
     engine = WorkerEngine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
-    engine.config, engine.elapsed_s = RunConfig(**end), 30.0
+    engine._run.config, engine._progress.elapsed_s = RunConfig(**end), 30.0
     engine.plan = SimpleNamespace()  # type: ignore[assignment]
     return engine
 
@@ -80,7 +80,7 @@ def test_progress_stands_still_without_a_server_and_never_goes_back() -> None:
     engine.plan = None  # the server is dead
     now += 40
     assert log.progress == pytest.approx(0.5)
-    engine.plan, engine.elapsed_s = SimpleNamespace(), 45.0  # type: ignore[assignment]
+    engine.plan, engine._progress.elapsed_s = SimpleNamespace(), 45.0  # type: ignore[assignment]
     assert log.progress == pytest.approx(0.5), "the new server's clock is behind"
     now += 10
     assert log.progress == pytest.approx(0.55)

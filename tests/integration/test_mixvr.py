@@ -186,7 +186,7 @@ def test_what_is_given_back_does_not_move_who_stays(text: str) -> None:
     view = FlatModel(model)
     engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     session = SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
-    engine.config = RunConfig(method=text)
+    engine._run.config = RunConfig(method=text)
     [half] = session.model_syncs
     before, anchor, gift = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (

@@ -34,7 +34,7 @@ def after_a_death(*, other_servers: bool) -> Cluster:
     run.run(until=lambda: min(w.merged_round for w in run.workers) >= 3)
     run.kill_server()
     for worker in run.workers:
-        worker.engine.has_other_servers = other_servers
+        worker.engine.set_addresses(has_other_servers=other_servers, is_fallback_address=False)
     run.start_server()
     for worker in run.workers[2:]:
         worker.crashed = True
@@ -174,7 +174,7 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
     limits = ServerLimits(worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5)
     run = Cluster(3, RunConfig(seed=5, rounds=None, density=1.0, local_steps=1), limits=limits)
     for worker in run.workers:
-        worker.engine.has_other_servers = False
+        worker.engine.set_addresses(has_other_servers=False, is_fallback_address=False)
     run.connect_all()
     run.run(until=lambda: all(w.merged_round >= 5 for w in run.workers))
     alone, *others = run.workers

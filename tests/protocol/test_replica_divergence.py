@@ -72,7 +72,7 @@ def test_twice_in_a_row_is_the_end() -> None:
     corrupt(victim)
     one_round(run)
     corrupt(victim)
-    with pytest.raises(ReplicaDivergedError, match="again at round 4"):
+    with pytest.raises(ReplicaDivergedError, match="again in round 4"):
         one_round(run)
 
 

@@ -215,14 +215,14 @@ def test_a_worker_survives(worker: SimWorker) -> None:
 
 
 def _with_incarnation(engine: WorkerEngine, incarnation: bytes) -> Any:
-    told, engine.incarnation = engine.incarnation, incarnation
+    told, engine._membership.incarnation = engine.incarnation, incarnation
     hello = engine.make_hello()
-    engine.incarnation = told
+    engine._membership.incarnation = told
     return hello
 
 
 def test_a_worker_that_has_not_joined_has_no_state(worker: SimWorker) -> None:
-    with pytest.raises(ConfigError, match="once it has joined"):
+    with pytest.raises(ConfigError, match="only after it has joined"):
         export_worker(fresh(worker))
 
 

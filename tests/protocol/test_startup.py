@@ -220,7 +220,8 @@ def test_a_term_of_another_run_says_nothing() -> None:
     run = Cluster(1, RunConfig(rounds=3, seed=5), booked=False)
     run.connect_all()
     run.run(until=lambda: run.workers[0].engine.term > 0)
-    run.workers[0].engine.term = run.workers[0].engine.highest_seen_term = 9
+    progress = run.workers[0].engine._progress
+    progress.term = progress.highest_seen_term = 9
     run.kill_server()
     run.run_id = b"another run's id"
     run.start_server()

@@ -104,7 +104,7 @@ def test_without_a_final_round_it_keeps_its_model() -> None:
 def test_after_its_stream_broke_it_goes_on_with_what_it_lacks() -> None:
     """Whatever the server had of its contribution."""
     road = Road(dimension=1 << 13, aggregation=Aggregation.MEAN)
-    road.thin.engine.message_bytes = 64
+    road.thin.engine.set_message_bytes(64)
     first = road.workers[0].live.copy()
     road.until_aside()
     broken = 0

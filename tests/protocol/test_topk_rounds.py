@@ -393,7 +393,7 @@ def test_an_answer_that_says_to_hold_what_it_does_not_is_refused() -> None:
             first.engine.on_message(replace(message, values=own.values, indices=own.indices, total=own.total))
         elif message is not commit:
             first.engine.on_message(message)
-    with pytest.raises(MalformedMessageError, match="is said to hold this worker's contribution"):
+    with pytest.raises(MalformedMessageError, match="is marked as including this worker's contribution"):
         first.engine.on_message(commit)
     assert first.engine.anchor.position.round == 0
 

@@ -90,7 +90,7 @@ def _print_details(console: Console, status: RunStatus) -> None:
     """Print lost progress, pending all-reduces, departed members and rejected requests."""
     for name, reason in status.lost_progress.items():
         console.print(describe_lost_progress(name, reason), highlight=False, markup=False)
-    for all_reduce in status.averages:
+    for all_reduce in status.all_reduces:
         text = f"all-reduce {all_reduce.label}: {all_reduce.offered} tensors, waiting for {all_reduce.missing} more"
         console.print(text, highlight=False, markup=False)
     present = {member.name for member in status.members}

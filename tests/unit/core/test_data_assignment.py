@@ -248,9 +248,9 @@ def test_who_comes_back_in_time_goes_on_with_what_it_holds() -> None:
 @pytest.mark.parametrize(
     ("other", "text"),
     [
-        (DataAssignment("data", 101), "the length 101 at this worker, and 100 in the run"),
-        (DataAssignment("data", 100, seed=1), "the seed 1 at this worker, and 0 in the run"),
-        (DataAssignment("data", 100, is_itemized=True), "the kind units at this worker, and batches in the run"),
+        (DataAssignment("data", 101), "length 101 on this worker, but 100 in the run"),
+        (DataAssignment("data", 100, seed=1), "seed 1 on this worker, but 0 in the run"),
+        (DataAssignment("data", 100, is_itemized=True), "kind items on this worker, but batches in the run"),
     ],
 )
 def test_all_workers_have_the_same_data(other: DataAssignment, text: str) -> None:
@@ -300,7 +300,7 @@ def test_one_worker_cannot_use_up_the_data_sets_or_block_a_name_after_leaving() 
     book.on_report(b"wrong", DataAssignment("data", 99, requested=8), 0.0)
     for number in range(63):
         book.on_report(b"wrong", DataAssignment(f"set {number}", 1), 0.0)
-    with pytest.raises(ConfigError, match="at most 64 data sets"):
+    with pytest.raises(ConfigError, match="at most 64 datasets"):
         book.on_report(b"wrong", DataAssignment("one more", 1), 0.0)
     assert book.on_report(b"honest", DataAssignment("other", 10, requested=1), 0.0).assigned
     book.on_leave(b"wrong")

@@ -343,7 +343,8 @@ class MeteredRun:
                 anchor.position, anchor.members = Position(LATE, LATE), workers
                 anchor.term_history = TermHistory(((LATE, 1),))
                 anchor.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
-                engine.initialized, engine.term, engine.config, engine.elapsed_s = True, LATE, config, 1e7
+                engine._run.resume(engine.run_id, config)
+                engine._progress.on_round_opened(LATE, elapsed_s=1e7, sync_interval_s=0.0)
             self.engines.append(engine)
         for slot, engine in enumerate(self.engines):
             self._send(slot, engine.make_hello())

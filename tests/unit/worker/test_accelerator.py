@@ -78,7 +78,7 @@ def accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
 def worker_of(view: FlatModel) -> SimulatedSession:
     values, statistics = np.zeros(view.layout.num_parameters, np.float32), np.zeros(view.layout.buffer_size, np.float32)
     engine = WorkerEngine("w", b"w" * 16, view.layout, values, statistics)
-    engine.config = RunConfig()
+    engine._run.config = RunConfig()
     return SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
 
 

@@ -29,7 +29,7 @@ def worker_of(**config: Any) -> SimulatedSession:
     """A worker with a model of zeros, which answers rounds without waiting for its steps."""
     view = FlatModel(nn.ParameterList([nn.Parameter(torch.zeros(SIZE))]))
     engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
-    engine.config = RunConfig(selection=SelectionKind.SWEEP, density=1 / TURNS, **config)
+    engine._run.config = RunConfig(selection=SelectionKind.SWEEP, density=1 / TURNS, **config)
     worker = SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
     worker.communicator.enable_prefetch(None)
     return worker

@@ -43,17 +43,17 @@ def test_a_worker_refuses_what_makes_no_sense() -> None:
     engine, _ = joined()
     with pytest.raises(MalformedMessageError, match="not open"):
         engine.on_message(AggregateChunk(7, 0, 0, b""))
-    with pytest.raises(MalformedMessageError, match="part 3"):
+    with pytest.raises(MalformedMessageError, match="bucket 3"):
         engine.on_message(AggregateChunk(1, 3, 0, b""))
-    with pytest.raises(MalformedMessageError, match="was next"):
+    with pytest.raises(MalformedMessageError, match="expected offset 0"):
         engine.on_message(AggregateChunk(1, 0, 4, bytes(4)))
-    with pytest.raises(MalformedMessageError, match="was next"):
+    with pytest.raises(MalformedMessageError, match="expected offset 0"):
         engine.on_message(AggregateChunk(1, 0, 0, b""))
-    with pytest.raises(MalformedMessageError, match="where they are known"):
+    with pytest.raises(MalformedMessageError, match="has indices"):
         engine.on_message(AggregateChunk(1, 0, 0, bytes(4), indices=b"\0\1"))
     plan = engine.plan
     assert plan is not None
-    with pytest.raises(MalformedMessageError, match="before all of it"):
+    with pytest.raises(MalformedMessageError, match="before its aggregate was complete"):
         engine.on_message(Commit(1, 1, 1, plan, 0))
     with pytest.raises(MalformedMessageError, match="not open"):
         engine.on_message(Commit(2, 1, 1, plan, 0))
@@ -81,7 +81,7 @@ def test_a_worker_refuses_another_run_and_an_earlier_term() -> None:
     engine, _ = joined()
     welcome = engine.welcome
     assert welcome is not None
-    engine.accepts_any_run = False
+    engine.pin_run(engine.run_id, engine.slot)
     with pytest.raises(ProtocolError, match="another run"):
         engine.on_message(replace(welcome, run_id=b"x" * 16))
     plan = engine.plan

@@ -1,0 +1,106 @@
+"""Turns a snapshot of the local model into a contribution: the local model minus the anchor, encoded as messages."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from loscar_core.errors import NonFiniteError
+from loscar_core.protocol.buffers import diff_buffers
+from loscar_core.protocol.layout import Layout
+from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.selection.selectors import indexer_size
+from loscar_core.units import ceil_div
+from loscar_core.worker.anchor import Anchor
+from loscar_core.worker.contribution_log import ContributionRecord
+from loscar_core.worker.effects import BFloat16Bits
+from loscar_core.worker.low_precision import LowPrecisionRounder
+from loscar_core.worker.round import WorkerRound
+from loscar_core.worker.unsent_steps import UnsentSteps
+
+
+class ContributionBuilder:
+    """Builds the contributions of one worker.
+
+    Args:
+        layout: Layout of the model.
+        message_bytes: Approximate size of one message in bytes.
+        bytes_up: Payload bytes of the contributions that were built before, for a resumed worker.
+
+    Attributes:
+        rounder: Rounds anchor values to the precision of the model's tensors.
+        unsent_steps: Counts the optimizer steps that a contribution contains.
+    """
+
+    def __init__(self, layout: Layout, message_bytes: int, bytes_up: int = 0) -> None:
+        self.rounder = LowPrecisionRounder(layout)
+        self.unsent_steps = UnsentSteps(layout.num_parameters)
+        self.message_bytes = message_bytes
+        self.bytes_up = bytes_up
+
+    def set_message_bytes(self, message_bytes: int) -> None:
+        self.message_bytes = message_bytes
+
+    def build(
+        self,
+        open_round: WorkerRound,
+        anchor: Anchor,
+        values: Floats | BFloat16Bits | None,
+        buffers: Floats,
+        *,
+        term: int,
+        local_steps: int,
+        overlap_steps: int,
+        total_steps: int,
+    ) -> ContributionRecord:
+        """Encode a snapshot for `open_round`. `WorkerEngine.make_contribution` describes the snapshot's arguments.
+
+        Raises:
+            NonFiniteError: If the snapshot contains NaN or infinity.
+        """
+        plan = open_round.plan
+        try:
+            record = open_round.contribute(
+                self._progress(open_round, anchor, values),
+                _buffer_changes(plan, buffers, anchor.buffers),
+                term=term,
+                local_steps=local_steps,
+                overlap_steps=overlap_steps,
+                total_steps=total_steps,
+                update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
+                message_bytes=self.message_bytes,
+            )
+        except NonFiniteError as error:
+            raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
+        self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
+        return record
+
+    def on_included(self, record: ContributionRecord, open_round: WorkerRound) -> None:
+        """Count the steps of an included contribution as sent, unless it contained no parameter values."""
+        num_buckets = len(open_round.parameter_buckets)
+        if any(message.values for message in record.messages if message.bucket < num_buckets):
+            self.unsent_steps.on_included(open_round.plan.count, record.messages[0].total_steps)
+
+    def _progress(
+        self, open_round: WorkerRound, anchor: Anchor, values: Floats | BFloat16Bits | None
+    ) -> Floats | BFloat16Bits:
+        """Return the local model minus the anchor at the round's coordinates, reusing the memory of `values`."""
+        indexer = open_round.candidate_indexer
+        if values is None:
+            return np.broadcast_to(np.uint16(0), indexer_size(indexer))
+        if values.dtype == np.uint16:  # The anchor was already subtracted while the snapshot was copied.
+            return values
+        anchor_values = anchor.gather(open_round.plan, indexer, 0, values.size)
+        return self.rounder.subtract_rounded(indexer, anchor_values, values.view(np.float32))
+
+
+def _buffer_changes(plan: RoundPlan, buffers: Floats, anchor_buffers: Floats) -> Floats | None:
+    """Return the result of `diff_buffers`, or None if the buffers are not sent in this round.
+
+    Large buffers skip regular rounds, so that on average they take no more bandwidth than the parameters.
+    """
+    changes = diff_buffers(buffers, anchor_buffers)
+    if changes is None or not plan.kind.is_regular:
+        return changes
+    period = ceil_div(int(np.count_nonzero(~np.isnan(changes))), plan.count)
+    return None if plan.round % period else changes

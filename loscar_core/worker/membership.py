@@ -1,0 +1,89 @@
+"""A worker's identity and its standing with the server: its slot, its readiness and the address that it connects to."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from loscar_core.protocol.history import Position
+from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.layout import Shard
+from loscar_core.protocol.messages import Ready, WorkerMessage
+
+
+@dataclass(frozen=True, slots=True)
+class ServerRoute:
+    """What the worker reports about the servers that it knows, so that a minority cannot split the run (R9).
+
+    Attributes:
+        has_other_servers: Whether the worker knows several addresses, so that the run may be on another server.
+        is_fallback_address: Whether the current server is not at the first of these addresses.
+        probed_position: Position of the run on the other servers, if the worker probed them; otherwise None.
+    """
+
+    has_other_servers: bool = False
+    is_fallback_address: bool = False
+    probed_position: Position | None = None
+
+
+@dataclass(slots=True)
+class Membership:
+    """The identity of a worker, its slot in the roster, and whether rounds may wait for it.
+
+    Attributes:
+        name: Name of the worker.
+        incarnation: ID of this process, 16 bytes.
+        secret: 16 random bytes that prove ownership of the incarnation and the name (R10); may be empty.
+        shard: The shard of the model that this engine synchronizes.
+        requested_slot: Slot to request in the first hello, or None for any.
+        slot: Slot that the server assigned; -1 before the first welcome.
+        predecessor_may_be_active: Whether the worker was resumed from a checkpoint, and the process that saved it may
+            have contributed to the open round or to a round that this process missed.
+    """
+
+    name: str
+    incarnation: bytes
+    secret: bytes
+    shard: Shard
+    requested_slot: int | None
+    slot: int = -1
+    predecessor_may_be_active: bool = False
+    _withholds_ready: bool = False
+    _has_pending_ready: bool = False
+
+    @property
+    def preferred_slot(self) -> int | None:
+        """The slot to request in the next hello: the last assigned slot, or else the requested one."""
+        return self.slot if self.slot >= 0 else self.requested_slot
+
+    def assign_slot(self, slot: int) -> None:
+        self.slot = slot
+
+    def resume(self, name: str, secret: bytes, slot: int) -> None:
+        """Take over the identity from a checkpoint, with a new incarnation of the same worker."""
+        self.name = name
+        self.secret = secret
+        self.slot = slot
+        self.incarnation = make_incarnation(secret, self.incarnation[-4:])
+        self.predecessor_may_be_active = True
+
+    def on_predecessor_replaced(self) -> None:
+        """Record that the process that saved the checkpoint cannot contribute to any further round."""
+        self.predecessor_may_be_active = False
+
+    def withhold_ready(self) -> None:
+        """Hold back Ready messages until `release_ready` is called."""
+        self._withholds_ready = True
+
+    def ready_messages(self, position: Position) -> list[WorkerMessage]:
+        """Return a Ready message for `position`, or defer it if readiness is withheld."""
+        self._has_pending_ready = self._withholds_ready
+        return [] if self._withholds_ready else [Ready(position)]
+
+    def release_ready(self, position: Position) -> list[WorkerMessage]:
+        """Stop withholding readiness, and return the deferred Ready message if there is one."""
+        self._withholds_ready = False
+        return self.ready_messages(position) if self._has_pending_ready else []
+
+    def on_disconnect(self) -> None:
+        """Drop a deferred Ready message, because the next stream begins with a catch-up."""
+        self._has_pending_ready = False

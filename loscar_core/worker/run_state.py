@@ -1,0 +1,166 @@
+"""What a worker knows about its run: which run it belongs to, its configuration, and how far it has progressed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from loscar_core.errors import MalformedMessageError, RoundMismatchError, RunFinishedError
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.messages import HeartbeatReply, StopRun, Welcome
+
+
+class JoinedRun:
+    """The run that a worker has joined or is about to join.
+
+    Args:
+        run_id: ID of the run to join, 16 bytes; empty to join any run.
+        finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
+
+    Attributes:
+        accepts_any_run: Whether the worker may switch to another run as long as it has committed no round.
+        welcome: The last accepted welcome message, or None.
+        config: Configuration of the run, or None before the first welcome.
+        initialized: Whether the anchor holds a state of the run, rather than the worker's own initial model.
+        stop_request: The pending request to end the run, or None.
+    """
+
+    def __init__(self, run_id: bytes, finished_run_marker: bytes) -> None:
+        self.run_id = run_id
+        self.accepts_any_run = not run_id
+        self.welcome: Welcome | None = None
+        self.config: RunConfig | None = None
+        self.initialized = False
+        self.stop_request: StopRun | None = None
+        self._finished_run_marker = finished_run_marker
+        self._next_config: RunConfig | None = None  # Replaces `config` once the new generation's snapshot has arrived.
+
+    @property
+    def generation_changed(self) -> bool:
+        """Whether the run was rolled back or extended, and the worker still has the state from before."""
+        return self._next_config is not None
+
+    def require_config(self) -> RunConfig:
+        """Return the run's configuration, or raise MalformedMessageError if the server has sent no welcome."""
+        if self.config is None:
+            raise MalformedMessageError("the first message of a server must be a welcome")
+        return self.config
+
+    def pin(self, run_id: bytes) -> None:
+        """Accept only the run with this ID from now on."""
+        self.run_id = run_id
+        self.accepts_any_run = False
+
+    def resume(self, run_id: bytes, config: RunConfig) -> None:
+        """Continue the run from which a checkpoint was saved."""
+        self.run_id = run_id
+        self.config = config
+        self.initialized = True
+
+    def mark_initialized(self) -> None:
+        self.initialized = True
+
+    def track_generation(self, welcome: Welcome) -> None:
+        """Set `generation_changed` according to a welcome, and drop a stop request for an abandoned generation."""
+        self._next_config = None
+        if self.config is None or not self.initialized or welcome.recovering:
+            return
+        if welcome.config.generation > self.config.generation:
+            self._next_config = welcome.config
+            self.stop_request = None
+
+    def enter_next_generation(self) -> RunConfig:
+        """Switch to the configuration of the new generation, whose snapshot has arrived, and return it."""
+        self.config = self._next_config
+        self._next_config = None
+        return self.require_config()
+
+    def check_not_finished(self, welcome: Welcome) -> None:
+        """Raise RunFinishedError if the worker already has the final model of the run in `welcome`."""
+        marker = self._finished_run_marker
+        if marker.startswith(welcome.run_id) and welcome.config.end_marker(welcome.run_id) <= marker:
+            name = welcome.config.name or welcome.run_id.hex()
+            error = RunFinishedError(f"run {name} has finished, and this worker already has its final model")
+            error.participated = True
+            raise error
+
+    def trusts_config_of(self, welcome: Welcome) -> bool:
+        """Return whether the configuration and the run time in `welcome` replace the worker's own.
+
+        A recovering server gets both from the workers, and a new generation applies only together with its snapshot.
+        """
+        return not (welcome.recovering and self.initialized) and not self.generation_changed
+
+    def on_welcome(self, welcome: Welcome) -> None:
+        self.run_id = welcome.run_id
+        self.welcome = welcome
+        if self.trusts_config_of(welcome):
+            self.config = welcome.config
+
+    def set_stop_request(self, request: StopRun) -> None:
+        self.stop_request = request
+
+
+@dataclass(slots=True)
+class RunProgress:
+    """The progress of the run, as last reported by a server.
+
+    Attributes:
+        term: Latest term in which this worker has seen a round open.
+        highest_seen_term: Latest term that any server has announced, even if no round opened in it.
+        term_start_s: Run time in seconds at which this worker saw the first round of `term`.
+        elapsed_s: Run time in seconds at which the current round opened; negative before the run has started.
+        sync_interval_s: Seconds from the opening of the current round until the workers should contribute.
+        pending_workers: Number of workers that the start or the end of the run is waiting for.
+        global_steps: Largest number of optimizer steps that any worker has taken.
+        global_round: Last known round of the run while this worker is a straggler, whose asynchronous rounds are
+            numbered separately; otherwise 0.
+    """
+
+    term: int = 0
+    highest_seen_term: int = 0
+    term_start_s: float = -1.0
+    elapsed_s: float = -1.0
+    sync_interval_s: float = 0.0
+    pending_workers: int = 0
+    global_steps: int = 0
+    global_round: int = 0
+
+    def forget_terms(self) -> None:
+        """Reset the terms, because the worker moves to a run with a history of its own."""
+        self.term = self.highest_seen_term = 0
+
+    def forget_generation(self) -> None:
+        """Reset the terms and the step count, because the history that they belong to was abandoned."""
+        self.forget_terms()
+        self.global_steps = 0
+
+    def check_term(self, welcome: Welcome) -> None:
+        """Raise RoundMismatchError if the server is stale, because this worker has seen a later term (R4)."""
+        if welcome.term < self.term and not welcome.recovering:
+            raise RoundMismatchError(f"the server is in term {welcome.term}; this worker has been in {self.term}")
+
+    def on_welcome(self, welcome: Welcome, *, use_run_time: bool) -> None:
+        self.pending_workers = welcome.pending_workers
+        self.global_steps = max(self.global_steps, welcome.steps)
+        self.highest_seen_term = max(self.highest_seen_term, welcome.term)
+        if use_run_time:
+            self.elapsed_s = welcome.elapsed_s
+
+    def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
+        self.pending_workers = reply.pending_workers
+        self.global_steps = max(self.global_steps, reply.steps)
+        self.global_round = reply.round or self.global_round
+
+    def on_round_opened(self, server_term: int, elapsed_s: float, sync_interval_s: float) -> None:
+        """Record the round's timing and enter the server's term.
+
+        A worker enters a term only when a round opens, because a server may start a term and never reach a quorum.
+        """
+        if server_term > self.term:
+            self.term = server_term
+            self.term_start_s = elapsed_s
+        self.elapsed_s = elapsed_s
+        self.sync_interval_s = sync_interval_s
+
+    def set_global_round(self, round_: int) -> None:
+        self.global_round = round_
