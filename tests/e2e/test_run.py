@@ -161,7 +161,7 @@ def test_the_saved_model_evaluates_the_same(
     assert main(["evaluate", file, "--task", "tiny_task:Normalised", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == printed
     assert main(["evaluate", file]) == 3
-    assert "--task is needed" in capsys.readouterr().err
+    assert "--task is required" in capsys.readouterr().err
     assert main(["evaluate", file, "--task", "tiny_task:Tiny"]) == 3
     assert "which this task's model does not have" in capsys.readouterr().err
     (run.folder / "broken").mkdir()
