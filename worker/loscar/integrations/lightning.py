@@ -57,9 +57,7 @@ class LoscarCallback(Callback):
         ...     def configure_optimizers(self):
         ...         return torch.optim.SGD(self.parameters(), lr=0.01)
         >>> callback = LoscarCallback(address)
-        >>> trainer = lightning.Trainer(
-        ...     max_epochs=1, callbacks=[callback], enable_progress_bar=False, enable_model_summary=False
-        ... )
+        >>> trainer = lightning.Trainer(max_epochs=1, callbacks=[callback], barebones=True)
         >>> trainer.fit(Regression(), loader)
         >>> callback.session.finished
         True
