@@ -93,7 +93,7 @@ nav:
   - Inside:
       - The algorithm: algorithm.md
       - The protocol: protocol.md
-      - Selections, to the bit: selection.md
+      - Coordinate selection: selection.md
       - Architecture: architecture.md
       - Design decisions: design.md
       - How to write a protocol like this: writing-protocols.md

@@ -38,7 +38,7 @@ def test_values() -> None:
 
 
 def test_parts() -> None:
-    for selection, round_, dimension, count, size, parts in table("Parts"):
+    for selection, round_, dimension, count, size, parts in table("Buckets"):
         kind = SelectionKind(selection.split("`")[1])
         plan = RoundPlan(int(round_), RoundKind.TRAIN, kind, int(count), WireDtype.INT8)
         assert plan.size(1, int(dimension)) == int(size)
@@ -83,7 +83,7 @@ def test_the_rules_are_those_that_can_be_switched_off() -> None:
 
 
 def test_who_comes_back() -> None:
-    rows = {what: set(re.findall(r"`([\w-]+):?`", cell)) for what, cell in table("Come back, or stop")}
+    rows = {what: set(re.findall(r"`([\w-]+):?`", cell)) for what, cell in table("When to reconnect")}
     assert rows["`Goodbye.reason`"] == {reason.value for reason in RECONNECT_REASONS}
     always, joined = rows["status whose details begin with"], rows["the same, if the worker has been a member"]
     # No server ends a member's stream with these.
