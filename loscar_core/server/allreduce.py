@@ -23,7 +23,8 @@ from loscar_core.errors import LoscarError, MalformedMessageError, NonFiniteErro
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_core.protocol.messages import RECONNECT_REASONS
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.membership.members import Departure, Member
+from loscar_core.server.membership.member import Member
+from loscar_core.server.membership.table import Departure
 from loscar_core.server.status import AllReduceStatus
 
 MAX_MISSED_CALLS = 2

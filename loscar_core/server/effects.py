@@ -1,4 +1,4 @@
-"""The effects of the server's state machine: what the transport has to do."""
+"""The effects that the server's state machine returns for the transport to carry out."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Goodbye, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server.aggregation.update_rule import BucketWeights
-from loscar_core.server.membership.members import Caller, Departure
+from loscar_core.server.membership.member import Caller
+from loscar_core.server.membership.table import Departure
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Queue one message for these streams; encode it once."""
+    """Encode a message once and queue it on each of the given streams."""
 
     peers: tuple[int, ...]
     message: ServerMessage
@@ -23,7 +24,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """End a stream once its queue is sent; with an error's status if there is one."""
+    """Close a stream after its queued messages, with an error status or a goodbye message if one is given."""
 
     peer: int
     error: LoscarError | None = None
@@ -32,7 +33,7 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """A stream broke a rule; the `Close` that ends it follows."""
+    """A stream was rejected with an error. A `Close` effect for it follows."""
 
     peer: int
     error: LoscarError
@@ -52,12 +53,15 @@ class MemberLeft:
 
 @dataclass(frozen=True, slots=True)
 class RunStarted:
-    """Round 1, or the first round after a recovery, is open.
+    """This server has opened its first round.
 
     Attributes:
-        elapsed_s: run time.
-        has_residual: whether the state came with what its rounds still had to carry, as in a checkpoint.
-        async_applied: what this holds since the state's last round: by incarnation, its last round aside.
+        position: Position of the replica from which the run starts or resumes.
+        members: Number of connected workers.
+        elapsed_s: Run time on earlier servers, in seconds.
+        has_residual: Whether the error-feedback residual was recovered too, as it is from a checkpoint.
+        async_applied: The last asynchronous round of each straggler incarnation whose update was applied after
+            the replica's last round.
     """
 
     position: Position
@@ -69,14 +73,14 @@ class RunStarted:
 
 @dataclass(frozen=True, slots=True)
 class AsyncUpdateApplied:
-    """The next rounds will carry a contribution that was made aside.
+    """A straggler's contribution was added to the residual, from which later rounds deliver it.
 
     Attributes:
-        position: of the consensus.
-        plan: of its round, which was of this member alone.
-        weights: of the contribution, per part.
-        incarnation: the member's.
-        previous_digest: of the member's state before that round.
+        position: Position of the global model.
+        plan: Plan of the straggler's asynchronous round.
+        weights: Weights of the contribution, one entry per bucket.
+        incarnation: The straggler's incarnation.
+        previous_digest: Digest of the straggler's replica before that round.
     """
 
     position: Position
@@ -88,16 +92,19 @@ class AsyncUpdateApplied:
 
 @dataclass(frozen=True, slots=True)
 class RoundCommitted:
-    """A round was committed.
+    """A synchronous round was committed.
 
     Attributes:
-        duration_s: from its opening to its commit.
-        members: the number of members that it was opened for.
-        weights: of the contributions, per part.
-        included: slots whose whole contribution is in.
-        digest, previous_digest: of the consensus after the round and before it.
-        bitmaps: per part, the slots in its sum.
-        roster: the incarnation that held each slot.
+        position: Position of the global model after the round.
+        plan: The round's plan.
+        duration_s: Seconds from its opening to its commit.
+        members: Number of members that it was opened for.
+        weights: Weights of the contributions, one entry per bucket.
+        included: Slots whose complete contribution is included.
+        digest: Digest of the global model after the round.
+        previous_digest: Digest of the global model before the round.
+        bitmaps: Bitmap of the contributing slots, one per bucket.
+        roster: The incarnation that held each slot.
     """
 
     position: Position
@@ -114,14 +121,14 @@ class RoundCommitted:
 
 @dataclass(frozen=True, slots=True)
 class RunFinished:
-    """No round follows; the final model can be fetched."""
+    """The run has ended, and its final model can be fetched."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class SteppedDown:
-    """There is a later term (R4): this process must not answer workers any more."""
+    """Another server has opened a later term, so this process must stop serving workers (R4)."""
 
     detail: str
 

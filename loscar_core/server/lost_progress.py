@@ -5,7 +5,7 @@ from __future__ import annotations
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
@@ -18,11 +18,11 @@ class LostProgressTracker:
     """Compares the contributors of the final rounds with the workers that have trained.
 
     Args:
-        aggregator: The run's rounds.
+        aggregator: The aggregator of the synchronous rounds.
     """
 
     def __init__(self, aggregator: SyncAggregator) -> None:
-        self._rounds = aggregator
+        self._aggregator = aggregator
         self._contributors: set[bytes] | None = None  # Workers in every final round that this server has committed.
         self._complete_stragglers: set[bytes] = set()
         self._disconnected: dict[bytes, str] = {}
@@ -35,29 +35,31 @@ class LostProgressTracker:
         """Record a final round that was just committed; a large model has several."""
         included = {worker_id_of(final_round.slots[slot]) for slot in final_round.complete_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
-        self._disconnected |= self._rounds.disconnected.names_by_worker()
+        self._disconnected |= self._aggregator.disconnected.names_by_worker()
 
     def on_end(self) -> dict[str, str]:
-        """Return why progress is missing now that no round follows, by the name of each worker concerned."""
-        complete, members = self._complete_workers(), self._rounds.members
-        disconnected = self._disconnected | self._rounds.disconnected.names_by_worker()
+        """Return, by worker name, why the final model lacks a worker's progress. Call this when the run ends."""
+        complete, members = self._complete_workers(), self._aggregator.members
+        disconnected = self._disconnected | self._aggregator.disconnected.names_by_worker()
         reasons = {
             name: "it was disconnected"
-            for worker, name in disconnected.items()
-            if worker not in complete and members.find_by_name(name) is None
+            for worker_id, name in disconnected.items()
+            if worker_id not in complete and members.find_by_name(name) is None
         }
         for member in members.workers():
-            has_trained = member.report.steps > 0 or member.hello.position.round > 0 or member.worker_id in disconnected
-            if member.name in self._rounds.weighting.guard.quarantined:
+            has_trained = (
+                member.stats.report.steps > 0 or member.hello.position.round > 0 or member.worker_id in disconnected
+            )
+            if member.name in self._aggregator.weighting.guard.quarantined:
                 reasons[member.name] = "its updates were discarded as too large"
             elif has_trained and member.worker_id not in complete:
-                reasons[member.name] = self._why_late(member)
+                reasons[member.name] = self._late_reason(member)
         return reasons
 
     def has_missed_end(self, member: Member) -> bool:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""
         position = member.hello.position
-        is_behind = position.term > 0 and position != self._rounds.replica.position
+        is_behind = position.term > 0 and position != self._aggregator.replica.position
         return is_behind and member.worker_id not in self._complete_workers()
 
     def _complete_workers(self) -> set[bytes]:
@@ -65,19 +67,19 @@ class LostProgressTracker:
         if self._contributors is not None:
             return self._contributors | self._complete_stragglers
         # An earlier server held the final rounds, or there were none.
-        state = self._rounds.replica
+        replica = self._aggregator.replica
         final_rounds = [
-            entry.plan.round for entry in state.history.last(MAX_FULL_SYNC_ROUNDS) if entry.plan.kind.ends_training
+            entry.plan.round for entry in replica.history.last(MAX_FULL_SYNC_ROUNDS) if entry.plan.kind.ends_training
         ]
-        if state.position.round not in final_rounds:
+        if replica.position.round not in final_rounds:
             return self._complete_stragglers
         return {
-            worker
-            for worker, entry in state.inclusion.latest_by_worker().items()
-            if entry.round == state.position.round or (entry.async_round and entry.round + 1 in final_rounds)
+            worker_id
+            for worker_id, entry in replica.inclusion.latest_by_worker().items()
+            if entry.round == replica.position.round or (entry.async_round and entry.round + 1 in final_rounds)
         }
 
-    def _why_late(self, member: Member) -> str:
-        if self._rounds.is_idle(member):
+    def _late_reason(self, member: Member) -> str:
+        if self._aggregator.is_idle(member):
             return "it has taken no steps recently, so the final round did not wait for it"
-        return f"its contribution did not arrive within --round-timeout ({self._rounds.limits.round_timeout_s:g} s)"
+        return f"its contribution did not arrive within --round-timeout ({self._aggregator.limits.round_timeout_s:g} s)"

@@ -1,16 +1,16 @@
-"""The clock of a run: counts the time under all its server processes, but not the time between them."""
+"""Measures a run's duration across server processes, excluding the downtime between them."""
 
 from __future__ import annotations
 
 
 class RunClock:
-    """Counts run time, from the first round on this server to the run's end.
+    """The run time of earlier servers plus the time from this server's first round to the end of the run.
 
     Args:
-        previous_elapsed_s: run time on earlier servers.
+        previous_elapsed_s: Run time on earlier servers, in seconds.
 
     Attributes:
-        started_s: server clock at the opening of the first round here; None before.
+        started_s: Server time at which this server opened its first round; None until then.
     """
 
     def __init__(self, previous_elapsed_s: float = 0.0) -> None:
@@ -25,7 +25,7 @@ class RunClock:
         self._ended_s = now
 
     def elapsed_s(self, now: float) -> float:
-        """Seconds of run time; -1 before round 1."""
+        """Return the run time in seconds, or -1 before round 1."""
         if self.started_s is None:
             return self.previous_elapsed_s if self.previous_elapsed_s > 0 else -1.0
         return self.previous_elapsed_s + (now if self._ended_s is None else self._ended_s) - self.started_s

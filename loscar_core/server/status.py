@@ -20,7 +20,7 @@ from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, estimate_re
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.handler import Phase
 
 T = TypeVar("T")
@@ -315,7 +315,7 @@ def build_status(
             _member_status(member, machine, now, _upload_state(member, open_round, received_buckets), work_fractions)
             for member in members
         ),
-        departure_counts={reason.value: count for reason, count in machine.members.departure_counts.items()},
+        departure_counts={reason.value: count for reason, count in machine.members.departures.counts.items()},
         departures=tuple(
             DepartureStatus(
                 name=departure.name,
@@ -324,7 +324,7 @@ def build_status(
                 detail=departure.detail,
                 ago_s=now - departure.left_at_s,
             )
-            for departure in machine.members.departures
+            for departure in machine.members.departures.recent
         ),
         rejection_counts=dict(machine.rejection_counts if rejection_counts is None else rejection_counts),
         rejections=tuple(rejections),
@@ -339,30 +339,30 @@ def _member_status(
     member: Member, machine: ServerMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
     is_quarantined = machine.aggregator is not None and member.name in machine.aggregator.weighting.guard.quarantined
-    report = member.report
+    report = member.stats.report
     if report.loss is not None and not math.isfinite(report.loss):
         report = replace(report, loss=None)
     return MemberStatus(
         name=member.name,
         slot=member.slot,
         state=QUARANTINED if is_quarantined else member.state.value,
-        steps_per_second=member.speed.steps_per_s,
+        steps_per_second=member.stats.speed.steps_per_s,
         work_fraction=work_fractions.get(member.name, 0.0),
         idle_fraction=report.idle_s / report.elapsed_s if report.elapsed_s > 0 else 0.0,
-        staleness=member.staleness,
-        missed=member.rounds_missed,
-        local_steps=member.local_steps,
-        overlap_steps=member.overlap_steps,
+        staleness=member.stats.staleness,
+        missed=member.stats.rounds_missed,
+        local_steps=member.stats.local_steps,
+        overlap_steps=member.stats.overlap_steps,
         last_seen_s=now - member.last_seen_s,
-        latency_s=member.latency_s,
+        latency_s=member.stats.latency_s,
         deadline_s=member.deadline_s(machine.limits),
-        contributed_ago_s=now - member.last_contribution_s if member.last_contribution_s else None,
-        contributed=member.rounds_contributed,
-        merged_round=member.merged_round,
+        contributed_ago_s=now - member.stats.last_contribution_s if member.stats.last_contribution_s else None,
+        contributed=member.stats.rounds_contributed,
+        merged_round=member.stats.merged_round,
         upload_state=upload_state,
         address=member.caller.address,
         join_url_name=member.caller.join_url_name,
-        joined_ago_s=now - member.joined_s,
+        joined_ago_s=now - member.stats.joined_s,
         stream=member.peer,
         **{name: getattr(report, name) for name in _REPORT_FIELDS},
     )

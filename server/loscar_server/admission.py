@@ -21,7 +21,7 @@ from loscar_core.errors import (
     MalformedMessageError,
     RejectedError,
 )
-from loscar_core.server.membership.members import Caller
+from loscar_core.server.membership.member import Caller
 from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error

@@ -27,7 +27,7 @@ from loscar_core.protocol.messages import Reason
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.membership.members import MemberState
+from loscar_core.server.membership.member import MemberState
 from loscar_core.server.phases.handler import Phase
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numeric_fields
 from loscar_server.service import ParameterService
@@ -166,13 +166,17 @@ class ServerMetrics(Collector):
     def _count_contributions(self, committed: fx.RoundCommitted) -> None:
         """Count one outcome for each worker that the committed round was opened for."""
         members = [] if self._service is None else list(self._service.machine.members.by_peer.values())
-        late = {member.slot for member in members if member.rounds_missed > self._rounds_missed.get(member.peer, 0)}
-        self._rounds_missed = {member.peer: member.rounds_missed for member in members if member.rounds_missed}
+        late = {
+            member.slot for member in members if member.stats.rounds_missed > self._rounds_missed.get(member.peer, 0)
+        }
+        self._rounds_missed = {
+            member.peer: member.stats.rounds_missed for member in members if member.stats.rounds_missed
+        }
         complete = set(committed.included)
         partial = {slot for bitmap in committed.bitmaps for slot in decode_bitmap(bitmap)} - complete
         for member in members:
             if member.slot in complete:
-                self._overlap_steps.observe(member.overlap_steps)
+                self._overlap_steps.observe(member.stats.overlap_steps)
         self._contributions.labels("included", COMPLETE).inc(len(complete))
         departed = self._departed.keys() - complete - late
         if len(complete | late) == committed.members:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from loscar_core.protocol.messages import HeartbeatReply, SnapshotChunk
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.members import Caller
+from loscar_core.server.membership.member import Caller
 from loscar_proto.convert.messages import encode_server_message
 from loscar_proto.rpc.outbox import Outbox
 

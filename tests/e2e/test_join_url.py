@@ -151,19 +151,21 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
     issuer = JoinUrlIssuer(tmp_path)
     anna, admin = issuer.issue("anna"), issuer.issue("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
-        server.says("w joined at slot 0 (ticket anna, address 127.0.0.1)")
+        server.says("w joined at slot 0 (join URL anna, address 127.0.0.1)")
         assert [(member.join_url_name, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
         assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
-        server.says("a client (ticket anna, address 127.0.0.1) fetches the model")
+        server.says("a client (join URL anna, address 127.0.0.1) fetches the model")
         assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
         server.says("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
         session.model_syncs[0].communicator.stop_run("a client that does not check")
-        server.says("worker w (ticket anna, address 127.0.0.1) asked to stop the run, but its ticket does not allow")
+        server.says(
+            "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
+        )
         assert not ask(anna).stop_reason
         assert main(["stop", "--join", admin]) == 0
-        server.says("a client (ticket admin, address 127.0.0.1) asked to stop the run")
+        server.says("a client (join URL admin, address 127.0.0.1) asked to stop the run")
         assert session.finish()
 
 

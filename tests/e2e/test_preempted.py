@@ -109,7 +109,7 @@ def test_a_worker_that_is_pre_empted_goes_on_where_it_was(processes: Processes, 
     counts = result["contributions"]
     assert counts["sent"] == counts["included"] + counts["deferred"]
     assert counts["outstanding"] == 0
-    assert f"adopting 1:{position}" in again.err or f"adopting 1:{position - 1}" in again.err
+    assert f"recovering 1:{position}" in again.err or f"recovering 1:{position - 1}" in again.err
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ def test_a_killed_server_is_replaced_and_what_was_in_flight_counts(processes: Pr
     crew.train_until(lambda: len(events(crew, "running")) == 2, "the run goes on")
     running = events(crew, "running")[1]
     assert (running["term"], running["position"], running["recovered"]) == (2, [1, round_], True)
-    assert "workers hold a state of this run: recovering it" in second.err
+    assert "workers hold a replica of this run; recovering it" in second.err
     crew.resting = set()
     rounds_go_on(crew, second)
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
@@ -198,7 +198,7 @@ def test_the_first_server_comes_back_with_its_disk_while_the_run_is_at_the_stand
         again = processes.server(*flags, str(crew.folder / "a"), listen=first.address)
         gate.shut()
         gate.open()
-        crew.train_until(lambda: "too few workers are here" in again.err, "it is sent back to look for the others")
+        crew.train_until(lambda: "too few workers are connected" in again.err, "it is sent back to look for the others")
         crew.train_until(lambda: len(status_of(standby.address).members) == 3, "it is back")
         rounds_go_on(crew, standby)
         assert [e["term"] for e in events(crew, "running")] == [1, 2]
@@ -242,7 +242,7 @@ def test_a_lone_worker_does_not_take_the_run_to_the_standby(processes: Processes
         gate.shut()
         crew.train_until(lambda: status_of(standby.address).phase == "recovering", "it is at the standby")
         rounds_go_on(crew, first)
-        crew.train_until(lambda: "waiting for more of them" in standby.err, "the standby waits")
+        crew.train_until(lambda: "Waiting for more" in standby.err, "the standby waits")
         gate.open()
         crew.train_until(lambda: len(status_of(first.address).members) == 3, "it is back")
         rounds_go_on(crew, first)
@@ -275,7 +275,7 @@ def test_a_worker_that_stalls(processes: Processes, crew: Crew) -> None:
     gone = [d for d in json.loads(status.out)["departures"] if d["name"] == "stalling"]
     assert [d["reason"] for d in gone] == ["lease-expired"]
     assert [e["reason"] for e in events(crew, "gone")] == ["lease-expired"]
-    assert "stalling left: lease-expired (nothing heard for 3 s)" in server.err
+    assert "stalling left: lease-expired (no message for 3 s)" in server.err
     rounds_go_on(crew, server)
 
     process.signal(signal.SIGCONT)

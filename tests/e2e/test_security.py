@@ -282,7 +282,7 @@ def test_coming_back_under_mutual_tls(processes: Processes, pki: Path) -> None:
     again = start("secret")
     member.train_until(lambda: member.round >= held + 3, "rounds go on")
     assert member.session.reconnects == 1
-    assert f"adopting 1:{held}" in again.err
+    assert f"recovering 1:{held}" in again.err
     assert ask(listen, ClientSecurity("secret", ca, *as_worker(pki / "good").values())).term == 2
     assert member.session.contributions["deferred"] == 0
     member.session.close()

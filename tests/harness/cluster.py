@@ -396,8 +396,8 @@ class Cluster(Audit):
                 f"server {s.phase} term {s.term} round {s.open_round and (s.open_round.plan, s.open_round.slots)}"
             )
             lines += [
-                f"  {m.name} slot {m.slot} {m.state} ready={m.ready} following={m.is_streaming} behind={m.backlog_rounds} "
-                f"stream={m.snapshot_transfer}"
+                f"  {m.name} slot {m.slot} {m.state} ready={m.is_ready} following={m.is_streaming} behind={m.replication.backlog_rounds} "
+                f"stream={m.replication.transfer}"
                 for m in s.members.by_peer.values()
             ]
         return "\n".join(lines)

@@ -17,7 +17,7 @@ from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.membership.members import MemberState
+from loscar_core.server.membership.member import MemberState
 from loscar_core.server.phases.handler import Phase
 
 
@@ -196,7 +196,9 @@ class Audit:
         longer than any member may hold it up; and what is due has been done. No round waits for a member that cannot
         contribute. Returns until when this holds if nothing reaches the server."""
         cannot = [
-            m.name for m in server.members.active() if not (m.ready and m.is_streaming and m.snapshot_transfer is None)
+            m.name
+            for m in server.members.active()
+            if not (m.is_ready and m.is_streaming and m.replication.transfer is None)
         ]
         assert not cannot, f"rounds wait for {cannot}, which are still being brought to the state"
         watch, current = self._watch(server), server.open_round

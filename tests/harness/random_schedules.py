@@ -366,7 +366,7 @@ class _Schedule:
             cluster.say(liar.make_hello())
         # In the first round, after what it had contributed before it turned, and in the last one.
         member = cluster.machine.members.by_peer.get(stream.peer)
-        assert member is None or member.rounds_missed <= 3, f"rounds wait for {traitor.name} again and again"
+        assert member is None or member.stats.rounds_missed <= 3, f"rounds wait for {traitor.name} again and again"
 
     def _garble(self, worker: SimWorker) -> None:
         stream, engine = worker.stream, worker.engine

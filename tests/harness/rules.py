@@ -18,11 +18,12 @@ from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerM
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import as_indices
 from loscar_core.server.aggregation.autotune import AutoTuner, SpeedEstimator
-from loscar_core.server.membership import members as server_members
 from loscar_core.server.membership import quorum as server_attendance
+from loscar_core.server.membership import table as server_members
 from loscar_core.server.membership.disconnected import DisconnectedWorkers
-from loscar_core.server.membership.members import Member, MemberTable
+from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.quorum import Quorum
+from loscar_core.server.membership.table import NameRegistry
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases import recovery as server_search
 from loscar_core.server.phases.recovery import Recovery
@@ -106,7 +107,7 @@ def no_terms(patch: pytest.MonkeyPatch) -> Chaos:
 def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a majority decides what is recovered. The first worker that holds anything does."""
 
-    def first(claims: list[ReplicaReport], *, waited: bool) -> RecoverySource | None:
+    def first(claims: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
         holders = [c for c in claims if c.position.round > 0]
         if not holders:
             return None
@@ -171,7 +172,7 @@ TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_ti
 def names_for_all(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: a name and an incarnation belong to their worker. The newest process that says them has them."""
     patch.setattr(server_members, "require_owner", lambda secret, incarnation: None)
-    patch.setattr(MemberTable, "resolve_name", lambda self, hello, now: hello.name)
+    patch.setattr(NameRegistry, "resolve", lambda self, hello, lease_s, now: hello.name)
     return TRAITORS
 
 

@@ -28,7 +28,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 
 RUN = b"r" * 16
 M = TypeVar("M")

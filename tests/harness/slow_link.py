@@ -12,7 +12,7 @@ from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member, MemberState
+from loscar_core.server.membership.member import Member, MemberState
 
 SLOW_S, QUICK_S = 1.0, 0.05
 """From a round's opening to the slow worker's contribution, and to the others'."""

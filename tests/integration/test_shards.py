@@ -258,9 +258,9 @@ def test_servers_in_the_wrong_order_or_number(processes: Processes) -> None:
     servers = start(processes, 2, workers=1)
     model = Trainer(0).model
     for wrong, what in (
-        ([servers[1], servers[0]], "this server is shard 1/2 of the run; the worker takes it for shard 0/2"),
-        ([servers[0]], "this server is shard 0/2 of the run; the worker takes it for shard 0/1"),
-        ([*servers, servers[0]], "this server is shard 0/2 of the run; the worker takes it for shard 0/3"),
+        ([servers[1], servers[0]], "this server is shard 1/2 of the run; the worker expects shard 0/2"),
+        ([servers[0]], "this server is shard 0/2 of the run; the worker expects shard 0/1"),
+        ([*servers, servers[0]], "this server is shard 0/2 of the run; the worker expects shard 0/3"),
     ):
         with pytest.raises(RunMismatchError, match=what):
             loscar.join(addresses(wrong), model, name="w")

@@ -108,7 +108,7 @@ def test_a_contribution_that_is_refused_changes_nothing_but_its_stream(what: str
     assert str(desk.error(3))
     assert desk.machine.rejection_counts == {error.__name__: 1}
     assert set(desk.closed) == {3}
-    assert desk.machine.members.departures[-1].reason is Reason.REJECTED
+    assert desk.machine.members.departures.recent[-1].reason is Reason.REJECTED
     desk.contribute(2, 6.0)
     assert desk.machine.replica is not None
     assert desk.round == 1

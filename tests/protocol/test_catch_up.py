@@ -19,7 +19,7 @@ from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Notice
-from loscar_core.server.membership.members import MemberState
+from loscar_core.server.membership.member import MemberState
 from loscar_core.server.replication import catch_up as server_feeds
 from loscar_core.worker.effects import CatchUpUpdate, RoundOpened, SendMessage
 from loscar_core.worker.machine import WorkerEngine
@@ -84,7 +84,7 @@ def test_a_newcomer_is_not_sent_answers_for_coordinates_that_are_still_to_come()
     desk.contribute(1)
     desk.hello(2)
     desk.hello(3)
-    while desk.member(2).snapshot_transfer is not None:
+    while desk.member(2).replication.transfer is not None:
         desk.contribute(1)
         for peer in (1, 2, 3):
             desk.drained(peer)
@@ -285,7 +285,9 @@ def test_a_newcomer_on_a_slow_link_gets_in(bytes_a_round: int) -> None:
         desk.contribute(peer)
     desk.hello(3, "late")
     read, budget = 0, 0
-    while not desk.member(3).is_streaming or desk.member(3).snapshot_transfer is not None or read < len(desk.sent[3]):
+    while (
+        not desk.member(3).is_streaming or desk.member(3).replication.transfer is not None or read < len(desk.sent[3])
+    ):
         for peer in (1, 2):
             desk.contribute(peer)
         for peer in (1, 2):
@@ -402,7 +404,7 @@ def loading() -> Desk:
     ).start(1)
     desk.contribute(1)
     desk.hello(2)
-    assert desk.member(2).snapshot_transfer is None
+    assert desk.member(2).replication.transfer is None
     return desk
 
 

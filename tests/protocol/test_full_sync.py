@@ -88,4 +88,4 @@ def test_a_dense_round_may_take_as_much_longer_as_it_is_larger() -> None:
     assert desk.round == 4
     desk.tick(opened + 4 * usual)
     assert desk.round == 5
-    assert desk.member(2).rounds_missed == 1
+    assert desk.member(2).stats.rounds_missed == 1

@@ -34,7 +34,7 @@ from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.worker import machine
 from loscar_core.worker.machine import WorkerEngine

@@ -74,7 +74,7 @@ def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_
 def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
     run = Run(task(), [1, 0.1], link=f"{LINK};{THIN_LINK}")
     assert run.loss() <= 1.01 * loss_alone()
-    assert run.logged("w1: its link or its process is too slow")
+    assert run.logged("worker w1 is a straggler")
 
 
 def test_a_hung_worker_does_not_delay_the_end_and_gets_the_final_model() -> None:

@@ -11,7 +11,7 @@ from loscar_core.errors import ReplicaDivergedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import CatchUp, ResyncRequest
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.members import MemberState
+from loscar_core.server.membership.member import MemberState
 
 
 def one_round(run: Cluster) -> None:

@@ -14,7 +14,7 @@ from loscar_core.protocol.layout import require_same_layout
 from loscar_core.protocol.messages import CatchUp, Leave, Ready, Reason, ResyncRequest, Welcome
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.members import SPARE_SLOTS
+from loscar_core.server.membership.table import SPARE_SLOTS
 from loscar_core.server.phases.handler import Phase
 from loscar_core.server.recovery.election import ReplicaReport
 

@@ -19,7 +19,7 @@ from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.server import effects as fx
 from loscar_core.server.machine import ServerMachine
-from loscar_core.server.membership.members import Caller
+from loscar_core.server.membership.member import Caller
 from loscar_core.server.status import build_status
 
 

@@ -133,15 +133,13 @@ def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
     assert desk.machine.phase is Phase.TRANSFERRING
 
 
-@pytest.mark.parametrize(
-    ("density", "said"), [(0.9, "0.5 of the model: the selection sweep cannot carry 0.9"), (0.5, "")]
-)
+@pytest.mark.parametrize(("density", "said"), [(0.9, "density 0.5: selection sweep does not support 0.9"), (0.5, "")])
 def test_the_log_says_what_a_sweep_carries_instead(density: float, said: str) -> None:
     desk = Desk(dimension=4813, config={"density": density, "selection": SelectionKind.SWEEP}).start(1)
     assert desk.machine.open_round is not None
     assert desk.machine.open_round.plan.count == 2407
-    told = [note.text for note in desk.logged(Notice) if "carries" in note.text]
-    assert told == ["a round carries 0.5 of the model: the selection sweep cannot carry 0.9"] * (density == 0.9)
+    told = [note.text for note in desk.logged(Notice) if "does not support" in note.text]
+    assert told == ["using density 0.5: selection sweep does not support 0.9"] * (density == 0.9)
 
 
 def test_a_worker_that_comes_during_the_transfer_takes_part_like_any_other() -> None:

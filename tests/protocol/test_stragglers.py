@@ -21,7 +21,7 @@ from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import AsyncUpdateApplied, Notice
-from loscar_core.server.membership.members import MemberState
+from loscar_core.server.membership.member import MemberState
 from loscar_core.server.phases.handler import Phase
 from loscar_proto.system.memory import allocate_file_backed
 
@@ -273,11 +273,11 @@ def test_a_link_that_becomes_very_thin_holds_up_two_rounds_at_most(breaks: bool)
     road.quick, road.slow_s = road.workers[:-1], 8.0
     road.go(60)
     assert road.member(road.thin).state is MemberState.STRAGGLER
-    missed, own = road.member(road.thin).rounds_missed, road.thin.engine.contribution_log.included
+    missed, own = road.member(road.thin).stats.rounds_missed, road.thin.engine.contribution_log.included
     assert missed <= 2
     road.go(60)
     assert road.thin.engine.contribution_log.included > own
-    assert road.member(road.thin).rounds_missed == missed
+    assert road.member(road.thin).stats.rounds_missed == missed
 
 
 def test_answers_to_the_others_do_not_suit_its_link() -> None:
@@ -285,8 +285,8 @@ def test_answers_to_the_others_do_not_suit_its_link() -> None:
     road.until_aside()
     sizes = {m.peer: 1 << 14 if m.straggler_aggregator else 1 << 20 for m in road.machine.members.by_peer.values()}
     road.machine.set_chunk_sizes(sizes)
-    assert road.machine.chunk_bytes == 1 << 20
-    assert road.member(road.thin).chunk_bytes == 1 << 14
+    assert road.machine.members.chunk_bytes == 1 << 20
+    assert road.member(road.thin).replication.chunk_bytes == 1 << 14
 
 
 @pytest.mark.slow
@@ -430,9 +430,9 @@ def test_once_its_link_is_good_again_it_takes_part_in_the_rounds() -> None:
     road.slow_s = 2 * QUICK_S
     road.go(10)
     assert road.member(road.thin).state is MemberState.ACTIVE
-    missed = road.member(road.thin).rounds_missed
+    missed = road.member(road.thin).stats.rounds_missed
     road.go(5)
-    assert road.member(road.thin).rounds_missed == missed
+    assert road.member(road.thin).stats.rounds_missed == missed
     np.testing.assert_allclose(road.held, first + road.learned, atol=1e-3)
 
 

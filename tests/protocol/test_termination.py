@@ -30,7 +30,7 @@ from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.handler import Phase
 
 
@@ -228,7 +228,7 @@ def test_who_comes_after_the_end_with_another_model_means_another_run() -> None:
     assert isinstance(desk.error(2), ModelMismatchError)
     desk.contribute(1)
     desk.hello(3, layout=layout(9))
-    assert str(desk.error(3)) == f"run {RUN.hex()} is over, and its model was another one"
+    assert str(desk.error(3)) == f"run {RUN.hex()} has finished, and it trained a different model"
 
 
 def in_the_middle(n: int, **limits: float) -> Cluster:

@@ -54,7 +54,9 @@ def test_the_run_itself_is_taken_up_again(rounds: int, first_back: int) -> None:
     own = claimed(desk)
     desk.hello(first_back, **held)
     assert desk.machine.phase is Phase.RECOVERING
-    assert desk.closed[9].goodbye == Goodbye(Reason.STEPPED_DOWN, "another state of this run has turned up")
+    assert desk.closed[9].goodbye == Goodbye(
+        Reason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
+    )
     desk.hello(19, "w9", **own)
     desk.hello(3 - first_back, **held)
     desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)

@@ -1,8 +1,8 @@
-"""Workers without which the rounds go on for now, though more of their progress may come.
+"""Tracks the workers that have dropped out of the rounds but may still have progress to send.
 
-Such a worker was in a round and is not in a later one: its stream broke, it is being sent what it has missed, or it was
-late. What the others have learned beside it keeps its weight, so it counts among n until each coordinate was in a round
-without it. And the final round waits for it, since none follows that could take its progress in.
+A worker drops out when its stream breaks, it needs a catch-up, or it misses a deadline. It stays in the divisor of the
+mean until the rounds have covered the model once without it, so that the progress that the others made alongside it
+keeps its weight. The final round waits for it, since no later round could include its progress.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from loscar_core.protocol.replica import Replica
-from loscar_core.server.membership.members import Member, MemberState
+from loscar_core.server.membership.member import Member, MemberState
 
 
 @dataclass(slots=True)
 class Absence:
-    """One of them.
+    """The record of one disconnected worker.
 
     Attributes:
-        name: its name; empty if it was never at this server.
-        since_s: server clock when it was last in a round.
-        round: only the rounds after this one were learned without it.
+        name: The worker's name; empty if it was never connected to this server.
+        since_s: Server time at which it dropped out.
+        round: The round after which the coverage of the model without this worker is counted.
     """
 
     name: str
@@ -30,73 +30,78 @@ class Absence:
 
 
 class DisconnectedWorkers:
-    """All of them. One that was started again is known by its saved state, or else by its name.
+    """The workers that have dropped out. A restarted worker is recognized by its worker ID or by its name.
 
     Args:
-        timeout_s: how long after its loss a worker may still come back.
+        timeout_s: Number of seconds for which a worker is expected to return.
     """
 
     def __init__(self, timeout_s: float) -> None:
-        self._patience_s = timeout_s
+        self._timeout_s = timeout_s
         self._absences: dict[bytes, Absence] = {}
         self._by_name: dict[str, bytes] = {}
 
     def add(self, worker_id: bytes, name: str, round_: int, now: float) -> None:
-        """The rounds after this one go on without a worker (see `worker_of`)."""
+        """Record that the rounds after `round_` continue without a worker, unless it is already recorded."""
         if worker_id not in self._absences and name not in self._by_name:
             self._absences[worker_id] = Absence(name, now, round_)
             if name:
                 self._by_name[name] = worker_id
 
     def ids_for(self, member: Member) -> set[bytes]:
-        """The missing workers that a member is: none, or usually one."""
+        """Return the IDs of the disconnected workers that match the member's worker ID or name."""
         return {member.worker_id, self._by_name.get(member.name, b"")} & self._absences.keys()
 
     def remove(self, member: Member) -> None:
-        """It takes part again, or has left for good."""
-        for key in self.ids_for(member):
-            self._by_name.pop(self._absences.pop(key).name, None)
+        """Forget the absence of a member that participates again or has left permanently."""
+        for worker_id in self.ids_for(member):
+            self._by_name.pop(self._absences.pop(worker_id).name, None)
 
     def on_round_opened(self, workers: Collection[Member], round_: int, now: float) -> None:
-        """The round after this one is open for those of these workers that are active. What they have learned beside
-        the ones that are still missing counts anew, and so do these."""
-        expected, before = self.return_deadlines(now), len(self._absences)
-        here = {key for member in workers for key in self.ids_for(member)}
+        """Update the absences when the round after `round_` opens, given all connected `workers`.
+
+        Active members and workers that have not reconnected in time are forgotten. If any worker has returned, the count
+        of rounds restarts for the remaining ones, since the returned worker's progress was made alongside them.
+        """
+        expected = self.return_deadlines(now)
+        num_absent = len(self._absences)
+        connected = {worker_id for member in workers for worker_id in self.ids_for(member)}
         for member in workers:
             if member.state is MemberState.ACTIVE:
                 self.remove(member)
-        is_back = len(self._absences) < before
-        for key in self._absences.keys() - here - expected.keys():
-            self._by_name.pop(self._absences.pop(key).name, None)
-        for absence in self._absences.values() if is_back else ():
-            absence.round = round_
+        any_returned = len(self._absences) < num_absent
+        for worker_id in self._absences.keys() - connected - expected.keys():
+            self._by_name.pop(self._absences.pop(worker_id).name, None)
+        if any_returned:
+            for absence in self._absences.values():
+                absence.round = round_
 
     def return_deadlines(self, now: float) -> dict[bytes, float]:
-        """Those that may still come back, and until when."""
-        ends = {key: absence.since_s + self._patience_s for key, absence in self._absences.items()}
-        return {key: end for key, end in ends.items() if now < end}
+        """Return the server time until which each worker may return, by worker ID, omitting expired ones."""
+        deadlines = {worker_id: absence.since_s + self._timeout_s for worker_id, absence in self._absences.items()}
+        return {worker_id: deadline_s for worker_id, deadline_s in deadlines.items() if now < deadline_s}
 
     def display_name(self, worker_id: bytes) -> str:
-        """What the log calls one of them."""
+        """Return the name of a disconnected worker for log messages."""
         absence = self._absences.get(worker_id)
         return "a worker of the last server" if absence is None or not absence.name else absence.name
 
     def counted_names(self, state: Replica) -> list[str]:
-        """Return the names of the missing workers that count among n in the round after this state's."""
+        """Return the names of the disconnected workers that still count in the divisor of the next round's mean."""
         rounds = {absence.round for absence in self._absences.values()}
-        recent = {round_ for round_ in rounds if not _has_carried_everything(state, round_)}
+        recent = {round_ for round_ in rounds if not _has_covered_model(state, round_)}
         return [absence.name for absence in self._absences.values() if absence.round in recent]
 
     def names_by_worker(self) -> dict[bytes, str]:
-        """Return the names of the missing workers that were members of this server, by worker."""
-        return {worker: name for name, worker in self._by_name.items()}
+        """Return the known names of the disconnected workers, by worker ID."""
+        return {worker_id: name for name, worker_id in self._by_name.items()}
 
     def names(self) -> list[str]:
-        """Return the names of all missing workers whose names are known."""
+        """Return the known names of the disconnected workers."""
         return list(self._by_name)
 
 
-def _has_carried_everything(state: Replica, round_: int) -> bool:
-    """Whether the rounds after this one have carried as many coordinates as there are."""
+def _has_covered_model(state: Replica, round_: int) -> bool:
+    """Return whether the rounds after `round_` have together covered at least the size of the model."""
     plans = state.history.plans_since(round_, state.position.round)
     return plans is None or sum(plan.count for plan in plans) >= state.vector.size

@@ -1,4 +1,4 @@
-"""Terms: every server process opens a new one, to distinguish two processes that close the same round (R4)."""
+"""Tracks terms. Every server process opens a new term, which distinguishes its rounds from those of other servers (R4)."""
 
 from __future__ import annotations
 
@@ -9,88 +9,92 @@ from loscar_core.protocol.replica import Replica
 from loscar_core.server.config import ServerLimits
 
 MAX_TERM_LEAD = 1 << 32
-"""Terms beyond the known ones that a worker may name. Since every server process opens only one, a claim that is
-further ahead is false, and would use up the numbers."""
+"""Largest amount by which a reported term may exceed the known terms. A false report could exhaust the term numbers."""
 
 
 class TermTracker:
-    """This server's term, and the workers' reports of later ones.
+    """This server's term, and the workers' reports of later terms.
 
     Args:
-        limits: this server's limits.
-        highest_seen: see the attribute.
+        limits: This server's timeouts.
+        highest_seen: The term of the checkpoint, or 0.
 
     Attributes:
-        current: this server's term.
-        newest: the latest term that any worker or checkpoint has named.
+        current: This server's term.
+        highest_seen: The latest term that any worker or checkpoint has reported.
     """
 
     def __init__(self, limits: ServerLimits, highest_seen: int = 0) -> None:
         self.current = highest_seen + 1
         self.highest_seen = highest_seen
         self._limits = limits
-        self._told: set[bytes] = set()  # incarnations that this server has told its term
-        self._reports: dict[bytes, float] = {}  # workers that know of a later term -> since when
+        self._announced_to: set[bytes] = set()  # Incarnations that learned the current term from this server.
+        self._reports: dict[bytes, float] = {}  # Time of each worker's first report of a later term.
 
     def start_term(self, state: Replica) -> bool:
-        """Open a term above every known one, for the rounds after a state; True if it is a new one."""
-        before, self.current = self.current, max(self.highest_seen, state.position.term) + 1
-        self._told.clear()
-        return self.current != before
+        """Open the term after all known terms and that of `state`, and return whether the current term has changed."""
+        previous = self.current
+        self.current = max(self.highest_seen, state.position.term) + 1
+        self._announced_to.clear()
+        return self.current != previous
+
+    def retire_current(self) -> None:
+        """Make the next `start_term` choose a later term, because the rounds of the current term are abandoned."""
+        self.highest_seen = max(self.highest_seen, self.current)
 
     def on_hello(self, hello: Hello) -> bool:
-        """Note the terms that a worker knows. True if another server has opened this server's term, or a later one."""
+        """Record the terms in a hello, and return whether another server has opened the current term or a later one."""
         self.highest_seen = max(self.highest_seen, hello.term, hello.position.term)
         self._reports.clear()
-        return hello.term >= self.current and hello.incarnation not in self._told
+        return hello.term >= self.current and hello.incarnation not in self._announced_to
 
     def mark_announced(self, incarnation: bytes) -> None:
-        """Note that a worker was told this server's term."""
-        self._told.add(incarnation)
-
-    # --- whether the run goes on elsewhere ------------------------------------------------------------------
+        """Record that this server has sent its term to a worker."""
+        self._announced_to.add(incarnation)
 
     def check(self, hello: Hello) -> None:
-        """Raises RoundMismatchError if a worker names an impossible term."""
-        known, named = max(self.current, self.highest_seen), max(hello.term, hello.position.term)
-        if named > known + MAX_TERM_LEAD:
-            raise RoundMismatchError(f"{hello.name} names term {named}, far beyond {known}, the last one known here")
+        """Raise `RoundMismatchError` if a worker reports an implausibly high term."""
+        known, reported = max(self.current, self.highest_seen), max(hello.term, hello.position.term)
+        if reported > known + MAX_TERM_LEAD:
+            raise RoundMismatchError(f"{hello.name} reports term {reported}, far beyond the latest known term {known}")
 
     def stale_reason(
         self, hello: Hello, state: Replica | None, *, no_workers: bool, has_other_servers: bool = False
     ) -> str | None:
-        """Why this server would be the stale one, if the worker's hello is true; None if it would not be.
+        """Return why a worker's hello implies that this server is stale, or None if it does not.
 
         Args:
-            state: the run's state on this server.
-            no_workers: no worker is here, although the run is on.
-            has_other_servers: workers know other addresses. Then a term that was only opened says nothing: its server may never
-                have got a majority (R9). One in which rounds are open does.
+            hello: The joining worker's hello.
+            state: This server's replica.
+            no_workers: Whether the run is unfinished and has no connected worker.
+            has_other_servers: Whether workers know other server addresses. A later term then counts only if it has
+                opened rounds, because its server may never have reached a majority (R9).
         """
-        held = hello.position
-        if held.term > self.current:
-            return f"{hello.name} holds {held}; this server is in term {self.current}"
-        heard = (hello.probed_position or held).term if has_other_servers else hello.term
-        if heard > self.current and no_workers:
+        position = hello.position
+        if position.term > self.current:
+            return f"{hello.name} holds {position}; this server is in term {self.current}"
+        known_term = (hello.probed_position or position).term if has_other_servers else hello.term
+        if known_term > self.current and no_workers:
             # Another server has opened a term, perhaps without closing a round in it.
-            return f"{hello.name} has heard of term {heard}; this server is in {self.current}"
-        if state is not None and held.term == self.current and held.round > state.position.round:
+            return f"{hello.name} knows of term {known_term}; this server is in term {self.current}"
+        if state is not None and position.term == self.current and position.round > state.position.round:
             # Another process has used the same term number, since no worker can be ahead of its server.
-            return f"{hello.name} holds {held} of another server; this one is at {state.position}"
+            return f"{hello.name} holds {position} of another server; this server is at {state.position}"
         return None
 
-    def is_confirmed(self, hello: Hello, state: Replica | None, now: float, *, has_other_servers: bool = False) -> bool:
-        """Whether a later term is confirmed while no worker is here: by a majority of the last round's members, or by
-        one of them for as long as a recovery waits.
+    def confirm_later_term(
+        self, hello: Hello, state: Replica | None, now: float, *, has_other_servers: bool = False
+    ) -> bool:
+        """Record a worker's report of a later term, and return whether this server has to step down.
 
-        Args:
-            has_other_servers: workers know other addresses. Then one is not enough: this server cannot go on anyway, and
-                restarted workers ask it whether the run is here (R18).
+        A majority of the last round's contributors confirms the term. So does a single contributor that keeps reporting
+        it for the recovery timeout, unless `has_other_servers` is true. In that case this server cannot continue without
+        a quorum anyway, and restarted workers need it to reply to their probes (R18).
         """
-        members = {} if state is None else state.inclusion.workers_last_included_in(state.position.round)
-        worker = worker_id_of(hello.incarnation)
-        if worker in members:
-            since = self._reports.setdefault(worker, now)
-            if not has_other_servers and now >= since + self._limits.recovery_timeout_s:
+        contributors = {} if state is None else state.inclusion.workers_last_included_in(state.position.round)
+        worker_id = worker_id_of(hello.incarnation)
+        if worker_id in contributors:
+            since_s = self._reports.setdefault(worker_id, now)
+            if not has_other_servers and now >= since_s + self._limits.recovery_timeout_s:
                 return True
-        return 2 * len(self._reports) > len(members) or not members
+        return 2 * len(self._reports) > len(contributors) or not contributors

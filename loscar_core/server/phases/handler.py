@@ -1,6 +1,7 @@
-"""The phases of a server, what it has in all of them, and what each stage has to say to an event.
+"""The server's phases, the state that they share, and the interface of a phase handler.
 
-A server has two stages: `Recovery` while it has no state of the run, and `Run` once it has one.
+There are two handlers: `Recovery` while the server has no replica of the global model, and `Training` once it has one.
+Handlers read the fields of `ServerState`, but change them only through its methods.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ from loscar_core.protocol.messages import (
     Hello,
     Reason,
     ServerMessage,
-    StopRun,
     Welcome,
     WorkerMessage,
 )
@@ -27,15 +27,18 @@ from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member, MemberTable
+from loscar_core.server.ending import Ending
+from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.quorum import Quorum
+from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.recovery.election import StateId
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.step_counter import StepCounter
 
 
 class Phase(StrEnum):
-    """The phases of a server; `PHASE_TRANSITIONS` describes them."""
+    """A phase of the server. `PHASE_TRANSITIONS` says when one phase follows another."""
 
     WAITING = "waiting"
     RECOVERING = "recovering"
@@ -47,50 +50,46 @@ class Phase(StrEnum):
 
 PHASE_TRANSITIONS: dict[Phase, dict[Phase, str]] = {
     Phase.WAITING: {
-        Phase.TRANSFERRING: "enough workers are here: one is asked for the initial model",
-        Phase.RECOVERING: "this server has a checkpoint, or a worker comes that holds a state of the run",
-        Phase.FINISHED: "the run is ended before it began",
+        Phase.TRANSFERRING: "enough workers have joined, and one is asked for the initial model",
+        Phase.RECOVERING: "the server has a checkpoint, or a worker joins with a replica of the run",
+        Phase.FINISHED: "the run is stopped before it starts",
     },
     Phase.RECOVERING: {
-        Phase.TRANSFERRING: "a worker is asked for its anchor",
-        Phase.SYNCING: "the run goes on from this server's checkpoint",
-        Phase.WAITING: "no worker that holds a state has come back",
-        Phase.FINISHED: "the run is ended, and no worker is here",
+        Phase.TRANSFERRING: "a worker is asked for its replica",
+        Phase.SYNCING: "the run resumes from the server's checkpoint",
+        Phase.WAITING: "no worker with a replica has returned",
+        Phase.FINISHED: "the run is stopped while no worker is connected",
     },
     Phase.TRANSFERRING: {
-        Phase.SYNCING: "the state is here, and members are brought to it",
-        Phase.WAITING: "the worker that was asked for the initial model is gone",
-        Phase.RECOVERING: "the worker that was asked for its anchor is gone, or one comes that holds a state",
-        Phase.FINISHED: "the run is ended before it began, or no worker is here",
+        Phase.SYNCING: "the snapshot has arrived, and the members are caught up to it",
+        Phase.WAITING: "the donor of the initial model has left",
+        Phase.RECOVERING: "the donor of the replica has left, or a worker joins with a replica of the run",
+        Phase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
     },
     Phase.SYNCING: {
         Phase.RUNNING: "enough members are ready",
-        Phase.RECOVERING: "a worker comes that holds another state of the run",
-        Phase.FINISHED: "the run is ended before it began, or no worker is here",
+        Phase.RECOVERING: "a worker joins with a conflicting replica",
+        Phase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
     },
     Phase.RUNNING: {
-        Phase.RECOVERING: "workers come that hold another state, while the run here is provisional",
+        Phase.RECOVERING: "workers join with a conflicting replica while the run is unconfirmed",
         Phase.FINISHED: "the last round is committed, or no worker is left for it",
     },
     Phase.FINISHED: {},
 }
-"""For every phase the possible next ones, and when each follows."""
+"""The allowed successors of each phase, with the condition for each transition."""
 
 
 class ServerState:
-    """What a server has in every phase.
+    """The state that the server has in every phase, and the operations that phase handlers may perform on it.
 
     Attributes:
-        handler: what it does in the present phase.
-        layout: the model's; None before the first worker.
-        rejection_counts: number of streams that were ended for breaking a rule, by the error's name.
-        stop_reason: why the run is ending, or None.
-        stop_request: the request to end it, which members repeat to the next server.
-        chunk_bytes: size of the messages of an answer to all members, see `ServerMachine.set_chunk_sizes`.
-        lost_progress: why the final model lacks a worker's last progress, by the worker's name.
-        steps: the most optimizer steps that a worker has taken.
-        now: server clock.
-        effects: effects of the present event.
+        handler: The handler of the current phase.
+        layout: The model's layout; None until a worker joins.
+        ending: The reasons for the end of the run and of this process.
+        step_counter: The largest step count that any worker has reported.
+        now: Server time of the current event, in seconds.
+        effects: The effects that the current event has produced so far.
     """
 
     handler: PhaseHandler
@@ -101,36 +100,53 @@ class ServerState:
         self.run_id = run_id
         self.phase = Phase.WAITING
         self.layout: Layout | None = None
-        self.rejection_counts: dict[str, int] = {}
-        self.stop_reason: str | None = None
-        self.stop_request: StopRun | None = None
-        self.chunk_bytes = limits.sizes.message_bytes
-        self.lost_progress: dict[str, str] = {}
-        self.steps = 0
+        self.ending = Ending()
+        self.step_counter = StepCounter()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker(limits)
         self.quorum = Quorum(limits, self.terms)
         self.data_dispatcher = DataDispatcher(limits.worker_timeout_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
-        self._lost_s: float | None = None  # server clock when the start first lost a worker that it had waited for
 
     def enter_phase(self, phase: Phase) -> None:
-        """The next phase begins."""
+        """Switch to `phase`, which must be an allowed successor of the current phase."""
         assert phase in PHASE_TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
 
+    def set_handler(self, handler: PhaseHandler) -> None:
+        """Pass all further events to `handler`."""
+        self.handler = handler
+
+    def adopt_config(self, recovered: RunConfig) -> None:
+        """Switch to the configuration of a recovered run, except for the settings that this server overrides."""
+        self.config = recovered.with_server_overrides(self.config)
+
+    def forget_layout(self) -> None:
+        """Let the next worker define the model's layout."""
+        self.layout = None
+
+    @property
+    def stop_reason(self) -> str | None:
+        """Reason why the run is ending, or None."""
+        return self.ending.stop_reason
+
     @property
     def replica(self) -> Replica | None:
-        """The consensus with its history; None while the server has no state."""
+        """The server's replica of the global model, or None if it has none yet."""
         return None if self.handler.aggregator is None else self.handler.aggregator.replica
 
     @property
     def has_committed_state(self) -> bool:
-        """Whether this server has a state that counts: it has committed a round, or the run is over."""
+        """Whether the server's replica includes a committed round, or the run has finished."""
         return self.phase is Phase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
 
-    # --- what it says ---------------------------------------------------------------------------------------
+    def emit(self, *effects: fx.ServerEffect) -> None:
+        self.effects += effects
+
+    def broadcast(self, message: ServerMessage) -> None:
+        """Send a message to all members that follow the synchronous rounds."""
+        self.effects.append(fx.Send(self.members.streaming_peers(), message))
 
     def log(self, text: str) -> None:
         self.effects.append(fx.Notice(text))
@@ -142,8 +158,9 @@ class ServerState:
         self.effects.append(fx.Send((member.peer,), message))
 
     def send_welcome(self, member: Member) -> None:
-        if self.phase is Phase.SYNCING:  # only then the start needs it
+        if self.phase is Phase.SYNCING:  # Only this phase has to distinguish its own term from another server's.
             self.terms.mark_announced(member.incarnation)
+        expects_recovery = self.handler.is_recovering or member.hello.term > self.terms.current
         self.send(
             member,
             Welcome(
@@ -153,24 +170,20 @@ class ServerState:
                 config=self.config,
                 heartbeat_s=self.limits.heartbeat_s,
                 lease_s=self.limits.worker_timeout_s,
-                roster=tuple(i or b"" for i in self.members.roster),
+                roster=tuple(incarnation or b"" for incarnation in self.members.roster),
                 elapsed_s=self.handler.elapsed_s(self.now),
                 pending_workers=self.handler.num_pending_at_start,
-                recovering=self.replica is None
-                and (self.handler.is_recovering or member.hello.term > self.terms.current),
-                steps=self.steps,
+                recovering=self.replica is None and expects_recovery,
+                steps=self.step_counter.steps,
                 stop_denied=not member.caller.may_stop,
             ),
         )
-        if self.stop_request is not None:
-            self.send(member, self.stop_request)
-
-    # --- members that leave ---------------------------------------------------------------------------------
+        if self.ending.stop_request is not None:
+            self.send(member, self.ending.stop_request)
 
     def reject_peer(self, peer: int, error: LoscarError) -> None:
-        """End a stream that broke a rule."""
-        key = type(error).__name__
-        self.rejection_counts[key] = self.rejection_counts.get(key, 0) + 1
+        """Close a stream with an error, and remove its member if it has one."""
+        self.members.departures.count_rejection(error)
         self.effects += [fx.Rejected(peer, error), fx.Close(peer, error=error)]
         member = self.members.by_peer.get(peer)
         if member is not None:
@@ -179,72 +192,60 @@ class ServerState:
             self.remove(member, Reason.REJECTED, str(error), exits=exits)
 
     def dismiss(self, member: Member, reason: Reason, detail: str) -> None:
-        """End a member's stream with a reason, and remove the member."""
+        """Remove a member and close its stream with a goodbye message."""
         self.remove(member, reason, detail)
         self.effects.append(fx.Close(member.peer, goodbye=Goodbye(reason, detail)))
 
     def remove(self, member: Member, reason: Reason, detail: str, *, exits: bool = False) -> None:
-        """Remove a member. Afterwards the phase may be able to end. A member that `exits` is not expected back."""
+        """Remove a member without closing its stream. If `exits` is true, the worker is not expected to return."""
         self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now)))
         if reason is Reason.STREAM_CLOSED:
             self.data_dispatcher.on_disconnect(member.worker_id, self.now)
         else:
             self.data_dispatcher.on_leave(member.worker_id)
-        for_good = exits or reason not in RECONNECT_REASONS | {Reason.SUPERSEDED, Reason.REJECTED}
-        if for_good:
+        permanently = exits or reason not in RECONNECT_REASONS | {Reason.SUPERSEDED, Reason.REJECTED}
+        if permanently:
             self.quorum.on_member_left(member)
-        self.handler.on_member_left(member, permanently=for_good)
-        self.track_lost_workers()
+        self.handler.on_member_left(member, permanently=permanently)
 
     def redirect_workers(self, detail: str) -> None:
-        """Send workers that know other addresses there (R9). If they find no server, they come back."""
+        """Dismiss the workers that know other server addresses (R9). They return if they find no server there."""
         for member in self.members.workers():
             if member.hello.other_servers:
                 self.dismiss(member, Reason.NO_QUORUM, detail)
 
-    # --- time -----------------------------------------------------------------------------------------------
-
     def future_deadlines(self, *times: float) -> list[float]:
-        """Those that are in the future."""
+        """Return the given times that are finite and have not passed yet."""
         return [time for time in times if self.now < time < math.inf]
 
-    # --- whether enough workers are here --------------------------------------------------------------------
-
     def has_enough_workers(self) -> bool:
-        """Whether as many workers are here as the start waits for."""
-        wanted = self.limits.min_workers
-        return (wanted is not None and len(self.members) >= wanted) or self.now >= self.join_deadline()
+        """Return whether `--min-workers` workers have joined, or the wait for more workers has ended."""
+        min_workers = self.limits.min_workers
+        return (min_workers is not None and len(self.members) >= min_workers) or self.now >= self.join_deadline()
 
     def join_deadline(self) -> float:
-        """When the start stops waiting for more workers. If one has met this run before, others may hold a state of it,
-        so they get more time.
+        """Return the server time at which the start of the run stops waiting for more workers.
 
-        Round 1 waits for as many as `--min-workers` says; but once they have all been here, those that have left do not
-        hold it up for ever, however often they come back (R17).
+        If a worker knows an earlier term, other workers may hold a replica, so they get the recovery timeout to join.
+        With `--min-workers`, round 1 waits indefinitely until that many workers have joined. Workers that leave
+        afterwards delay it only for a limited time, however often they reconnect (R17).
         """
-        begins = self.phase is Phase.WAITING and self.terms.highest_seen > 0
-        grace_s = max(self.limits.start_delay_s, self.limits.recovery_timeout_s if begins else 0.0)
-        after_join = self.members.join_wait_start_s + grace_s
+        may_recover = self.phase is Phase.WAITING and self.terms.highest_seen > 0
+        grace_s = max(self.limits.start_delay_s, self.limits.recovery_timeout_s if may_recover else 0.0)
+        after_join_s = self.members.join_wait_start_s + grace_s
         if self.has_committed_state:
-            return after_join
-        latest = math.inf if self._lost_s is None else self._lost_s + max(grace_s, self.limits.round_timeout_s)
-        return latest if self.limits.min_workers is not None else min(after_join, latest)
-
-    def track_lost_workers(self) -> None:
-        """A worker has joined or left: note when those that are here began to wait for one that was here."""
-        here, absent = len(self.members), self.members.num_absent(self.now)
-        if here == 0:
-            self._lost_s = None
-        elif self._lost_s is None and absent and here + absent >= (self.limits.min_workers or 0):
-            self._lost_s = self.now
+            return after_join_s
+        first_loss_s = self.members.first_loss_s
+        latest_s = math.inf if first_loss_s is None else first_loss_s + max(grace_s, self.limits.round_timeout_s)
+        return latest_s if self.limits.min_workers is not None else min(after_join_s, latest_s)
 
 
 class PhaseHandler:
-    """What a server does in some of its phases, and how it answers an event; unless a stage says otherwise, not at all.
+    """The base class of the objects that handle the server's events. By default, an event is ignored.
 
     Attributes:
-        aggregator: the consensus and its rounds; None without a state.
-        is_recovering: whether a state is looked for that workers hold.
+        aggregator: The global model and its rounds; None if the server has no replica.
+        is_recovering: Whether the server is looking for a replica of an existing run.
     """
 
     aggregator: SyncAggregator | None = None
@@ -256,81 +257,71 @@ class PhaseHandler:
 
     @property
     def now(self) -> float:
-        """Server clock."""
+        """Server time of the current event, in seconds."""
         return self.server.now
 
     @property
     def limits(self) -> ServerLimits:
         return self.server.limits
 
-    # --- events ---------------------------------------------------------------------------------------------
-
     def on_enter(self) -> None:
-        """The server is in this stage now: see to the members that are here."""
+        """Take over the members that are already connected when this handler is installed."""
 
     def advance(self) -> PhaseHandler | None:
-        """Something has changed: end the phase if it can end now. Returns the next stage if one begins."""
+        """Make all progress that is possible now, and return the next handler if this one is done."""
 
     def finish(self, reason: str) -> None:
-        """End the run without a further round."""
+        """End the run without another round."""
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
-        """A member has joined.
-
-        Args:
-            hello: its hello, with the state of its exchange if it was aside.
-        """
+        """Handle a new member. Unlike `member.hello`, `hello` still describes a straggler's own replica."""
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
-        """A member is gone; `permanently` if it will not come back on another stream."""
+        """Handle a member's departure. If `permanently` is true, the worker will not reconnect."""
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
-        """A member has sent something of a state or a round. Returns whether the phase may be able to end now."""
+        """Handle a message about a round or a snapshot, and return whether `advance` has to be called."""
         return False
 
     def on_drained(self, member: Member) -> None:
-        """A member's queue is empty."""
+        """Refill a member's empty outbox."""
 
     def tick(self) -> None:
-        """Time has passed."""
+        """Act on the deadlines that have passed."""
 
     def deadlines(self) -> Iterator[float | None]:
-        """Times on the server clock at which `tick` has to be called."""
+        """Yield the server times at which `tick` has to be called. None values are ignored."""
         return iter(())
 
     def has_straggler_state(self, hello: Hello) -> bool:
-        """Whether a worker that joins has a state of its own, from which the run must not be recovered."""
+        """Return whether a joining worker holds a straggler's replica, which cannot be used for recovery."""
         return ends_with_async_round(hello.recent_rounds)
 
-    # --- another state of the run (R5) ----------------------------------------------------------------------
-
     def should_yield_to(self, hello: Hello) -> bool:
-        """Whether a worker holds another state of the run, for which the one here is given up.
+        """Return whether the server has to discard its replica in favor of a joining worker's (R5).
 
         Raises:
-            RejectedError: only if more such workers come.
+            RejectedError: If the worker's replica conflicts with the server's, but has too little support so far.
         """
         return False
 
     def abandon(self) -> frozenset[StateId]:
-        """The stage ends, since workers hold a state. Returns the points of all runs that were begun here."""
+        """Give up the server's replica, and return the states of all runs that this server started and abandoned."""
         return frozenset()
 
-    # --- what members are told ------------------------------------------------------------------------------
-
     def elapsed_s(self, now: float) -> float:
-        """Seconds of run time; -1 before round 1."""
+        """Return the run time in seconds, or -1 before round 1."""
         return -1.0
 
     def all_workers_done(self) -> bool:
-        """Whether all workers have taken their last step, and none is missing that may come back to take more."""
+        """Return whether all members have taken their last step and no disconnected worker may return."""
         return False
 
     @property
     def num_pending_at_start(self) -> int:
-        """The number of workers that the run's start waits for, to join or to receive the model."""
+        """Number of workers that still have to join or receive the model before the run starts."""
         return 0
 
     def num_pending_for(self, member: Member) -> int:
-        """The number of other workers that a member waits for."""
-        return sum(not m.report.done for m in self.members.workers()) if member.report.done else 0
+        """Return the number of workers that `member` is waiting for."""
+        return sum(not m.stats.report.done for m in self.members.workers()) if member.stats.report.done else 0

@@ -1,7 +1,7 @@
-"""The stage of a server without a state of the run: it looks for one (R5).
+"""The phase handler of a server without a replica of the global model: it obtains one (R5).
 
-That is the initial model of a worker; or, if workers or this server have a state already, a worker's anchor or the
-checkpoint. `claims` chooses the anchor.
+A new run takes its initial model from a worker or a file. An existing run is recovered from a worker's replica, which
+`choose_recovery_source` selects, or from the server's checkpoint.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import sweep_length
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.handler import Phase, PhaseHandler, ServerState
 from loscar_core.server.phases.training import Training
 from loscar_core.server.recovery.election import (
@@ -47,12 +47,13 @@ MAX_LISTED_WORKERS = 8
 
 
 class Recovery(PhaseHandler):
-    """The phases without a state: waiting, recovering, transferring; and finished, if the run ends before it begins.
+    """The handler of the phases `WAITING`, `RECOVERING` and `TRANSFERRING`, and of a run that ends before it starts.
 
     Args:
-        is_recovering: whether there is a state to go on from; otherwise the run begins here.
-        checkpoint: this server's saved state, or None. It is used unless workers hold a later one.
-        abandoned: points of runs that were begun here and given up.
+        server: The state that all phases share.
+        is_recovering: Whether the run already exists. Otherwise it starts on this server.
+        checkpoint: This server's saved state, if any. It is used unless the workers hold a later state.
+        abandoned: The states of runs that this server started and then abandoned.
     """
 
     def __init__(
@@ -67,22 +68,20 @@ class Recovery(PhaseHandler):
         self.is_recovering = is_recovering
         self._checkpoint = checkpoint
         self._abandoned = abandoned
-        self._choice: RecoverySource | None = None  # the last one
-        self._considered: frozenset[StateId] = frozenset()  # the points that workers held then
-        self._claims: dict[int, ReplicaReport] = {}
-        self._heard: dict[bytes, ReplicaReport] = {}  # the last ones, one of each worker, also of those that have left
-        self._since_s = server.now  # start of the wait for a majority
-        self._told_too_few = False
+        self._choice: RecoverySource | None = None  # The latest choice.
+        self._considered: frozenset[StateId] = frozenset()  # The states that workers held at the latest choice.
+        self._reports: dict[int, ReplicaReport] = {}
+        self._all_reports: dict[bytes, ReplicaReport] = {}  # The latest report of each worker, even if it has left.
+        self._since_s = server.now  # Start of the wait for a majority.
+        self._reported_no_majority = False
         self._reported_missing_donor = False
-        self._transfer: DonorTransfer | None = None  # while transferring
-        self._donor_failed = False  # a worker did not deliver its state
-
-    # --- members --------------------------------------------------------------------------------------------
+        self._transfer: DonorTransfer | None = None
+        self._donor_failed = False
 
     def on_enter(self) -> None:
         for member in self.members.by_peer.values():
             member.become_joining()
-            self._hear(member)
+            self._record_report(member)
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         if self.server.phase is Phase.FINISHED:
@@ -90,59 +89,57 @@ class Recovery(PhaseHandler):
         elif self.is_recovering:
             if len(self.members) == 1 and self._checkpoint is not None:
                 self._since_s = self.now
-            self._hear(member)
+            self._record_report(member)
 
-    def _hear(self, member: Member) -> None:
-        """Note which state a member claims to hold."""
+    def _record_report(self, member: Member) -> None:
+        """Record the replica that a member reports in its hello, if it has one."""
         if member.hello.has_state:
-            claim = ReplicaReport.from_hello(member.peer, member.hello)
-            worker = worker_id_of(member.incarnation)
-            self._heard.pop(worker, None)
-            self._claims[member.peer] = self._heard[worker] = claim
-            if len(self._heard) > self.limits.max_workers:
-                del self._heard[next(iter(self._heard))]
+            report = ReplicaReport.from_hello(member.peer, member.hello)
+            worker_id = worker_id_of(member.incarnation)
+            self._all_reports.pop(worker_id, None)
+            self._reports[member.peer] = self._all_reports[worker_id] = report
+            if len(self._all_reports) > self.limits.max_workers:
+                del self._all_reports[next(iter(self._all_reports))]
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
-        if self._claims.pop(member.peer, None) is not None and not self._holders():
-            self._since_s = self.now  # it may come back
+        if self._reports.pop(member.peer, None) is not None and not self._holders():
+            self._since_s = self.now  # Give the last holder of a replica time to reconnect.
         if self._transfer is not None and self._transfer.peer == member.peer:
             self._transfer = None
             self._donor_failed = True
             self.server.enter_phase(Phase.RECOVERING if self.is_recovering else Phase.WAITING)
         if self.server.phase is Phase.WAITING and not self.members.by_peer:
-            self.server.layout = None  # no worker is left that has this model
+            self.server.forget_layout()  # No remaining worker has this model.
 
     def _holders(self) -> list[ReplicaReport]:
-        """Claims of workers that have closed a round."""
-        return [claim for claim in self._claims.values() if claim.position.round > 0]
+        """Return the reports of the connected workers whose replica includes a committed round."""
+        return [report for report in self._reports.values() if report.position.round > 0]
 
     @property
     def num_pending_at_start(self) -> int:
-        here, wanted = len(self.members), self.limits.min_workers or 0
+        num_workers, min_workers = len(self.members), self.limits.min_workers or 0
         is_source_missing = self.limits.init_from_worker is not None and self._chosen_donor() is None
-        return max(int(is_source_missing), wanted - here) if self.server.phase is Phase.WAITING else 0
+        return max(int(is_source_missing), min_workers - num_workers) if self.server.phase is Phase.WAITING else 0
 
     def num_pending_for(self, member: Member) -> int:
         return self.num_pending_at_start if self.server.phase is Phase.WAITING else super().num_pending_for(member)
 
-    # --- the choice -----------------------------------------------------------------------------------------
-
     def advance(self) -> Training | None:
         match self.server.phase:
             case Phase.WAITING:
-                self._begin()
+                self._request_initial_model()
             case Phase.RECOVERING:
                 return self._recover()
             case Phase.TRANSFERRING:
-                return self._taken_over()
+                return self._finish_transfer()
         return None
 
-    def _begin(self) -> None:
-        """Ask a worker for the initial model if enough are here."""
+    def _request_initial_model(self) -> None:
+        """Request the initial model from a worker once enough workers have joined."""
         if not (self.members.by_peer and self.server.has_enough_workers()):
             return
         if (chosen := self._chosen_donor()) is not None:
-            self._ask(chosen, SnapshotKind.INITIAL_MODEL)
+            self._request_snapshot(chosen, SnapshotKind.INITIAL_MODEL)
         elif self.limits.init_from_worker is not None:
             if not self._reported_missing_donor:
                 self._reported_missing_donor = True
@@ -151,11 +148,16 @@ class Recovery(PhaseHandler):
             workers = self.members.workers()
             # Prefer a worker that was sent the run's initial model before. If a worker has failed to deliver, prefer
             # the others, since it may have come back.
-            donor = min(workers, key=lambda m: (m.peer if self._donor_failed else 0, -m.hello.position.term, m.slot))
-            if not self._donor_failed:  # of those that have the same model, the nearest one probably sends it soonest
-                alike = [m for m in workers if m.hello.vector_checksum == donor.hello.vector_checksum]
-                donor = min(alike, key=lambda m: m.speed.rtt_s or math.inf)
-            self._ask(donor, SnapshotKind.INITIAL_MODEL)
+            donor = min(
+                workers,
+                key=lambda member: (member.peer if self._donor_failed else 0, -member.hello.position.term, member.slot),
+            )
+            if not self._donor_failed:  # Among workers with equal weights, the nearest is probably fastest.
+                same_weights = [
+                    member for member in workers if member.hello.vector_checksum == donor.hello.vector_checksum
+                ]
+                donor = min(same_weights, key=lambda member: member.stats.speed.rtt_s or math.inf)
+            self._request_snapshot(donor, SnapshotKind.INITIAL_MODEL)
 
     def _chosen_donor(self) -> Member | None:
         """Return the member that `--init-from-worker` names, if it has joined."""
@@ -163,157 +165,166 @@ class Recovery(PhaseHandler):
         return None if name is None else self.members.find_by_name(name)
 
     @property
-    def _waits_until_s(self) -> float:
-        """Server clock when the wait for a majority ends."""
+    def _majority_deadline_s(self) -> float:
+        """Server time at which the wait for a majority ends."""
         return self._since_s + self.limits.recovery_timeout_s
 
     def _recover(self) -> Training | None:
-        """Choose the state to go on from, by the members' claims and the checkpoint."""
-        waited, saved = self.now >= self._waits_until_s, self._checkpoint
-        self._considered = frozenset((c.position, c.digest) for c in self._claims.values())
+        """Request the best replica from its worker, or return a handler that resumes from the checkpoint, or wait."""
+        timed_out = self.now >= self._majority_deadline_s
+        saved = self._checkpoint
+        self._considered = frozenset((report.position, report.digest) for report in self._reports.values())
         choice = self._choice = choose_recovery_source(
-            deprioritize_abandoned(list(self._claims.values()), self._abandoned), timed_out=waited
+            deprioritize_abandoned(list(self._reports.values()), self._abandoned), timed_out=timed_out
         )
-        workers, wanted = len(self.members), self.limits.min_workers
-        settled = self.now >= self.members.join_wait_start_s + self.limits.start_delay_s
-        if choice is not None and len(self._holders()) == 1 and wanted != 1 and not settled:
-            return None  # more workers may be about to come back
-        held = choice.position if choice is not None else saved.replica.position if saved is not None else None
-        if held is None:
-            if waited:
-                self._begin_anew()
+        num_workers = len(self.members)
+        min_workers = self.limits.min_workers
+        joins_ended = self.now >= self.members.join_wait_start_s + self.limits.start_delay_s
+        if choice is not None and len(self._holders()) == 1 and min_workers != 1 and not joins_ended:
+            return None  # More workers may be about to reconnect.
+        position = choice.position if choice is not None else saved.replica.position if saved is not None else None
+        if position is None:
+            if timed_out:
+                self._restart_as_new_run()
             return None
-        if self.server.quorum.requires_majority(held) and not (choice is not None and choice.has_majority):
-            if waited and workers:
+        if self.server.quorum.requires_majority(position) and not (choice is not None and choice.has_majority):
+            if timed_out and num_workers:
                 self._since_s = self.now
-                self._wait_for_more(held)
+                self._wait_for_majority(position)
             return None
         if choice is not None and (saved is None or not saved.replica.descends_from(choice.position, choice.digest)):
             majority = "" if choice.has_majority else ", which is not a majority"
-            self.server.log(f"adopting {choice.position}: {choice.confirmations} workers vouch for it{majority}")
-            self._ask(self.members.by_peer[choice.peer], SnapshotKind.ANCHOR, choice.checksum)
+            self.server.log(f"recovering {choice.position}, confirmed by {choice.confirmations} workers{majority}")
+            self._request_snapshot(self.members.by_peer[choice.peer], SnapshotKind.ANCHOR, choice.checksum)
             return None
-        # Without a claim to compare it with, the checkpoint is used once all workers are here.
-        all_here = not self._holders() and (workers >= wanted if wanted is not None else settled)
-        if saved is None or (choice is None and not (workers and (all_here or waited))):
+        # If no worker reports a replica, use the checkpoint once all workers have joined.
+        all_joined = not self._holders() and (num_workers >= min_workers if min_workers is not None else joins_ended)
+        if saved is None or (choice is None and not (num_workers and (all_joined or timed_out))):
             return None
-        self.server.log(f"going on from the checkpoint at {saved.replica.position}")
+        self.server.log(f"resuming from the checkpoint at {saved.replica.position}")
         self._report_unused_initial_model()
         return self._run_from(saved)
 
     def _run_from(self, saved: SavedState) -> Training:
-        own = saved.config, saved.elapsed_s, saved.residual, saved.residual_lost_round
-        return Training(self.server, saved.replica, self._provisional(), *own)
+        return Training(
+            self.server,
+            saved.replica,
+            self._make_unconfirmed_run(),
+            config=saved.config,
+            elapsed_s=saved.elapsed_s,
+            residual=saved.residual,
+            residual_lost_round=saved.residual_lost_round,
+        )
 
     def _report_unused_initial_model(self) -> None:
         if self.limits.initial_model is not None or self.limits.init_from_worker is not None:
             self.server.log("--init-from and --init-from-worker have no effect, since the run has begun already")
 
-    def _begin_anew(self) -> None:
-        """No worker that holds a state has come back."""
+    def _restart_as_new_run(self) -> None:
+        """Return to waiting for a new run, because no worker with a replica has reconnected."""
         self.is_recovering = False
-        self._claims.clear()
+        self._reports.clear()
         self.server.enter_phase(Phase.WAITING)
-        self.server.redirect_workers("no worker here holds the run")
+        self.server.redirect_workers("no connected worker holds a replica of the run")
 
-    def _wait_for_more(self, held: Position) -> None:
-        """Too few workers hold the state, and the others may be at another server (R9)."""
-        if not self._told_too_few:
-            self._told_too_few = True
+    def _wait_for_majority(self, position: Position) -> None:
+        """Send the workers to their other addresses, because the majority may be on another server (R9)."""
+        if not self._reported_no_majority:
+            self._reported_no_majority = True
             self.server.log(
-                f"{len(self.members)} workers are here, which is not a majority of the run's: the others may be at "
-                f"another server; waiting for more of them. To go on without them, start this server once with "
-                f"--without-majority {held}: if the run goes on elsewhere too, one of the two loses what it learned"
+                f"{len(self.members)} workers are connected, which is not a majority of the run; the others may be on "
+                f"another server. Waiting for more. To continue without them, start this server once with "
+                f"--without-majority {position}: if the run also continues elsewhere, one of the two loses its progress"
             )
-        self.server.redirect_workers("too few workers are here: look for the others elsewhere")
+        self.server.redirect_workers("too few workers are connected; try the other server addresses")
 
-    def _provisional(self) -> UnconfirmedRun:
-        """Tells whether the run that begins now may still give way to another one."""
+    def _make_unconfirmed_run(self) -> UnconfirmedRun:
+        """Return the conditions under which a conflicting replica may replace the one that is being adopted."""
         if not self.is_recovering:
             return UnconfirmedRun(self.limits, self.now, started_here=True)
-        sure = self._choice is not None and self._choice.has_majority and self._choice.confirmations > 1
+        is_confirmed = self._choice is not None and self._choice.has_majority and self._choice.confirmations > 1
         return UnconfirmedRun(
-            self.limits, self.now, confirmed=sure, considered=self._considered, abandoned=self._abandoned
+            self.limits, self.now, confirmed=is_confirmed, considered=self._considered, abandoned=self._abandoned
         )
 
-    # --- taking a state from a worker -----------------------------------------------------------------------
-
-    def _ask(self, donor: Member, purpose: SnapshotKind, checksum: int | None = None) -> None:
+    def _request_snapshot(self, donor: Member, kind: SnapshotKind, checksum: int | None = None) -> None:
         layout = self.server.layout
         assert layout is not None
         self.server.enter_phase(Phase.TRANSFERRING)
-        sizes = layout.num_parameters, layout.buffer_size, self.limits.sizes
-        self._transfer = DonorTransfer(donor.peer, *sizes, purpose, self.now, checksum)
-        self.server.send(donor, SnapshotRequest(purpose))
+        self._transfer = DonorTransfer(
+            donor.peer, layout.num_parameters, layout.buffer_size, self.limits.sizes, kind, self.now, checksum
+        )
+        self.server.send(donor, SnapshotRequest(kind))
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
         transfer = self._transfer
         if isinstance(message, Contribution) and self.server.terms.highest_seen == 0:
             raise RoundMismatchError(f"contribution to round {message.round} before the run has begun")
         if transfer is None or transfer.peer != member.peer:
-            return False  # of a run that was given up, or no longer wanted
+            return False  # The message belongs to an abandoned run or transfer.
         match message:
             case SnapshotHeader():
                 if not self.is_recovering or transfer.header is not None:
-                    raise MalformedMessageError("a state that this server has not asked for")
-                transfer.header = self._agreed(member, message)  # otherwise it is refused before the values travel
+                    raise MalformedMessageError("received a snapshot that this server has not requested")
+                transfer.header = self._validated_header(member, message)  # Validate before the values arrive.
             case SnapshotChunk():
                 if transfer.add(message) and transfer.header is not None:
-                    transfer.header = self._agreed(member, transfer.header)
+                    transfer.header = self._validated_header(member, transfer.header)
         return transfer.is_complete
 
-    def _agreed(self, member: Member, offer: SnapshotHeader) -> SnapshotHeader:
-        """An offered state as most workers describe it that are here by now.
+    def _validated_header(self, member: Member, header: SnapshotHeader) -> SnapshotHeader:
+        """Validate a donor's snapshot header, and return it with the metadata that most workers report.
 
         Raises:
-            MalformedMessageError: it is not the state that the worker has claimed.
-            RejectedError: this server cannot go on from it. The worker survives that: the others may hold the same.
+            MalformedMessageError: If the header does not match the replica that the donor reported in its hello.
+            RejectedError: If this server cannot resume from the snapshot. The donor may retry, since the other
+                workers may hold the same replica.
         """
-        claim, layout = self._claims.get(member.peer), self.server.layout
-        if claim is None or layout is None:
-            raise MalformedMessageError("a state that this server has not asked for")
-        if (offer.position, offer.digest) != (claim.position, claim.digest):
-            raise MalformedMessageError(f"a state at {offer.position} where {claim.position} was claimed")
-        offer = majority_header(offer, list(self._heard.values()), self.server.config)
-        spans = offer.term_history.term_starts
-        if not spans or spans[-1][0] != offer.position.term or spans[-1][1] > offer.position.round:
-            raise RejectedError(f"a state at {offer.position} with the lineage {spans}")
+        report, layout = self._reports.get(member.peer), self.server.layout
+        if report is None or layout is None:
+            raise MalformedMessageError("received a snapshot that this server has not requested")
+        if (header.position, header.digest) != (report.position, report.digest):
+            raise MalformedMessageError(
+                f"the snapshot at {header.position} does not match the reported replica at {report.position}"
+            )
+        header = majority_header(header, list(self._all_reports.values()), self.server.config)
+        term_starts = header.term_history.term_starts
+        if not term_starts or term_starts[-1][0] != header.position.term or term_starts[-1][1] > header.position.round:
+            raise RejectedError(f"the snapshot at {header.position} has an inconsistent term history: {term_starts}")
         try:
-            offer.config.requested_count(layout.num_parameters)
+            header.config.requested_count(layout.num_parameters)
         except ConfigError as error:
             raise RejectedError(f"this server cannot hold the run: {error}") from None
         return replace(
-            offer,
+            header,
             recent_rounds=tuple(
-                entry for entry in offer.recent_rounds if _is_possible(entry.plan, layout.num_parameters)
+                entry for entry in header.recent_rounds if _is_valid_plan(entry.plan, layout.num_parameters)
             ),
         )
 
-    def _taken_over(self) -> Training | None:
-        """The run that begins with the donor's state, once that is whole."""
+    def _finish_transfer(self) -> Training | None:
+        """Return the handler that continues from the donor's snapshot, or None while the snapshot is incomplete."""
         if self._transfer is None or not self._transfer.is_complete:
             return None
-        state, offer = self._transfer.to_replica(), self._transfer.header
-        if offer is None:
+        replica, header = self._transfer.to_replica(), self._transfer.header
+        if header is None:
             donor = self.members.by_peer[self._transfer.peer]
-            return Training(self.server, self._initial_state(state, donor), self._provisional())
+            return Training(self.server, self._initial_state(replica, donor), self._make_unconfirmed_run())
         self._report_unused_initial_model()
-        return Training(self.server, state, self._provisional(), offer.config, offer.elapsed_s)
+        return Training(self.server, replica, self._make_unconfirmed_run(), header.config, header.elapsed_s)
 
     def _initial_state(self, donated: Replica, donor: Member) -> Replica:
         """Return the run's initial state, and log its source and the workers whose weights it replaces."""
-        state, source, file = donated, f"worker {donor.name}", self.limits.initial_model
+        replica, source, file = donated, f"worker {donor.name}", self.limits.initial_model
         if file is not None:
             # The donor's model supplies the buffers that files do not contain.
             file.load(donor.hello.layout, donated.vector, donated.buffers)
-            state, source = Replica.initial(donated.vector, donated.buffers), file.name
-        others = [member.name for member in self.members.workers() if member.hello.vector_checksum != state.digest]
+            replica, source = Replica.initial(donated.vector, donated.buffers), file.name
+        others = [member.name for member in self.members.workers() if member.hello.vector_checksum != replica.digest]
         listed = ", ".join(others[:MAX_LISTED_WORKERS]) + (", …" if len(others) > MAX_LISTED_WORKERS else "")
         replaced = f"; it replaces the different weights of {listed}" if others else ""
         self.server.log(f"the initial model comes from {source}{replaced}")
-        return state
-
-    # --- time -----------------------------------------------------------------------------------------------
+        return replica
 
     def tick(self) -> None:
         self._replace_slow_donor()
@@ -322,14 +333,14 @@ class Recovery(PhaseHandler):
         """Replace a donor that does not deliver (R12)."""
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
-            self.server.dismiss(donor, Reason.LEASE_EXPIRED, "it was asked for the model, and nothing more of it came")
+            self.server.dismiss(donor, Reason.LEASE_EXPIRED, "the worker did not send the requested model in time")
 
     def deadlines(self) -> Iterator[float | None]:
         if self._transfer is not None:
             yield self._transfer.deadline(self.limits.worker_timeout_s)
         if self.is_recovering:
             yield from self.server.future_deadlines(
-                self.members.join_wait_start_s + self.limits.start_delay_s, self._waits_until_s
+                self.members.join_wait_start_s + self.limits.start_delay_s, self._majority_deadline_s
             )
         elif self.server.phase is Phase.WAITING and self.members.by_peer:
             yield from self.server.future_deadlines(self.server.join_deadline())
@@ -337,19 +348,20 @@ class Recovery(PhaseHandler):
     def finish(self, reason: str) -> None:
         """End the run with the checkpoint's model if there is one, and otherwise before it has begun."""
         if self._checkpoint is not None:
-            self.server.handler = self._run_from(self._checkpoint)
-            self.server.handler.finish(reason)
+            training = self._run_from(self._checkpoint)
+            self.server.set_handler(training)
+            training.finish(reason)
             return
         self.server.enter_phase(Phase.FINISHED)
-        self.is_recovering, self._transfer = False, None
-        self.server.effects.append(fx.RunFinished(reason))
+        self.is_recovering = False
+        self._transfer = None
+        self.server.emit(fx.RunFinished(reason))
         for member in list(self.members.by_peer.values()):
             self.server.dismiss(member, Reason.FINISHED, reason)
 
 
-def _is_possible(plan: RoundPlan, dimension: int) -> bool:
-    """Whether a round of a model with so many coordinates can have had this plan. Members that missed another one would
-    be refused."""
-    if plan.kind is RoundKind.END or not 0 < plan.count <= dimension:
+def _is_valid_plan(plan: RoundPlan, num_parameters: int) -> bool:
+    """Return whether `plan` is valid for a model of this size. An invalid plan would break later catch-ups."""
+    if plan.kind is RoundKind.END or not 0 < plan.count <= num_parameters:
         return False
-    return plan.kind.is_regular or sweep_length(dimension, plan.count) <= MAX_FULL_SYNC_ROUNDS
+    return plan.kind.is_regular or sweep_length(num_parameters, plan.count) <= MAX_FULL_SYNC_ROUNDS

@@ -1,12 +1,12 @@
-"""The stage of a server with a state: it brings the members there, holds rounds, and ends the run.
+"""The phase handler of a server that has a replica: it catches members up, runs the rounds and ends the run.
 
-The path of a contribution: `received`, `_contribution`, `SyncAggregator.add_contribution`, `RoundAccumulator.add`; then, once a part waits for no
-more members, `_close_parts`, `SyncAggregator.close_buckets`, `RoundAccumulator.close_bucket`; and once every part is answered, `_commit`.
+A contribution passes through `_on_contribution` and `SyncAggregator.add_contribution` into the round's accumulator.
+`_advance_rounds` then asks the `RoundBarrier` which buckets can close, and `_commit` follows when all are closed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 import numpy as np
 
@@ -21,22 +21,31 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.lost_progress import LostProgressTracker, describe_lost_progress
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member, MemberNotice
 from loscar_core.server.phases.handler import Phase, PhaseHandler, ServerState
 from loscar_core.server.recovery.election import StateId
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
+from loscar_core.server.rounds.barrier import (
+    Close,
+    NoQuorum,
+    NoWorkers,
+    Restart,
+    RoundBarrier,
+    WaitForStragglers,
+    WaitForWorkers,
+)
 from loscar_core.server.rounds.straggler_aggregator import (
     StragglerAggregator,
     find_straggler,
     straggler_unsupported_reason,
 )
 from loscar_core.server.rounds.straggler_table import StragglerTable
-from loscar_core.server.rounds.sync_aggregator import RoundStatus, SyncAggregator
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 
 MIN_LATE_WORKER_WAIT_S = 10.0
-"""Round 1 waits at least so long for the last workers after most are ready."""
+"""Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
 
 SLOW_WORKER_SPEED = 0.15
 """The log names workers whose speed is below this fraction of the fastest worker's."""
@@ -45,14 +54,17 @@ SPEED_CHECK_S = 10.0
 
 
 class Training(PhaseHandler):
-    """The phases with a state: syncing, running, finished.
+    """The handler of the phases `SYNCING`, `RUNNING` and `FINISHED`.
 
     Args:
-        state: the initial model, or a recovered state; kept, not copied, unless it is read-only.
-        unconfirmed: tells whether the run may still give way to another one.
-        config: of a recovered state; None for the initial model.
-        elapsed_s: run time so far.
-        residual, residual_lost_round: see `SyncAggregator`. Workers do not have the remainder.
+        server: The state that all phases share.
+        replica: The initial or recovered global model. Its arrays are copied only if they are read-only.
+        unconfirmed: Decides whether a conflicting replica may still replace this one.
+        config: The configuration of a recovered run; None for a new run.
+        elapsed_s: Run time on earlier servers, in seconds.
+        residual: The error-feedback residual from a checkpoint, or None.
+        residual_lost_round: The last round after which the residual was lost. It defaults to the replica's round,
+            because workers do not hold the residual.
     """
 
     aggregator: SyncAggregator
@@ -60,7 +72,7 @@ class Training(PhaseHandler):
     def __init__(
         self,
         server: ServerState,
-        state: Replica,
+        replica: Replica,
         unconfirmed: UnconfirmedRun,
         config: RunConfig | None = None,
         elapsed_s: float = 0.0,
@@ -69,29 +81,29 @@ class Training(PhaseHandler):
     ) -> None:
         super().__init__(server)
         server.enter_phase(Phase.SYNCING)
-        state.vector, state.buffers = (np.require(v, requirements="W") for v in (state.vector, state.buffers))
+        replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
         self.quorum = server.quorum
-        self._to_welcome = (
-            server.terms.start_term(state) or config is not None
-        )  # members have to be told term and settings
+        # Members need a new welcome if the term or the configuration changes.
+        self._needs_welcome = server.terms.start_term(replica) or config is not None
         if config is None:
-            state.position = Position(server.terms.current, 0)
+            replica.position = Position(server.terms.current, 0)
         else:
             self._report_changed_limits(config)
-            server.config = config.with_server_overrides(server.config)
+            server.adopt_config(config)
         self.clock = RunClock(elapsed_s)
-        self.aggregator = SyncAggregator(state, server.config, server.limits, server.members, server.quorum, residual)
-        self.aggregator.residual_lost_round = (
-            state.position.round if residual_lost_round is None else residual_lost_round
+        if residual_lost_round is None:
+            residual_lost_round = replica.position.round
+        self.aggregator = SyncAggregator(
+            replica, server.config, server.limits, server.members, server.quorum, residual, residual_lost_round
         )
         self.stragglers = StragglerTable(self.aggregator)
-        self._feeds = CatchUpSender(self.aggregator, self.clock, server.now)
-        self._provisional = unconfirmed
-        self._mostly_ready_s: float | None = None  # server clock when most workers were ready for round 1
-        self._said = ""  # what the final round waits for, as the log last said
+        self._catch_up = CatchUpSender(self.aggregator, self.clock, server.now)
+        self._unconfirmed = unconfirmed
+        self._majority_ready_s: float | None = None  # Server time at which a majority was ready for round 1.
+        self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
         self._lost_progress = LostProgressTracker(self.aggregator)
         self._speed_check_s = server.now + SPEED_CHECK_S
-        server.members.join_wait_start_s = server.now
+        server.members.restart_join_wait(server.now)
 
     def _report_changed_limits(self, recovered: RunConfig) -> None:
         """Log the limits of the run's length that this server sets differently from the previous one."""
@@ -101,13 +113,13 @@ class Training(PhaseHandler):
                 self.server.warn(f"{flag} changes from {old} to {new} for the rest of the run")
 
     def on_enter(self) -> None:
-        """Bring the members to the state."""
+        """Send each connected member the data that it needs to reach the server's replica."""
         for member in list(self.members.by_peer.values()):
-            if self._to_welcome:
+            if self._needs_welcome:
                 self.server.send_welcome(member)
             hello = member.hello.as_new_worker() if member.hello.predates(self.server.config) else member.hello
             try:
-                self.server.effects += self._feeds.on_join(member, hello, self.now)
+                self.server.emit(*self._catch_up.on_join(member, hello, self.now))
             except LoscarError as error:
                 self.server.reject_peer(member.peer, error)
 
@@ -116,26 +128,26 @@ class Training(PhaseHandler):
 
     @property
     def num_pending_at_start(self) -> int:
-        return sum(not m.ready for m in self.members.workers()) if self.server.phase is Phase.SYNCING else 0
+        return (
+            sum(not member.is_ready for member in self.members.workers()) if self.server.phase is Phase.SYNCING else 0
+        )
 
     def num_pending_for(self, member: Member) -> int:
-        current = self.aggregator.open_round
+        barrier = self.aggregator.barrier
         if self.server.phase is Phase.SYNCING:
             return self.num_pending_at_start
-        if current is not None and current.plan.kind is RoundKind.FINAL:
-            return self.aggregator.num_incomplete + len(self.stragglers.unfinished)
+        if barrier is not None and self.aggregator.is_final_round:
+            return barrier.num_incomplete + len(self.stragglers.unfinished)
         return super().num_pending_for(member)
-
-    # --- members --------------------------------------------------------------------------------------------
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         if self.server.phase is Phase.FINISHED and self._has_final_round:
-            if member.name in self.server.lost_progress:
+            if member.name in self.server.ending.lost_progress:
                 self._notify_of_lost_progress(member.name)
             elif self._lost_progress.has_missed_end(member):
                 self._report_lost_progress({member.name: "it returned after the end"})
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
-        self.server.effects += self._feeds.on_join(member, hello, self.now)
+        self.server.emit(*self._catch_up.on_join(member, hello, self.now))
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
         self.aggregator.on_member_left(member, self.now, permanently=permanently)
@@ -143,31 +155,34 @@ class Training(PhaseHandler):
             self.stragglers.remove(member)
 
     def on_drained(self, member: Member) -> None:
-        if (
-            member.chunk_size
-            and member.needs_catch_up
-            and member.straggler_aggregator is None
-            and not self.aggregator.ended
-        ):
-            self._set_aside(member)  # the model does not get through while rounds go on
-        self.server.effects += self._feeds.on_drained(member, self.now)
+        snapshot_fell_behind = member.replication.chunk_size and not member.is_streaming
+        if snapshot_fell_behind and member.straggler_aggregator is None and not self.aggregator.ended:
+            self._demote(member)  # Its link cannot carry a snapshot in addition to the rounds.
+        self.server.emit(*self._catch_up.on_drained(member, self.now))
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
         match message:
             case Contribution():
-                return self._contribution(member, message)
+                return self._on_contribution(member, message)
             case Ready():
-                return self._ready(member, message.position)
+                return self._on_ready(member, message.position)
             case ResyncRequest():
-                self.server.effects += self._feeds.on_resync_request(member, message.round, self.now)
+                self.server.emit(*self._catch_up.on_resync_request(member, message.round, self.now))
                 return True
-        return False  # a state that is no longer wanted
+        return False  # A snapshot that is no longer needed.
 
-    def _ready(self, member: Member, position: Position) -> bool:
-        """A member has the state that it was sent. Ignored if that state was given up: it gets another one."""
-        if member.snapshot_transfer is None and self.aggregator.aggregator_for(member).replica.has_reached(position):
-            member.merged_round, member.snapshot_acked = position.round, True
-        if member.straggler_aggregator is not None or member.snapshot_transfer is not None or not member.is_streaming:
+    def _on_ready(self, member: Member, position: Position) -> bool:
+        """Handle a member's report that it has caught up, and return whether it is now available for rounds.
+
+        A report about an abandoned replica is ignored, since the member is being sent another catch-up.
+        """
+        if member.replication.transfer is None and self.aggregator.aggregator_for(member).replica.has_reached(position):
+            member.acknowledge_snapshot(position.round)
+        if (
+            member.straggler_aggregator is not None
+            or member.replication.transfer is not None
+            or not member.is_streaming
+        ):
             return False
         if not self.aggregator.replica.has_reached(position):
             return False
@@ -178,149 +193,154 @@ class Training(PhaseHandler):
     def has_straggler_state(self, hello: Hello) -> bool:
         return super().has_straggler_state(hello) or worker_id_of(hello.incarnation) in self.stragglers
 
-    # --- another state of the run (R5) ----------------------------------------------------------------------
-
     def should_yield_to(self, hello: Hello) -> bool:
-        server, provisional = self.server, self._provisional
-        young = server.phase is Phase.RUNNING and server.now < provisional.confirmed_at_s
-        if server.stop_reason is not None or not (young or server.phase is Phase.SYNCING):
+        server, unconfirmed = self.server, self._unconfirmed
+        is_unconfirmed = server.phase is Phase.RUNNING and server.now < unconfirmed.confirmed_at_s
+        if server.stop_reason is not None or not (is_unconfirmed or server.phase is Phase.SYNCING):
             return False
-        if not provisional.is_conflicting(hello, self.aggregator.replica):
+        if not unconfirmed.is_conflicting(hello, self.aggregator.replica):
             return False
-        provisional.add_conflicting_replica(hello, self.members.workers(), server.now)
+        unconfirmed.add_conflicting_replica(hello, self.members.workers(), server.now)
         return True
 
     def abandon(self) -> frozenset[StateId]:
-        terms = self.server.terms
-        terms.highest_seen = max(terms.highest_seen, terms.current)
-        return self._provisional.abandoned_states(self.aggregator.replica)
-
-    # --- the phases -----------------------------------------------------------------------------------------
+        self.server.terms.retire_current()
+        return self._unconfirmed.abandoned_states(self.aggregator.replica)
 
     def advance(self) -> None:
         if self.server.phase is Phase.SYNCING:
             self._start()
         elif self.server.phase is Phase.RUNNING:
-            self._close_parts()
+            self._advance_rounds()
+            self.stragglers.end_overdue(self.now)
 
     def _start(self) -> None:
-        """SYNCING: open the first round if enough members have the state."""
-        state, workers = self.aggregator.replica, self.members.workers()
-        ready = [m for m in workers if m.ready]
+        """Open the first round on this server if enough members are ready."""
+        replica, workers = self.aggregator.replica, self.members.workers()
+        ready = [member for member in workers if member.is_ready]
         if workers and self.server.has_committed_state:
-            if not self.quorum.try_take_over(state, workers):
-                self._wait_for_more()
+            if not self.quorum.try_take_over(replica, workers):
+                self._wait_for_quorum()
                 return
             self.quorum.mark_reached()
-            if not self.quorum.try_take_over(state, ready):
-                return  # some members are still receiving the state
-        if 2 * len(ready) > len(workers) and self._mostly_ready_s is None:
-            self._mostly_ready_s = self.now
-        late = len(workers) - len(ready)
-        if not ready or not self.server.has_enough_workers() or (late and self.now < self._latest_start()):
+            if not self.quorum.try_take_over(replica, ready):
+                return  # Some members are still catching up.
+        if 2 * len(ready) > len(workers) and self._majority_ready_s is None:
+            self._majority_ready_s = self.now
+        num_late = len(workers) - len(ready)
+        if not ready or not self.server.has_enough_workers() or (num_late and self.now < self._latest_start()):
             return
-        if late:
-            first = next(m.name for m in workers if not m.ready)
-            self.server.log(f"not waiting for {first} any longer: {late} workers are not ready")
+        if num_late:
+            first_late = next(member.name for member in workers if not member.is_ready)
+            self.server.log(f"not waiting for {first_late} any longer: {num_late} workers are not ready")
         self.clock.start(self.now)
         self.server.enter_phase(Phase.RUNNING)
         for member in workers:
-            member.is_contributing = True  # the first round waits for all of them
+            member.mark_contributing()  # The first round includes every ready member.
         plan = self._next_plan()
-        last, entries = state.position.round, state.inclusion.entries().items()
-        taken_in = {i: entry.async_round for i, entry in entries if entry.async_round and entry.round == last}
-        remainder, elapsed_s = self.aggregator.residual_lost_round < last, self.clock.previous_elapsed_s
-        self.server.effects.append(fx.RunStarted(state.position, len(workers), elapsed_s, remainder, taken_in))
+        last_round = replica.position.round
+        async_applied = {
+            incarnation: entry.async_round
+            for incarnation, entry in replica.inclusion.entries().items()
+            if entry.async_round and entry.round == last_round
+        }
+        has_residual = self.aggregator.residual_lost_round < last_round
+        elapsed_s = self.clock.previous_elapsed_s
+        self.server.emit(fx.RunStarted(replica.position, len(workers), elapsed_s, has_residual, async_applied))
         self.aggregator.expect_previous_members(elapsed_s, self.now)
         self._open(plan)
         self._announce()
-        self._note_size(state.vector.size)
+        self._log_density_mismatch(replica.vector.size)
 
-    def _note_size(self, dimension: int) -> None:
-        """Say so if rounds carry another share of the model than was asked for."""
-        config, sent = self.server.config, self.aggregator.tuner.count
-        asked, selection = config.requested_count(dimension), config.selection
-        if asked is not None and selection is not SelectionKind.ALL and abs(sent - asked) > asked / 50:
-            kind = resolve_selection(config, dimension, self.limits.sizes).value
-            share, wanted = sent / dimension, asked / dimension
-            self.server.log(f"a round carries {share:.3g} of the model: the selection {kind} cannot carry {wanted:.3g}")
+    def _log_density_mismatch(self, num_parameters: int) -> None:
+        """Log the density of the rounds if it differs from the requested density by more than 2%."""
+        config, count = self.server.config, self.aggregator.tuner.count
+        requested_count, selection = config.requested_count(num_parameters), config.selection
+        if (
+            requested_count is not None
+            and selection is not SelectionKind.ALL
+            and abs(count - requested_count) > requested_count / 50
+        ):
+            kind = resolve_selection(config, num_parameters, self.limits.sizes).value
+            density, requested = count / num_parameters, requested_count / num_parameters
+            self.server.log(f"using density {density:.3g}: selection {kind} does not support {requested:.3g}")
 
     def _latest_start(self) -> float:
-        """When the run starts without the workers that are not ready (R17); they take part later.
+        """Return the server time at which the run starts without the members that are not ready (R17).
 
-        Before round 1 a worker has as much time after it was sent the model as it could hold up a round. But if most
-        are ready, those whose links are much slower get only as long again.
+        A recovered run waits briefly after the last join. A new run waits one round timeout after the last snapshot
+        chunk was sent. If slow members can become stragglers, they only get as much time again as the majority needed.
         """
         if self.server.has_committed_state:
             return self.members.join_wait_start_s + max(self.limits.start_delay_s, self.limits.worker_timeout_s)
-        latest = self._feeds.last_sent_s + self.limits.round_timeout_s
-        if self._mostly_ready_s is None or straggler_unsupported_reason(self.aggregator):
-            return latest
-        took_s = self._mostly_ready_s - self._feeds.created_s
-        return min(latest, self._mostly_ready_s + max(MIN_LATE_WORKER_WAIT_S, took_s))
+        latest_s = self._catch_up.last_sent_s + self.limits.round_timeout_s
+        if self._majority_ready_s is None or straggler_unsupported_reason(self.aggregator):
+            return latest_s
+        took_s = self._majority_ready_s - self._catch_up.created_s
+        return min(latest_s, self._majority_ready_s + max(MIN_LATE_WORKER_WAIT_S, took_s))
 
-    # --- rounds ---------------------------------------------------------------------------------------------
-
-    def _contribution(self, member: Member, message: Contribution) -> bool:
-        """One message of a contribution. Returns whether the open round may go on with other members now."""
-        begins = not member.is_contributing
-        member.is_contributing, member.last_contribution_s = True, self.now
+    def _on_contribution(self, member: Member, message: Contribution) -> bool:
+        """Handle one contribution message, and return whether it made its sender available for a round."""
+        starts_contributing = not member.is_contributing
+        member.on_contribution(self.now)
         if message.term < self.server.terms.current:
-            return False  # too late: the worker sends this progress in a later round
+            return False  # Too late. The worker sends this progress in a later round.
         if not self.aggregator.add_contribution(member, message, self.now):
-            return begins  # the next round can wait for it
-        if (aside := self.stragglers.aggregator_for(member)) is not None:
-            self._exchange(aside)
-            if aside.ended:
-                self._close_parts()  # the final round may have waited for it
+            return starts_contributing  # The member is now available for a round.
+        if (straggler := self.stragglers.aggregator_for(member)) is not None:
+            self._serve_straggler(straggler)
+            if straggler.ended:
+                self._advance_rounds()  # The final round may have been waiting for this straggler.
             return False
-        if not self.aggregator.is_bucket_blocked(message.bucket, self.now):
-            self._close_parts(message.bucket)
+        if (barrier := self.aggregator.barrier) is not None and not barrier.is_blocked(self.now):
+            self._advance_rounds(message.bucket)
         return False
 
-    def _set_aside(self, member: Member) -> None:
-        """Let the rounds go on without a member, if that is possible."""
+    def _demote(self, member: Member) -> None:
+        """Make a slow member a straggler, or log once why that is impossible."""
         obstacle = straggler_unsupported_reason(self.aggregator)
         if obstacle is None and self.stragglers.demote(member, self.now):
             self.server.log(
-                f"{member.name}: its link or its process is too slow for the rounds, so it takes part beside them"
+                f"worker {member.name} is a straggler (latency {member.stats.recent_latency_s:.2g} s); "
+                "switching it to asynchronous updates"
             )
-        elif not member.reported_as_delaying:
-            member.reported_as_delaying = True
+        elif member.claim_notice(MemberNotice.DELAYS_ROUNDS):
             obstacle = obstacle or "the server has no disk space for its replica (TMPDIR selects the disk)"
             self.server.log(
                 f"worker {member.name} delays every round, and cannot be switched to asynchronous updates: {obstacle}"
             )
 
-    def _bring_back(self, aside: StragglerAggregator) -> None:
-        """A member aside takes part in the rounds again."""
-        self.stragglers.promote(aside.member, self.now)
-        self.server.effects += self._feeds.send_full_snapshot(aside.member, self.now)
+    def _promote(self, straggler: StragglerAggregator) -> None:
+        """Return a straggler to the synchronous rounds, and send it the global model."""
+        self.stragglers.promote(straggler.member, self.now)
+        self.server.emit(*self._catch_up.send_full_snapshot(straggler.member, self.now))
 
-    def _bring_all_back(self) -> None:
-        """So do all that are here, and nobody else is aside any more."""
-        for aside in self.stragglers.connected:
-            self._bring_back(aside)
+    def _promote_all(self) -> None:
+        """Promote all connected stragglers, and forget the disconnected ones."""
+        for straggler in self.stragglers.connected:
+            self._promote(straggler)
         self.stragglers.clear()
 
-    def _exchange(self, aside: StragglerAggregator) -> None:
-        """Answer a member that contributes beside the rounds, as soon as they can take in its progress."""
-        if aside.open_round is None or not self.aggregator.accepts_async_updates:
+    def _serve_straggler(self, straggler: StragglerAggregator) -> None:
+        """Process the buckets that a straggler has sent, if the synchronous round can accept its update now."""
+        if straggler.open_round is None or not self.aggregator.accepts_async_updates:
             return
-        server, member, current, previous = self.server, aside.member, aside.open_round, aside.replica.digest
-        for message in aside.close_buckets(
-            server.terms.current, self.elapsed_s(self.now), self.now, member.chunk_bytes
+        server, member = self.server, straggler.member
+        accumulator = straggler.open_round
+        previous_digest = straggler.replica.digest
+        for message in straggler.close_buckets(
+            server.terms.current, self.elapsed_s(self.now), self.now, member.replication.chunk_bytes
         ):
             server.send(member, message)
-        if aside.open_round is not current:
-            after = self.aggregator.replica.position
-            weights = tuple(current.weights())
-            server.effects.append(fx.AsyncUpdateApplied(after, current.plan, weights, member.incarnation, previous))
-            if aside.ended:
+        if straggler.open_round is not accumulator:
+            position = self.aggregator.replica.position
+            weights = tuple(accumulator.weights())
+            server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
+            if straggler.ended:
                 self._lost_progress.on_straggler_complete(member)
-        if server.stop_reason is None and aside.can_be_promoted:
-            server.log(f"{member.name}: it is quick enough for the rounds again")
-            self._bring_back(aside)
+        if server.stop_reason is None and straggler.can_be_promoted:
+            server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
+            self._promote(straggler)
 
     def _handle_faulty_workers(self) -> None:
         """Log the decisions of the divergence guard, and disconnect the workers that have diverged."""
@@ -335,11 +355,14 @@ class Training(PhaseHandler):
 
     def _report_slow_workers(self) -> None:
         """Log once for each worker that does so little of the work that it cannot speed up the run."""
-        rates = [(member, member.speed.steps_per_s) for member in self.members.workers() if not member.report.done]
+        rates = [
+            (member, member.stats.speed.steps_per_s)
+            for member in self.members.workers()
+            if not member.stats.report.done
+        ]
         fastest = max((rate or 0.0 for _, rate in rates), default=0.0)
         for member, rate in rates:
-            if rate is not None and rate < SLOW_WORKER_SPEED * fastest and not member.reported_as_slow:
-                member.reported_as_slow = True
+            if rate is not None and rate < SLOW_WORKER_SPEED * fastest and member.claim_notice(MemberNotice.SLOW_STEPS):
                 adaptive = self.aggregator.weighting.aggregation is Aggregation.ADAPTIVE
                 effect = "its updates get little weight" if adaptive else "with equal weights it slows down learning"
                 self.server.log(
@@ -354,126 +377,128 @@ class Training(PhaseHandler):
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
         """Record and log that the final model lacks the last progress of these workers, and notify them."""
         for name, reason in reasons.items():
-            if name not in self.server.lost_progress and len(self.server.lost_progress) < self.limits.max_workers:
-                self.server.lost_progress[name] = reason
+            if (
+                name not in self.server.ending.lost_progress
+                and len(self.server.ending.lost_progress) < self.limits.max_workers
+            ):
+                self.server.ending.add_lost_progress(name, reason)
                 self.server.warn(describe_lost_progress(name, reason))
                 self._notify_of_lost_progress(name)
 
     def _notify_of_lost_progress(self, name: str) -> None:
         if (member := self.members.find_by_name(name)) is not None:
-            self.server.send(member, LogMessage(describe_lost_progress(name, self.server.lost_progress[name])))
+            self.server.send(member, LogMessage(describe_lost_progress(name, self.server.ending.lost_progress[name])))
 
-    def _close_parts(self, part: int | None = None) -> None:
-        """Answer the parts that need not wait any longer. If all are answered, commit and open the next round.
+    def _advance_rounds(self, bucket: int | None = None) -> None:
+        """Carry out the barrier's decisions, committing and opening rounds, until a round has to wait.
 
         Args:
-            part: the only part that has changed since the last call, or None.
+            bucket: The only bucket that has changed since the last call, or None to check all buckets.
         """
-        server, rounds = self.server, self.aggregator
-        while (current := rounds.open_round) is not None:
-            if rounds.pending_workers:
-                part = None  # none was looked at while the round waited
-            present = rounds.present_members()
-            standing = rounds.update_round_status(present, self.now)
-            if standing is not RoundStatus.NO_WORKERS:
-                rounds.no_workers_since_s = None
-            match standing:
-                case RoundStatus.NO_WORKERS:
-                    rounds.no_workers_since_s = (
-                        self.now if rounds.no_workers_since_s is None else rounds.no_workers_since_s
-                    )
-                    back_at = self._bring_back_at()
-                    if back_at is not None and (self.now >= back_at or server.stop_reason is not None):
-                        self._bring_all_back()
-                    over = server.stop_reason is not None and self._empty_until() is None
-                    if over and self.quorum.may_continue(()):
-                        self.finish(server.stop_reason or "")  # and tell those that are here and could not contribute
-                    return
-                case RoundStatus.WAIT:
-                    text = f"the final round waits for {', '.join(rounds.display_names(rounds.pending_workers))}"
-                    if text != self._said:
-                        server.log(text)
-                        self._said = text
-                    return
-                case RoundStatus.NO_QUORUM:
-                    self._wait_for_more()
-                    return
-                case RoundStatus.RESTART:
-                    self._open(current.plan, again=True)
-                    self._announce()
-                    continue
-            self.quorum.mark_reached()
-            if self.stragglers.blocks_final_round(self.now):
+        while (accumulator := self.aggregator.open_round) is not None and (
+            barrier := self.aggregator.barrier
+        ) is not None:
+            stopping = self.server.stop_reason is not None
+            stragglers_pending = bool(self.stragglers.unfinished)
+            decision = barrier.decide(self.now, bucket=bucket, stopping=stopping, stragglers_pending=stragglers_pending)
+            barrier.record(decision, self.now)
+            match decision:
+                case Close(buckets):
+                    self._reduce(accumulator, buckets)
+                case Restart(returned):
+                    self._restart(accumulator.plan, returned)
+                case WaitForWorkers(deadlines):
+                    self._log_final_round_wait(deadlines)
+                case WaitForStragglers():
+                    self.quorum.mark_reached()
+                case NoQuorum():
+                    self._wait_for_quorum()
+                case NoWorkers():
+                    self._on_no_workers(barrier)
+            if self.aggregator.barrier is barrier:
+                barrier.refresh_deadline(self.now)
                 return
-            stopping = server.stop_reason is not None
-            answers = rounds.close_buckets(present, self.now, server.chunk_bytes, part, stopping=stopping)
-            server.effects += self._feeds.broadcast_chunks(answers)
-            if not current.is_complete:
-                return
-            server.effects += self._feeds.send_withheld_chunks(current)
-            self._commit(current)
-            part = None
+            bucket = None
 
-    def _bring_back_at(self) -> float | None:
-        """When those aside take part in the rounds again, unless one of the others comes back within a lease."""
-        since_s = self.aggregator.no_workers_since_s
+    def _reduce(self, accumulator: RoundAccumulator, buckets: Collection[int]) -> None:
+        """Close `buckets` and broadcast their aggregates. Commit the round if that completes it."""
+        self.quorum.mark_reached()
+        self.stragglers.end_overdue(self.now)
+        chunks = [chunk for bucket in buckets for chunk in accumulator.close_bucket(bucket, self.members.chunk_bytes)]
+        self.server.emit(*self._catch_up.broadcast_chunks(chunks))
+        if accumulator.is_complete:
+            self.server.emit(*self._catch_up.send_withheld_chunks(accumulator))
+            self._commit(accumulator)
+
+    def _restart(self, plan: RoundPlan, returned: Collection[Member]) -> None:
+        for member in returned:
+            member.mark_contributing()  # A restarted process has had no round to contribute to yet.
+        self._open(plan, reopened=True)
+        self._announce()
+
+    def _log_final_round_wait(self, worker_ids: Collection[bytes]) -> None:
+        text = f"the final round waits for {', '.join(self.aggregator.display_names(worker_ids))}"
+        if text != self._last_wait_message:
+            self.server.log(text)
+            self._last_wait_message = text
+
+    def _on_no_workers(self, barrier: RoundBarrier) -> None:
+        """Fall back on the stragglers, or finish a stopping run once no worker can be expected anymore."""
+        stop_reason = self.server.stop_reason
+        promotion_s = self._promotion_time(barrier)
+        if promotion_s is not None and (self.now >= promotion_s or stop_reason is not None):
+            self._promote_all()
+        if stop_reason is not None and barrier.no_workers_deadline(self.now) is None and self.quorum.may_continue(()):
+            self.finish(stop_reason)
+
+    def _promotion_time(self, barrier: RoundBarrier) -> float | None:
+        """Return when the stragglers are promoted because no other member can contribute, or None."""
+        since_s = barrier.no_workers_since_s
         return None if since_s is None or not self.stragglers.connected else since_s + self.limits.worker_timeout_s
 
-    def _empty_until(self) -> float | None:
-        """Until when a run that is to end, and in which no member can contribute, waits for one: as long as workers may
-        come back, or as one that is here could hold up a round. None if it does not."""
-        rounds = self.aggregator
-        if rounds.no_workers_since_s is None:
-            return None
-        until = max(rounds.disconnected.return_deadlines(self.now).values(), default=self.now)
-        if self.members.by_peer:
-            since_s = max(rounds.no_workers_since_s, self.members.join_wait_start_s)
-            until = max(until, since_s + self.limits.round_timeout_s)
-        return until if self.now < until else None
-
-    def _wait_for_more(self) -> None:
+    def _wait_for_quorum(self) -> None:
         if self.quorum.mark_lost(self.now):
             self.server.log(
-                "too few of the last round's members are here, and the run may be at another server: waiting for more. "
-                "Workers that were started again count once a server answers at each of their addresses. To go on "
+                "too few of the last round's members are connected, and the run may be on another server; waiting for "
+                "more. A restarted worker counts once a server replies at each of its addresses. To continue "
                 f"without the others, start this server once with --without-majority {self.aggregator.replica.position}"
             )
 
-    def _commit(self, current: RoundAccumulator) -> None:
-        """Commit the open round (R1), tell the members, and open the next one."""
-        server, rounds, state, plan = self.server, self.aggregator, self.aggregator.replica, current.plan
-        previous_digest, roster = state.digest, self.members.roster
-        rounds.commit(server.terms.current, self.now)
-        self.quorum.on_commit(set.union(*(current.contributors(part.index) for part in current.buckets)))
-        slow = find_straggler(rounds) if rounds.late_members or rounds.tuner.is_due(self.now) else None
+    def _commit(self, accumulator: RoundAccumulator) -> None:
+        """Commit the open round (R1), notify the members, and open the next round."""
+        server, aggregator = self.server, self.aggregator
+        replica = aggregator.replica
+        plan = accumulator.plan
+        previous_digest, roster = replica.digest, self.members.roster
+        aggregator.commit(server.terms.current, self.now)
+        self.quorum.on_commit(set.union(*(accumulator.contributors(bucket.index) for bucket in accumulator.buckets)))
+        slow = find_straggler(aggregator) if aggregator.late_members or aggregator.tuner.is_due(self.now) else None
         if plan.kind is RoundKind.FINAL:
-            self._lost_progress.on_final_round(current)
-        if (change := rounds.autotune(self.now)) is not None:
+            self._lost_progress.on_final_round(accumulator)
+        if (change := aggregator.autotune(self.now)) is not None:
             server.log(change)
         next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END and self._has_final_round:
             self._report_lost_progress(self._lost_progress.on_end())  # Workers leave as soon as they know of the end.
         if slow is not None and next_plan.kind.is_regular:
-            self._set_aside(slow)
-            if slow.straggler_aggregator is not None and slow.straggler_aggregator.open_round is not None:
-                server.send(
-                    slow,
-                    slow.straggler_aggregator.make_commit_message(slow.straggler_aggregator.open_round.plan, elapsed_s),
-                )
-                rounds.reset_tuner()
-        server.effects.append(fx.Send(self.members.streaming_peers(), rounds.make_commit_message(next_plan, elapsed_s)))
-        self._feeds.on_commit(current)
-        server.effects.append(
+            self._demote(slow)
+            straggler = slow.straggler_aggregator
+            if straggler is not None and straggler.open_round is not None:
+                server.send(slow, straggler.make_commit_message(straggler.open_round.plan, elapsed_s))
+                aggregator.reset_tuner()
+        server.broadcast(aggregator.make_commit_message(next_plan, elapsed_s))
+        self._catch_up.on_commit(accumulator)
+        server.emit(
             fx.RoundCommitted(
-                state.position,
+                replica.position,
                 plan,
-                self.now - rounds.opened_s,
-                current.members,
-                tuple(current.weights()),
-                tuple(sorted(current.complete_slots())),
-                state.digest,
+                self.now - aggregator.opened_s,
+                accumulator.members,
+                tuple(accumulator.weights()),
+                tuple(sorted(accumulator.complete_slots())),
+                replica.digest,
                 previous_digest,
-                tuple(current.bitmaps()),
+                tuple(accumulator.bitmaps()),
                 roster,
             )
         )
@@ -482,66 +507,64 @@ class Training(PhaseHandler):
             self._speed_check_s = self.now + SPEED_CHECK_S
             self._report_slow_workers()
         self._open(next_plan)
-        for aside in self.stragglers.connected:
-            self._exchange(aside)
+        for straggler in self.stragglers.connected:
+            self._serve_straggler(straggler)
 
     def _next_plan(self) -> RoundPlan:
-        server, last = self.server, self.aggregator.replica.position.round
-        duration_s, rounds = server.config.duration_s, server.config.rounds
-        if server.stop_reason is None and duration_s is not None and self.elapsed_s(self.now) >= duration_s:
-            server.stop_reason = "the duration is over"
-        if server.stop_reason is None and rounds is not None and last >= rounds:
-            server.stop_reason = "all rounds are done"
+        server, last_round = self.server, self.aggregator.replica.position.round
+        duration_s, max_rounds = server.config.duration_s, server.config.rounds
+        if duration_s is not None and self.elapsed_s(self.now) >= duration_s:
+            server.ending.stop("the duration is over")
+        if max_rounds is not None and last_round >= max_rounds:
+            server.ending.stop("all rounds are done")
         return self.aggregator.next_plan(stopping=server.stop_reason is not None)
 
-    def _open(self, plan: RoundPlan, *, again: bool = False) -> None:
+    def _open(self, plan: RoundPlan, *, reopened: bool = False) -> None:
         if plan.kind is RoundKind.END:
             self._end(self.server.stop_reason or "the run is over")
             return
-        if (change := self.members.apply_roster_changes()) is not None:
-            # To all members: those that do not follow yet are not sent the roster later.
-            self.server.effects.append(fx.Send(tuple(self.members.by_peer), change))
-        self.aggregator.start_round(plan, self.now, reopened=again)
+        if (change := self.members.slots.apply_roster_changes()) is not None:
+            # Paused members need this too, since a catch-up does not include the roster.
+            self.server.emit(fx.Send(tuple(self.members.by_peer), change))
+        self.aggregator.start_round(plan, self.now, reopened=reopened)
 
     def _announce(self) -> None:
-        """Announce a round whose plan was not in a commit."""
+        """Broadcast the plan of a round that no commit has announced."""
         for message in self.aggregator.open_round_messages(self.elapsed_s(self.now)):
-            self.server.effects.append(fx.Send(self.members.streaming_peers(), message))
-
-    # --- the end --------------------------------------------------------------------------------------------
+            self.server.broadcast(message)
 
     def all_workers_done(self) -> bool:
-        all_done = self.server.phase is Phase.RUNNING and all(m.report.done for m in self.members.workers())
+        all_done = self.server.phase is Phase.RUNNING and all(
+            member.stats.report.done for member in self.members.workers()
+        )
         return all_done and not self.aggregator.disconnected.return_deadlines(self.now)
 
     def finish(self, reason: str) -> None:
         self._end(reason)
         self._announce()
 
-    def _end(self, why: str) -> None:
-        """No round follows."""
+    def _end(self, reason: str) -> None:
+        """Enter the finished phase and end the stragglers' rounds."""
         if self._has_final_round and self.server.phase is Phase.RUNNING:
             self._report_lost_progress(self._lost_progress.on_end())
         self.server.enter_phase(Phase.FINISHED)
         self.aggregator.end()
         self.clock.end(self.now)
-        self.server.effects.append(fx.RunFinished(why))
+        self.server.emit(fx.RunFinished(reason))
         if self._has_final_round:
-            self._bring_all_back()  # they take over the consensus too
+            self._promote_all()  # Stragglers also receive the final global model.
             return
-        self.stragglers.end()  # all keep their own models
-        for aside in self.stragglers.connected:
-            for last in aside.open_round_messages(self.elapsed_s(self.now)):
-                self.server.send(aside.member, last)
-
-    # --- time -----------------------------------------------------------------------------------------------
+        self.stragglers.end()  # Without a final round, every worker keeps its local model.
+        for straggler in self.stragglers.connected:
+            for message in straggler.open_round_messages(self.elapsed_s(self.now)):
+                self.server.send(straggler.member, message)
 
     def tick(self) -> None:
         self.stragglers.remove_expired(self.now)
-        due = self.quorum.redirect_deadline()
-        if self.server.phase is not Phase.FINISHED and due is not None and self.now >= due:
+        redirect_s = self.quorum.redirect_deadline()
+        if self.server.phase is not Phase.FINISHED and redirect_s is not None and self.now >= redirect_s:
             self.quorum.on_redirected(self.now)
-            self.server.redirect_workers("most of the others were lost: look for them elsewhere")
+            self.server.redirect_workers("the server has lost its quorum; try the other server addresses")
 
     def deadlines(self) -> Iterator[float | None]:
         yield from self.stragglers.disconnected_deadlines().values()
@@ -551,11 +574,13 @@ class Training(PhaseHandler):
         if self.server.phase is Phase.SYNCING:
             yield from self.server.future_deadlines(self.server.join_deadline(), self._latest_start())
             return
-        yield (
-            self.aggregator.hard_deadline_s
-            if self.stragglers.blocks_final_round(self.now)
-            else self.aggregator.next_deadline(self.now)
-        )
-        yield self._bring_back_at()
+        if (barrier := self.aggregator.barrier) is None:
+            return
+        if barrier.may_wait_for_stragglers(self.now) and self.stragglers.unfinished:
+            yield barrier.hard_deadline_s
+        else:
+            yield barrier.next_deadline(self.now)
+        yield self._promotion_time(barrier)
         if self.server.stop_reason is not None:
-            yield from (*self.aggregator.pending_workers.values(), self._empty_until())
+            yield from barrier.pending_workers.values()
+            yield barrier.no_workers_deadline(self.now)

@@ -1,22 +1,21 @@
-"""Chooses the anchor from which a server without a state recovers the run (R5).
+"""Chooses the worker's replica from which a server without state recovers the run (R5).
 
-A worker's claim has the digests of the last rounds that it committed, and the checksums of its present state and of the
-state one round before. The rule: once a majority of the last round's members has said hello, adopt the furthest anchor
-whose digest chain continues a state that a majority has passed, if a majority holds exactly that anchor. A majority of
-a round's members has committed the round before it, so any majority contains a worker that is at most one round behind
-the furthest. So a recovery undoes only rounds that workers can still take back.
+Each worker reports the digests of its last committed rounds, and the checksums of its current and previous state. Once
+a majority of the last round's members has reported, the server adopts the most advanced replica that continues a state
+that a majority has passed, provided that a majority holds exactly that replica. A majority of a round's members has
+committed the preceding round, so any majority contains a worker that is at most one round behind. A recovery therefore
+undoes only rounds that the workers can still revert.
 
-Otherwise the server waits. When all members are there, it takes the furthest anchor that a majority holds, or held one
-round before, so that no worker can introduce a model that no other has. When the wait is over, it takes the one that
-most workers hold.
+Otherwise the server waits. When all members have reported, it adopts the most advanced replica that a majority holds or
+held one round earlier, so that no single worker can introduce a model. After the recovery timeout, it adopts the
+replica that the most workers hold.
 
-A claim may be further than the majority's without continuing it. Then it is false, or its worker was cut off at a
-standby server, or the majority was. Such a claim makes the server wait while a member is missing; otherwise it is
-refused. A member counts as missing while there are fewer claims than the last round had members. Workers that are
-further behind than the round before it do not count, since they had no part in it.
+A report can be ahead of the majority's state without continuing it, because it is false or because the run was split
+between two servers. Such a report makes the server wait while members are missing, and is ignored afterwards. Members
+are missing while there are fewer reports than the last round had members.
 
-The values come from one worker, and must have the checksum that the others vouch for. All else about the state is taken
-from what most of them say, see `agreed`.
+The values come from one worker and must match the confirmed checksum. `majority_header` takes all other metadata from
+the majority.
 """
 
 from __future__ import annotations
@@ -41,21 +40,22 @@ INITIAL_STATE_ID: StateId = (Position(), 0)
 """Any state before round 1."""
 
 ChecksummedStateId = tuple[StateId, int]
-"""A point, and the checksum of the state's values."""
+"""A state ID with the checksum of the state's values."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """What a worker says about its anchor.
+    """A worker's description of its replica.
 
     Attributes:
-        peer: the worker's stream.
-        hello: its first message.
-        position, digest: of the anchor; round 0 if the worker knows the run, but has committed no round.
-        members: n of the last round.
-        chain: the last points that it passed, without gaps; the last one is the anchor.
-        checksum: of the anchor's values.
-        previous_checksum: of the values at the point before, or None.
+        peer: ID of the worker's stream.
+        hello: The message from which the report was taken.
+        position: The replica's position. Its round is 0 if the worker knows the run but has committed no round.
+        digest: The replica's digest.
+        members: Number of members of its last round.
+        chain: The last consecutive states that the replica passed, ending with the current one.
+        checksum: Checksum of its current values.
+        previous_checksum: Checksum of its values one round earlier, or None.
     """
 
     peer: int
@@ -71,11 +71,11 @@ class ReplicaReport:
     def from_hello(cls, peer: int, hello: Hello) -> ReplicaReport:
         if hello.position.round == 0:
             return cls(peer, hello, hello.position, hello.digest, 0, (INITIAL_STATE_ID,))
-        by_round = {e.position.round: (e.position, e.digest) for e in hello.recent_rounds}
+        by_round = {entry.position.round: (entry.position, entry.digest) for entry in hello.recent_rounds}
         by_round[0] = INITIAL_STATE_ID
         chain = [(hello.position, hello.digest)]
-        while (before := by_round.get(chain[-1][0].round - 1)) is not None and before[0] < chain[-1][0]:
-            chain.append(before)
+        while (previous := by_round.get(chain[-1][0].round - 1)) is not None and previous[0] < chain[-1][0]:
+            chain.append(previous)
         return cls(
             peer,
             hello,
@@ -94,22 +94,23 @@ class ReplicaReport:
 
     @property
     def confirmed_states(self) -> set[ChecksummedStateId]:
-        """The states whose values this claim confirms."""
-        before = self.previous_checksum
-        return {self.current_state} | (
-            {(self.chain[-2], before)} if before is not None and len(self.chain) > 1 else set()
-        )
+        """The states whose checksums this report confirms: the current one, and the previous one if it is known."""
+        if self.previous_checksum is None or len(self.chain) < 2:
+            return {self.current_state}
+        return {self.current_state, (self.chain[-2], self.previous_checksum)}
 
 
 @dataclass(frozen=True, slots=True)
 class RecoverySource:
-    """The chosen anchor, and its support.
+    """The replica that was chosen for recovery, and its support.
 
     Attributes:
-        peer: the worker that has it.
-        position, digest, checksum: of the anchor.
-        confirmations: the number of workers here that have passed the point that it continues.
-        has_majority: whether these are a majority of that point's members.
+        peer: ID of the stream of the worker that holds the replica.
+        position: The replica's position.
+        digest: The replica's digest.
+        checksum: Checksum of its values.
+        confirmations: Number of connected workers that have passed the state that the replica continues.
+        has_majority: Whether these workers are a majority of the members of that state's round.
     """
 
     peer: int
@@ -121,144 +122,167 @@ class RecoverySource:
 
 
 def choose_recovery_source(reports: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
-    """Pick the anchor to adopt.
+    """Choose the replica from which to recover the run.
 
     Args:
-        reports: one per worker that knows the run.
-        timed_out: `--recovery-timeout` has passed, so a state without a majority may be chosen.
+        reports: One report for each connected worker that knows the run.
+        timed_out: Whether `--recovery-timeout` has passed, so that a replica without a majority may be chosen.
 
     Returns:
-        None if it is too early to decide, or if no worker has committed a round.
+        The choice, or None if it is too early to decide or no worker has committed a round.
     """
-    holders = [c for c in reports if c.position.round > 0]
+    holders = [report for report in reports if report.position.round > 0]
     if not holders:
         return None
-    missing = len(reports) < max(c.members for c in holders)
-    if missing and not timed_out and len(reports) < min(c.members for c in holders) // 2 + 1:
+    members_missing = len(reports) < max(report.members for report in holders)
+    if members_missing and not timed_out and len(reports) < min(report.members for report in holders) // 2 + 1:
         return None
-    vouchers = Counter(point for c in reports for point in c.chain)
-    points = {point for c in holders for point in c.chain}
-    needed = {point: _needed(point, reports) for point in points}
-    # A single voucher among several claims proves nothing, even if the round had only one member.
-    safe = [p for p in points if vouchers[p] >= needed[p] and (vouchers[p] > 1 or len(reports) == 1)]
+    confirmations = Counter(state_id for report in reports for state_id in report.chain)
+    state_ids = {state_id for report in holders for state_id in report.chain}
+    needed = {state_id: _majority_size(state_id, reports) for state_id in state_ids}
+    # A single confirmation among several reports proves nothing, even if the round had only one member.
+    safe = [
+        state_id
+        for state_id in state_ids
+        if confirmations[state_id] >= needed[state_id] and (confirmations[state_id] > 1 or len(reports) == 1)
+    ]
     if safe:
         base = max(safe, key=_by_round)
-    elif missing and not timed_out:
+    elif members_missing and not timed_out:
         return None
     else:
-        base = max(points, key=lambda p: (vouchers[p], _by_round(p)))
-    connected = [c for c in holders if base in c.chain]
-    if missing and not timed_out and any(c.position.round > base[0].round for c in holders if c not in connected):
+        base = max(state_ids, key=lambda state_id: (confirmations[state_id], _by_round(state_id)))
+    candidates = [report for report in holders if base in report.chain]
+    if (
+        members_missing
+        and not timed_out
+        and any(report.position.round > base[0].round for report in holders if report not in candidates)
+    ):
         return None
-    last = max(c.position.round for c in connected)
-    members = [c for c in reports if not 0 < c.position.round < last - 1]  # the others were in no later round than that
-    all_here = not missing and len(members) >= max(c.members for c in connected if c.position.round == last)
-    best = _best(connected, needed[base], all_here=all_here, waited=timed_out)
+    last_round = max(report.position.round for report in candidates)
+    # Workers that are further behind took no part in the last round.
+    recent = [report for report in reports if not 0 < report.position.round < last_round - 1]
+    all_reported = not members_missing and len(recent) >= max(
+        report.members for report in candidates if report.position.round == last_round
+    )
+    best = _best_candidate(candidates, needed[base], all_reported=all_reported, timed_out=timed_out)
     if best is None:
         return None
     return RecoverySource(
-        best.peer, best.position, best.digest, best.checksum, vouchers[base], vouchers[base] >= needed[base]
+        best.peer, best.position, best.digest, best.checksum, confirmations[base], confirmations[base] >= needed[base]
     )
 
 
-def _best(connected: list[ReplicaReport], needed: int, *, all_here: bool, waited: bool) -> ReplicaReport | None:
-    """The claim whose anchor to adopt, or None.
+def _best_candidate(
+    candidates: list[ReplicaReport], needed: int, *, all_reported: bool, timed_out: bool
+) -> ReplicaReport | None:
+    """Return the candidate whose replica to adopt, or None to keep waiting. `needed` workers must confirm its values."""
 
-    Args:
-        needed: number of workers that have to confirm its values.
-    """
+    def advancement(report: ReplicaReport) -> tuple[int, int, int]:
+        return report.position.round, report.position.term, -report.peer
 
-    def furthest(c: ReplicaReport) -> tuple[int, int, int]:
-        return c.position.round, c.position.term, -c.peer
-
-    holding = Counter(c.current_state for c in connected)
-    top = max(connected, key=furthest)
-    exact = [c for c in connected if c.position.round == top.position.round and holding[c.current_state] >= needed]
-    if exact or (all_here and needed <= 2 >= len(connected)):  # of two, neither can vouch against the other
-        return max(exact or connected, key=furthest)
-    if all_here:
-        knowing = Counter(content for c in connected for content in c.confirmed_states)
-        vouched = [c for c in connected if knowing[c.current_state] >= needed]
-        if vouched:
-            return max(vouched, key=furthest)
-    elif not waited:
+    holding = Counter(report.current_state for report in candidates)
+    top = max(candidates, key=advancement)
+    exact = [
+        report
+        for report in candidates
+        if report.position.round == top.position.round and holding[report.current_state] >= needed
+    ]
+    # With at most two workers, neither can outvote the other.
+    if exact or (all_reported and needed <= 2 and len(candidates) <= 2):
+        return max(exact or candidates, key=advancement)
+    if all_reported:
+        confirmations = Counter(content for report in candidates for content in report.confirmed_states)
+        confirmed = [report for report in candidates if confirmations[report.current_state] >= needed]
+        if confirmed:
+            return max(confirmed, key=advancement)
+    elif not timed_out:
         return None
-    return max(connected, key=lambda c: (holding[c.current_state], furthest(c)))
+    return max(candidates, key=lambda report: (holding[report.current_state], advancement(report)))
 
 
 def deprioritize_abandoned(reports: list[ReplicaReport], abandoned: Container[StateId]) -> list[ReplicaReport]:
-    """The claims, with those to abandoned states changed to claims without a committed round.
+    """Return the reports, with those of abandoned states reset to round 0 unless they outnumber the other replicas.
 
-    So the older run wins against one that was begun anew by mistake, however far that has come, if it has as many
-    claims.
+    This lets the original run win against a run that was started by mistake, however far that run has advanced.
 
     Args:
-        abandoned: points of runs that were begun here and given up.
+        reports: The reports of the connected workers.
+        abandoned: The states of runs that this server started and then abandoned.
     """
-    others = [c for c in reports if (c.position, c.digest) not in abandoned]
-    own = [c for c in reports if (c.position, c.digest) in abandoned]
-    if not 0 < len([c for c in others if c.position.round > 0]) >= len(own):
+    others = [report for report in reports if (report.position, report.digest) not in abandoned]
+    stale = [report for report in reports if (report.position, report.digest) in abandoned]
+    num_holders = sum(report.position.round > 0 for report in others)
+    if num_holders == 0 or num_holders < len(stale):
         return reports
     return others + [
-        replace(c, position=Position(c.position.term, 0), members=0, chain=(INITIAL_STATE_ID,)) for c in own
+        replace(report, position=Position(report.position.term, 0), members=0, chain=(INITIAL_STATE_ID,))
+        for report in stale
     ]
 
 
 def majority_header(header: SnapshotHeader, reports: list[ReplicaReport], server_config: RunConfig) -> SnapshotHeader:
-    """An offered state as the workers describe it that have passed it: most of them, but for one thing. Each knows best
-    which of its own contributions are in.
+    """Return a snapshot header with the metadata that most of the workers that passed its state agree on.
+
+    The inclusion table is the exception: each worker is trusted for its own entries.
 
     Args:
-        reports: with that of the worker that offers it.
-        server_config: this server's configuration, which decides between two workers.
+        header: The header that the donor sent.
+        reports: The reports of all workers, including the donor.
+        server_config: This server's configuration, which counts as one more vote.
     """
-    point, round_ = (header.position, header.digest), header.position.round
-    known = [c.hello for c in reports if point in c.chain]
-    committed = Counter(e for h in known for e in h.recent_rounds if e.position.round <= round_)
+    state_id, round_ = (header.position, header.digest), header.position.round
+    known = [report.hello for report in reports if state_id in report.chain]
+    committed = Counter(entry for hello in known for entry in hello.recent_rounds if entry.position.round <= round_)
     recent = [entry for entry, count in committed.items() if 2 * count > len(known)]
     included = {
-        worker_id_of(h.incarnation): h.inclusion
-        for h in known
-        if h.inclusion and all(entry.round <= round_ for entry in h.inclusion.values())
+        worker_id_of(hello.incarnation): hello.inclusion
+        for hello in known
+        if hello.inclusion and all(entry.round <= round_ for entry in hello.inclusion.values())
     }
-    table = {i: e for i, e in header.inclusion.items() if worker_id_of(i) not in included and e.round <= round_}
-    for worker, entries in included.items():
-        table |= {i: entry for i, entry in entries.items() if worker_id_of(i) == worker}
+    table = {
+        incarnation: entry
+        for incarnation, entry in header.inclusion.items()
+        if worker_id_of(incarnation) not in included and entry.round <= round_
+    }
+    for worker_id, entries in included.items():
+        table |= {
+            incarnation: entry for incarnation, entry in entries.items() if worker_id_of(incarnation) == worker_id
+        }
     return replace(
         header,
-        term_history=_most([h.term_history.truncated(round_) for h in known]),
-        inclusion=dict(sorted(table.items(), key=lambda entry: entry[1].round)),  # the longest absent first
+        term_history=_most_common([hello.term_history.truncated(round_) for hello in known]),
+        inclusion=dict(sorted(table.items(), key=lambda entry: entry[1].round)),  # Oldest entry first.
         recent_rounds=tuple(sorted(recent, key=lambda entry: entry.position.round)),
-        members=_members(point, reports),
-        config=_most(
+        members=_round_size(state_id, reports),
+        config=_most_common(
             [
                 config.with_server_overrides(server_config)
-                for config in (*(h.config for h in known), server_config)
+                for config in (*(hello.config for hello in known), server_config)
                 if config is not None
             ]
         ),
-        elapsed_s=median_low([h.elapsed_s for h in known if h.config is not None] or [header.elapsed_s]),
+        elapsed_s=median_low([hello.elapsed_s for hello in known if hello.config is not None] or [header.elapsed_s]),
     )
 
 
-def _most(said: list[T]) -> T:
-    """What most of them say."""
-    return Counter(said).most_common(1)[0][0]
+def _most_common(values: list[T]) -> T:
+    return Counter(values).most_common(1)[0][0]
 
 
-def _members(point: StateId, claims: list[ReplicaReport]) -> int:
-    """The number of members of a point's round: what most workers say that stopped there, or else that passed it."""
-    told = [c.members for c in claims if c.chain[-1] == point and c.members]
-    told = told or [c.members for c in claims if point in c.chain and c.members]
-    counts = Counter(told)
+def _round_size(state_id: StateId, reports: list[ReplicaReport]) -> int:
+    """Return the member count of a state's round, by a vote of the workers at that state or else of those past it."""
+    sizes = [report.members for report in reports if report.chain[-1] == state_id and report.members]
+    sizes = sizes or [report.members for report in reports if state_id in report.chain and report.members]
+    counts = Counter(sizes)
     return max(counts, key=lambda n: (counts[n], n))
 
 
-def _needed(point: StateId, claims: list[ReplicaReport]) -> int:
-    """The majority of the members of a point's round."""
-    return _members(point, claims) // 2 + 1
+def _majority_size(state_id: StateId, reports: list[ReplicaReport]) -> int:
+    """Return the size of a majority of the members of a state's round."""
+    return _round_size(state_id, reports) // 2 + 1
 
 
-def _by_round(point: StateId) -> tuple[int, int, int]:
-    position, digest = point
+def _by_round(state_id: StateId) -> tuple[int, int, int]:
+    position, digest = state_id
     return position.round, position.term, digest

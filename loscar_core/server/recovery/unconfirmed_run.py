@@ -1,4 +1,4 @@
-"""A run that may still be replaced by another state of the same run (R5)."""
+"""Decides whether a conflicting replica replaces a run that has just started or resumed (R5)."""
 
 from __future__ import annotations
 
@@ -8,29 +8,29 @@ from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member
+from loscar_core.server.membership.member import Member
 from loscar_core.server.recovery.election import ReplicaReport, StateId
 
 MAX_UNCONFIRMED_S = 0.8 * TERM_CONFIRMATION_S
-"""Longest time for which a provisional run gives way to another one."""
+"""Maximum number of seconds for which a conflicting replica can replace an unconfirmed run."""
 
 
 class UnconfirmedRun:
-    """A run without the confirmation of a majority: for a while it gives way to workers that hold another state.
+    """The period in which workers with a conflicting replica can replace a run that no majority has confirmed.
 
-    For example, a new worker was the first to reach a restarted server, or the run was resumed from an old checkpoint
-    or from a single worker. Then the workers arrive that hold the former run.
+    For example, a new worker may reach a restarted server first and start a fresh run, or the server may resume from an
+    old checkpoint. The workers that hold the real run arrive shortly afterwards.
 
     Args:
-        limits: this server's limits.
-        now: server clock.
-        started_here: whether it was begun here, and not recovered.
-        confirmed: whether a majority of several workers has confirmed the state.
-        considered: the points that workers held when the state was chosen.
-        abandoned: points of runs that were begun here before, and given up.
+        limits: This server's timeouts.
+        now: Server time in seconds.
+        started_here: Whether the run was started on this server instead of being recovered.
+        confirmed: Whether a majority of at least two workers has confirmed the replica.
+        considered: The states that workers held when the replica was chosen.
+        abandoned: The states of earlier runs that this server started and then abandoned.
 
     Attributes:
-        confirmed_at_s: server clock when the run stops being provisional.
+        confirmed_at_s: Server time from which the run counts as confirmed.
     """
 
     def __init__(
@@ -45,13 +45,13 @@ class UnconfirmedRun:
     ) -> None:
         self.confirmed_at_s = now + (0.0 if confirmed else min(limits.recovery_timeout_s, MAX_UNCONFIRMED_S))
         self._limits = limits
-        self._begun = started_here
+        self._started_here = started_here
         self._considered = considered
         self._abandoned = abandoned
-        self._rivals: dict[bytes, float] = {}  # incarnations that hold another state -> when they last came
+        self._conflicts: dict[bytes, float] = {}  # Last join time of each incarnation with a conflict.
 
     def is_conflicting(self, hello: Hello, state: Replica) -> bool:
-        """Whether a worker holds a state that is neither the run's, nor one of those that the recovery considered."""
+        """Return whether a worker's replica is outside the history of `state` and was not considered in recovery."""
         if state.position.round == 0 or hello.position.round == 0:
             return False
         if (hello.position, hello.digest) in self._considered:
@@ -59,25 +59,37 @@ class UnconfirmedRun:
         if not state.has_reached(hello.position):
             return True
         # Two server processes may have used the same term number.
-        known = [(state.digest_at(position), digest) for position, digest in ReplicaReport.from_hello(0, hello).chain]
-        return any(ours is not None for ours, _ in known) and all(ours != theirs for ours, theirs in known)
+        digest_pairs = [
+            (state.digest_at(position), digest) for position, digest in ReplicaReport.from_hello(0, hello).chain
+        ]
+        return any(ours is not None for ours, _ in digest_pairs) and all(
+            ours != theirs for ours, theirs in digest_pairs
+        )
 
     def add_conflicting_replica(self, hello: Hello, workers: list[Member], now: float) -> None:
-        """Count a rival. The run gives way only to as many rivals as there are workers here; if it was recovered from
-        some of them, only those count.
+        """Count a worker with a conflicting replica, and return normally if the server has to yield to it.
+
+        The server yields once such workers are as many as the connected `workers`. In a recovered run, only the
+        connected workers that joined with a replica count, if there are any.
 
         Raises:
-            RejectedError: there are fewer so far; the worker may try again.
+            RejectedError: If there are too few conflicting replicas so far. The worker may try again.
         """
-        since = now - self._limits.recovery_timeout_s
-        self._rivals = {i: t for i, t in self._rivals.items() if t >= since} | {hello.incarnation: now}
-        present = 0 if self._begun else sum(m.hello.has_state for m in workers)
-        present = present or len(workers)
-        if len(self._rivals) < present:
-            raise RejectedError(f"{hello.name} holds another state of this run than {present} workers here")
-        self._rivals.clear()
+        since_s = now - self._limits.recovery_timeout_s
+        self._conflicts = {
+            incarnation: joined_s for incarnation, joined_s in self._conflicts.items() if joined_s >= since_s
+        } | {hello.incarnation: now}
+        num_supporters = 0 if self._started_here else sum(member.hello.has_state for member in workers)
+        num_supporters = num_supporters or len(workers)
+        if len(self._conflicts) < num_supporters:
+            raise RejectedError(f"{hello.name} holds a replica that conflicts with that of {num_supporters} workers")
+        self._conflicts.clear()
 
     def abandoned_states(self, state: Replica) -> frozenset[StateId]:
-        """The points of all runs that were begun here and given up, including this one."""
-        closed = [(e.position, e.digest) for e in state.history.last(HISTORY_ROUNDS)] if self._begun else []
-        return self._abandoned.union(closed)
+        """Return the states of all runs that this server started and abandoned, including this run if it is one."""
+        committed = (
+            [(entry.position, entry.digest) for entry in state.history.last(HISTORY_ROUNDS)]
+            if self._started_here
+            else []
+        )
+        return self._abandoned.union(committed)

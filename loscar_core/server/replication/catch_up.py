@@ -1,7 +1,7 @@
-"""Brings members to the server's state: sends missing values.
+"""Catches members up to the server's replica, and streams the aggregates of new rounds to them.
 
-Both sides compute the union of the missed selections from the seeds, and the server streams the consensus on it while
-rounds go on. Values are sent, since the server would have to keep a sum of missed averages for each absent member.
+Both sides derive the coordinates of the missed rounds from their plans, and the server sends the current values of the
+global model at those coordinates. Sending values instead of missed aggregates needs no state per absent worker.
 """
 
 from __future__ import annotations
@@ -26,9 +26,21 @@ from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, missed_co
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.effects import Notice, Send, ServerEffect
-from loscar_core.server.membership.members import Member, SnapshotTransfer
+from loscar_core.server.membership.member import Member, SnapshotTransfer
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
+
+FAST_DRAIN_S = 0.05
+"""If an outbox drains within this many seconds, the amount of snapshot data that is queued at a time doubles."""
+
+MAX_CHUNK_GROWTH = 4
+"""Largest factor by which a snapshot message grows. Beyond it, several messages are queued at a time."""
+
+MAX_BACKLOG_FRACTION = 1 / 8
+"""Fraction of the model's bytes that may be queued for a member if the memory policy avoids snapshots.
+
+Loading a very large snapshot takes several rounds, so with a smaller backlog every snapshot would cause another one.
+"""
 
 
 def plan_catch_up(
@@ -41,37 +53,38 @@ def plan_catch_up(
     digests: Mapping[Position, int] | None = None,
     chunk_size: int = 0,
 ) -> tuple[CatchUp, SnapshotTransfer | None]:
-    """Plan what a member has to be sent.
+    """Determine which values a member needs in order to reach the server's replica.
 
     Args:
-        state: the server's state.
-        seed: the run's seed.
-        sizes: this server's.
-        term_history: of the member's replica.
-        round_: the replica's round, or None if the replica cannot be trusted.
-        recent_plans: plans of the last rounds that it committed; some may have been abandoned.
-        digests: of the replica after its last rounds. Unless they contain the last common round with the server's
-            digest, the member is sent everything, since two server processes may have used the same term number. None
-            if the replica is known to be a copy.
-        chunk_size: values in one message; 0 for the usual number.
+        state: The server's replica.
+        seed: The run's seed.
+        sizes: The protocol's message sizes.
+        term_history: Term history of the member's replica.
+        round_: Last round of the member's replica, or None to send a full snapshot.
+        recent_plans: Plans of the member's last rounds, some of which the run may have abandoned.
+        digests: Digests of the member's last rounds. The member gets a full snapshot unless they match the server's at
+            the last common round, since two servers may have used the same term. None skips this check.
+        chunk_size: Number of values per message; 0 for the default.
 
     Returns:
-        The announcement, and the stream that has to follow it (None if nothing is missing).
+        The catch-up message, and the transfer that follows it, or None if the member lacks no values.
     """
-    base, plans, changing = 0, None, state.mutable_buffer_size
+    base = 0
+    plans = None
+    num_mutable = state.mutable_buffer_size
     if round_ is not None:
         base = state.term_history.last_common_round(state.position.round, term_history, round_)
         shared = Position(state.term_history.term_of(base), base)
         known = None if digests is None else digests.get(shared)
         if digests is None or (known is not None and known == state.digest_at(shared)):
             newer = state.history.plans_since(base, state.position.round)
-            abandoned = tuple(p for p in recent_plans if base < p.round <= round_)
+            abandoned = tuple(plan for plan in recent_plans if base < plan.round <= round_)
             if newer is not None and len(abandoned) == round_ - base:
                 plans = abandoned + newer
-                changing = None if abandoned else changing
+                num_mutable = None if abandoned else num_mutable
     indices = missed_coordinates(seed, state.vector.size, plans, sizes)
     full = indices is None
-    statistics = state.buffers.size if full or changing is None else changing
+    num_buffer_values = state.buffers.size if full or num_mutable is None else num_mutable
     announcement = CatchUp(
         position=state.position,
         digest=state.digest,
@@ -82,12 +95,12 @@ def plan_catch_up(
         inclusion=state.inclusion.entries(),
         recent_rounds=state.history.last(NUM_RECENT_ROUNDS),
         members=state.members,
-        buffers=0 if full or not plans else statistics,
+        buffers=0 if full or not plans else num_buffer_values,
     )
     if plans == ():
         return announcement, None
     size = state.vector.size if indices is None else indices.size
-    return announcement, SnapshotTransfer(indices, size + statistics, chunk_size or sizes.snapshot_chunk_size)
+    return announcement, SnapshotTransfer(indices, size + num_buffer_values, chunk_size or sizes.snapshot_chunk_size)
 
 
 def resume_transfer(
@@ -98,33 +111,38 @@ def resume_transfer(
     transfer: SnapshotTransfer,
     partial_snapshot: PartialSnapshot,
 ) -> tuple[CatchUp, SnapshotTransfer, SnapshotTransfer | None]:
-    """Resume an interrupted transfer of a whole state, if few of the member's values have changed since.
+    """Shorten a full snapshot by the prefix that the member already has, if few values have changed since.
 
     Args:
-        catch_up, transfer: of a whole state.
-        partial_snapshot: the values that the member has.
+        state: The server's replica.
+        seed: The run's seed.
+        sizes: The protocol's message sizes.
+        catch_up: The message that announces the full snapshot.
+        transfer: The transfer of the full snapshot.
+        partial_snapshot: The prefix that the member holds from an interrupted transfer.
 
     Returns:
-        The announcement; the rest of the stream; and the changed values, which have to come before it at once.
+        The catch-up message, the remaining transfer, and a transfer of the changed values in the prefix (or None),
+        which must be sent first and at once.
     """
-    dimension = state.vector.size
+    num_parameters = state.vector.size
     if (
-        not 0 < partial_snapshot.filled <= dimension
+        not 0 < partial_snapshot.filled <= num_parameters
         or state.digest_at(partial_snapshot.position) != partial_snapshot.digest
     ):
         return catch_up, transfer, None
     newer = state.history.plans_since(partial_snapshot.position.round, state.position.round)
-    indices = missed_coordinates(seed, dimension, newer, sizes)
+    indices = missed_coordinates(seed, num_parameters, newer, sizes)
     if newer is None or indices is None:
         return catch_up, transfer, None
     patch = indices[indices < partial_snapshot.filled]
-    kept = replace(catch_up, plans=newer, resume_offset=partial_snapshot.filled)
+    resumed = replace(catch_up, plans=newer, resume_offset=partial_snapshot.filled)
     rest = replace(transfer, offset=partial_snapshot.filled)
-    return kept, rest, SnapshotTransfer(patch, patch.size, transfer.chunk_size) if patch.size else None
+    return resumed, rest, SnapshotTransfer(patch, patch.size, transfer.chunk_size) if patch.size else None
 
 
 def next_snapshot_chunk(state: Replica, transfer: SnapshotTransfer) -> SnapshotChunk:
-    """The next message of a stream; its values are those of the last commit that was queued before it."""
+    """Return the next chunk of a transfer, with the replica's current values, and advance the transfer."""
     stop = min(transfer.offset + transfer.chunk_size * min(MAX_CHUNK_GROWTH, transfer.growth), transfer.total)
     values = state.snapshot_values(transfer.indices, transfer.offset, stop)
     chunk = SnapshotChunk(
@@ -134,190 +152,200 @@ def next_snapshot_chunk(state: Replica, transfer: SnapshotTransfer) -> SnapshotC
     return chunk
 
 
-FAST_DRAIN_S, MAX_CHUNK_GROWTH = 0.05, 4
-"""As long as the transport takes a state's messages within this time, it is given more of the state at a time, up to a
-limit: messages that are up to four times as large, then several of them. Each message, and each wait, costs time."""
-
-MAX_BACKLOG_FRACTION = 1 / 8
-"""Share of a very large model's bytes that the answers for a member may take while they wait. Otherwise it would be
-sent the whole model after a pause of a few rounds; and loading that is such a pause."""
-
-
 class CatchUpSender:
-    """Sends members what they need besides the rounds. It exists as long as the server's state.
+    """Sends catch-ups, snapshots and aggregates to the members, and pauses members that fall behind.
 
     Attributes:
-        created_s: server clock when the state was complete.
-        last_sent_s: server clock when a member that had joined before that was last sent something of it.
+        created_s: Server time at which the server obtained its replica.
+        last_sent_s: Server time of the last snapshot chunk for any member that had joined by `created_s`.
     """
 
     def __init__(self, aggregator: SyncAggregator, clock: RunClock, now: float) -> None:
         self.created_s = self.last_sent_s = now
-        self._rounds = aggregator
+        self._aggregator = aggregator
         self._clock = clock
         self._members, self._config, self._limits = aggregator.members, aggregator.config, aggregator.limits
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.avoids_snapshots
 
-    # --- the state ------------------------------------------------------------------------------------------
-
     def on_join(self, member: Member, hello: Hello, now: float) -> list[ServerEffect]:
-        """Send a member what it lacks.
-
-        Args:
-            hello: tells which state of its lane it has.
+        """Return the effects that catch a member up from the replica that `hello` describes.
 
         Raises:
-            RoundMismatchError: it holds more of another run than there is here.
+            RoundMismatchError: If the member's replica shares no round with the server's and is further ahead.
         """
-        state = self._rounds.aggregator_for(member).replica
-        held = hello.position.round
-        if held == 0:
+        state = self._aggregator.aggregator_for(member).replica
+        worker_round = hello.position.round
+        if worker_round == 0:
             # Before the first commit, a new worker with the initial model lacks nothing.
-            first = state.position.round == 0
-            same = first and hello.vector_checksum == state.digest
-            return self._catch_up(member, now, TermHistory(), 0 if same else None)
-        shared = state.term_history.last_common_round(state.position.round, hello.term_history, held)
-        if held > state.position.round and not shared:
-            # Otherwise its run would be lost to one that has hardly begun.
+            is_initial = state.position.round == 0
+            has_same_model = is_initial and hello.vector_checksum == state.digest
+            return self._catch_up(member, now, TermHistory(), 0 if has_same_model else None)
+        shared = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
+        if worker_round > state.position.round and not shared:
+            # Catching this worker up would replace its run with one that has barely started.
             raise RoundMismatchError(
-                f"{member.name} holds round {held} of this run, which was begun anew here and is in round "
+                f"{member.name} holds round {worker_round} of this run, but the run was restarted here and is in round "
                 f"{state.position.round}: restart this server to recover the older state"
             )
         known = state.digest_at(hello.position)
         if known is not None and known != hello.digest:
-            notice = Notice(f"{member.name}: its replica differs at {hello.position}: sending all of it")
+            notice = Notice(f"worker {member.name}: its replica differs at {hello.position}; sending a full snapshot")
             return [notice, *self._catch_up(member, now, hello.term_history, None)]
-        digests = {e.position: e.digest for e in hello.recent_rounds} | {hello.position: hello.digest}
+        digests = {entry.position: entry.digest for entry in hello.recent_rounds} | {hello.position: hello.digest}
         return self._catch_up(
-            member, now, hello.term_history, held, tuple(e.plan for e in hello.recent_rounds), digests
+            member, now, hello.term_history, worker_round, tuple(entry.plan for entry in hello.recent_rounds), digests
         )
 
     def on_resync_request(self, member: Member, round_: int, now: float) -> list[ServerEffect]:
-        """A member's replica has another digest than the server's at a round: send everything."""
-        if member.resync_sent:
+        """Send a full snapshot to a member whose digest differs, or defer it if one is still in its outbox."""
+        if member.replication.resync_sent:
             member.require_resync()
             return []
         effects = self._catch_up(member, now, TermHistory(), None)
-        member.resync_sent = True
+        member.replication.on_resync_sent()
         return [Notice(f"{member.name}: its replica diverged at round {round_}"), *effects]
 
     def on_drained(self, member: Member, now: float) -> list[ServerEffect]:
-        """A member's outbox is empty: send the next messages."""
-        member.backlog_rounds = member.backlog_bytes = 0
-        member.resync_sent = False
-        if (stream := member.snapshot_transfer) is not None:
-            if now - stream.last_sent_s < FAST_DRAIN_S:
-                stream.growth = min(self._sizes.max_snapshot_growth, 2 * stream.growth)
-            else:  # a commit would have to wait behind too much
-                stream.growth = max(1, stream.growth // 2)
-            stream.last_sent_s = now
-            slices = range(max(1, stream.growth // MAX_CHUNK_GROWTH))
-            return [Send((member.peer,), message) for _ in slices for message in self._next_slice(member, now)]
-        if not member.needs_catch_up:
+        """Refill a member's empty outbox with snapshot chunks, or with a catch-up if the member was paused."""
+        member.replication.on_drained()
+        if (transfer := member.replication.transfer) is not None:
+            if now - transfer.last_sent_s < FAST_DRAIN_S:
+                transfer.growth = min(self._sizes.max_snapshot_growth, 2 * transfer.growth)
+            else:  # Queue less, so that commits do not wait behind the snapshot.
+                transfer.growth = max(1, transfer.growth // 2)
+            transfer.last_sent_s = now
+            batches = range(max(1, transfer.growth // MAX_CHUNK_GROWTH))
+            return [
+                Send((member.peer,), message) for _ in batches for message in self._next_snapshot_messages(member, now)
+            ]
+        if member.is_streaming:
             return []
-        # Its replica is at `sent_round`.
-        lineage = self._rounds.aggregator_for(member).replica.term_history.truncated(member.sent_round)
-        return self._catch_up(member, now, lineage, member.sent_round or None)
+        # The paused member's replica is at `sent_round`.
+        term_history = self._aggregator.aggregator_for(member).replica.term_history.truncated(
+            member.replication.sent_round
+        )
+        return self._catch_up(member, now, term_history, member.replication.sent_round or None)
 
     def send_full_snapshot(self, member: Member, now: float) -> list[ServerEffect]:
-        """Send a member the whole state of its lane."""
+        """Start sending a member the complete replica of its aggregator."""
         return self._catch_up(member, now, TermHistory(), None)
 
     def _catch_up(
         self,
         member: Member,
         now: float,
-        lineage: TermHistory,
+        term_history: TermHistory,
         round_: int | None,
         recent: tuple[RoundPlan, ...] = (),
         digests: dict[Position, int] | None = None,
     ) -> list[ServerEffect]:
-        """Send a member what it lacks. Arguments as for `plan_catch_up`."""
-        of = self._rounds.aggregator_for(member)
-        state, seed, sizes, patch = of.replica, self._config.seed, self._sizes, None
-        announcement, stream = plan_catch_up(state, seed, sizes, lineage, round_, recent, digests, member.chunk_size)
-        if (lost := self._rounds.residual_lost_round) > 0:
-            # The rounds before that tell a worker from another lane what they still carried.
-            since = state.position.round - lost
-            recent_ = state.history.last(NUM_RECENT_ROUNDS + (since if since < HISTORY_ROUNDS else 0))
-            announcement = replace(announcement, residual_lost_round=lost, recent_rounds=recent_)
-        if announcement.full and stream is not None and member.partial_snapshot is not None:
-            announcement, stream, patch = resume_transfer(
-                state, seed, sizes, announcement, stream, member.partial_snapshot
+        """Start the catch-up that `plan_catch_up` determines, followed by the messages of the open round."""
+        aggregator = self._aggregator.aggregator_for(member)
+        state, seed, sizes = aggregator.replica, self._config.seed, self._sizes
+        patch = None
+        announcement, transfer = plan_catch_up(
+            state, seed, sizes, term_history, round_, recent, digests, member.replication.chunk_size
+        )
+        if (lost_round := self._aggregator.residual_lost_round) > 0:
+            # A straggler needs the rounds before the loss to find which of its updates were delivered.
+            rounds_since_loss = state.position.round - lost_round
+            recent_rounds = state.history.last(
+                NUM_RECENT_ROUNDS + (rounds_since_loss if rounds_since_loss < HISTORY_ROUNDS else 0)
             )
-        member.start_streaming(state.position.round, stream)
+            announcement = replace(announcement, residual_lost_round=lost_round, recent_rounds=recent_rounds)
+        if announcement.full and transfer is not None and member.replication.partial_snapshot is not None:
+            announcement, transfer, patch = resume_transfer(
+                state, seed, sizes, announcement, transfer, member.replication.partial_snapshot
+            )
+        member.start_streaming(state.position.round, transfer)
         messages: list[ServerMessage] = [announcement]
         while patch is not None and patch.offset < patch.total:
             messages.append(next_snapshot_chunk(state, patch))
-        while member.snapshot_transfer is not None and member.snapshot_transfer.indices is not None:
-            # All at once: there must be no commit within a partial catch-up.
-            messages += self._next_slice(member, now)
-        opened = of.open_round_messages(self._clock.elapsed_s(now))
-        messages += (message for message in opened if not (self._skips(member) and isinstance(message, AggregateChunk)))
-        messages += self._next_slice(member, now)
+        while member.replication.transfer is not None and member.replication.transfer.indices is not None:
+            # Queue a sparse catch-up at once, because no commit may interrupt it.
+            messages += self._next_snapshot_messages(member, now)
+        opened = aggregator.open_round_messages(self._clock.elapsed_s(now))
+        messages += (
+            message
+            for message in opened
+            if not (self._withholds_aggregates(member) and isinstance(message, AggregateChunk))
+        )
+        messages += self._next_snapshot_messages(member, now)
         return [Send((member.peer,), message) for message in messages]
 
-    def _next_slice(self, member: Member, now: float) -> list[ServerMessage]:
-        """The next message of a member's stream, if it has one; after the last, the answers that it was not sent."""
-        if (stream := member.snapshot_transfer) is None:
+    def _next_snapshot_messages(self, member: Member, now: float) -> list[ServerMessage]:
+        """Return the member's next snapshot chunk, if any. After the last chunk, add the withheld aggregates."""
+        if (transfer := member.replication.transfer) is None:
             return []
-        messages: list[ServerMessage] = [next_snapshot_chunk(self._rounds.aggregator_for(member).replica, stream)]
-        if member.joined_s <= self.created_s:
+        messages: list[ServerMessage] = [next_snapshot_chunk(self._aggregator.aggregator_for(member).replica, transfer)]
+        if member.stats.joined_s <= self.created_s:
             self.last_sent_s = now
-        if stream.offset == stream.total:
-            if self._skips(member) and self._rounds.open_round is not None:
-                messages += self._rounds.open_round.closed_chunks()
+        if transfer.offset == transfer.total:
+            if self._withholds_aggregates(member) and self._aggregator.open_round is not None:
+                messages += self._aggregator.open_round.closed_chunks()
             member.finish_snapshot()
-            if stream.indices is None and self._avoids_snapshots:
-                member.load_deadline_s = now + self._limits.round_timeout_s
+            if transfer.indices is None and self._avoids_snapshots:
+                member.replication.allow_silence_until(now + self._limits.round_timeout_s)
         return messages
 
-    # --- the rounds -----------------------------------------------------------------------------------------
+    def _withholds_aggregates(self, member: Member) -> bool:
+        """Return whether the open round's aggregates are withheld from a member that is receiving a full snapshot.
 
-    def _skips(self, member: Member) -> bool:
-        """Whether a member gets the open round's answers only at the commit, and without what its stream will bring
-        anyway: on a link that the rounds keep busy, that would get little."""
-        stream, current = member.snapshot_transfer, self._rounds.open_round
-        if stream is None or stream.indices is not None or member.straggler_aggregator is not None:
+        At the commit it gets only the buckets that its snapshot has reached, which leaves more bandwidth for the rest.
+        """
+        transfer, accumulator = member.replication.transfer, self._aggregator.open_round
+        if transfer is None or transfer.indices is not None or member.straggler_aggregator is not None:
             return False
-        return current is not None and not current.plan.is_top_k
+        return accumulator is not None and not accumulator.plan.is_top_k
 
     def broadcast_chunks(self, chunks: Sequence[AggregateChunk]) -> list[ServerEffect]:
-        """Parts of the open round were closed: send these answers to all that follow and do not skip."""
-        following = self._members.streaming_peers() if chunks else ()
-        peers = tuple(peer for peer in following if not self._skips(self._members.by_peer[peer]))
-        return [Send(peers, answer) for answer in chunks]
+        """Send the aggregates of newly closed buckets to the streaming members, except where they are withheld."""
+        streaming = self._members.streaming_peers() if chunks else ()
+        peers = tuple(peer for peer in streaming if not self._withholds_aggregates(self._members.by_peer[peer]))
+        return [Send(peers, chunk) for chunk in chunks]
 
-    def send_withheld_chunks(self, current: RoundAccumulator) -> list[ServerEffect]:
-        """All its parts are closed: send those that skip the answers for the coordinates that they have."""
-        skipping = (
-            (m.peer, m.snapshot_transfer)
-            for m in self._members.by_peer.values()
-            if m.snapshot_transfer and self._skips(m)
+    def send_withheld_chunks(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
+        """Send members that are receiving a full snapshot the aggregates for the coordinates that they already have."""
+        transfers = (
+            (member.peer, member.replication.transfer)
+            for member in self._members.by_peer.values()
+            if member.replication.transfer and self._withholds_aggregates(member)
         )
-        have = {peer: positions_within(current.indexer, 0, stream.offset).stop for peer, stream in skipping}
+        num_received = {
+            peer: positions_within(accumulator.indexer, 0, transfer.offset).stop for peer, transfer in transfers
+        }
+        if not num_received:
+            return []
         sends = []
-        for answer in current.closed_chunks() if have else ():
-            part = current.buckets[answer.bucket]
-            sends.append(Send(tuple(p for p, n in have.items() if part.is_buffer or n > part.start), answer))
-            if not part.is_buffer and answer.offset == 0:
-                sends.append(Send(tuple(p for p, n in have.items() if n <= part.start), replace(answer, values=b"")))
+        for chunk in accumulator.closed_chunks():
+            bucket = accumulator.buckets[chunk.bucket]
+            sends.append(
+                Send(
+                    tuple(peer for peer, count in num_received.items() if bucket.is_buffer or count > bucket.start),
+                    chunk,
+                )
+            )
+            if not bucket.is_buffer and chunk.offset == 0:
+                sends.append(
+                    Send(
+                        tuple(peer for peer, count in num_received.items() if count <= bucket.start),
+                        replace(chunk, values=b""),
+                    )
+                )
         return [send for send in sends if send.peers]
 
-    def on_commit(self, current: RoundAccumulator) -> None:
-        """A round was committed, and its answers were queued for all members that follow."""
-        plan, state = current.plan, self._rounds.replica
-        room = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
-        size = sum(len(answer.values) + len(answer.indices) for answer in current.closed_chunks())
+    def on_commit(self, accumulator: RoundAccumulator) -> None:
+        """Add a committed round to each streaming member's backlog, and pause the members that are too far behind."""
+        plan, state = accumulator.plan, self._aggregator.replica
+        max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
+        size = sum(len(chunk.values) + len(chunk.indices) for chunk in accumulator.closed_chunks())
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:
-                member.sent_round = plan.round
-                member.backlog_rounds += 1
-                member.backlog_bytes += size
-                if member.backlog_rounds <= self._limits.max_backlog_rounds:
+                member.replication.on_round_queued(plan.round, size)
+                if member.replication.backlog_rounds <= self._limits.max_backlog_rounds:
                     continue
-                if member.snapshot_transfer is None and member.backlog_bytes < room:
-                    member.is_contributing = False  # to old rounds at most: the next one must not wait for it (R11)
+                if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:
+                    member.mark_lagging()  # It is too far behind to contribute to the next round (R11).
                 else:
                     member.pause_streaming(state, self._sizes.min_snapshot_chunk_size)

@@ -1,4 +1,4 @@
-"""Receives states from workers."""
+"""Receives a snapshot of the model from a worker."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from loscar_core.protocol.sizes import Sizes
 
 
 class DonorTransfer:
-    """A vector that is arriving from a worker: the initial model, or the anchor of a recovery.
+    """An incoming snapshot: the initial model of a new run, or the replica of a run that is being recovered.
 
     Args:
-        peer: the donor's stream.
-        num_parameters: number of parameters.
-        buffer_size: number of statistics values.
-        sizes: of messages.
-        kind: the kind of vector.
-        now: server clock.
-        checksum: of an anchor, as its worker claimed it.
+        peer: ID of the stream of the donor, the worker that sends the snapshot.
+        num_parameters: Number of parameter values.
+        buffer_size: Number of buffer values, which follow the parameters.
+        sizes: The protocol's message sizes.
+        kind: The requested kind of snapshot.
+        now: Server time of the request.
+        checksum: The expected CRC-32 of all values, or None to skip this check.
     """
 
     def __init__(
@@ -38,34 +38,37 @@ class DonorTransfer:
         checksum: int | None = None,
     ) -> None:
         self.peer = peer
-        self._asked_s = now
-        self._stream = sizes.snapshot_chunk_size
+        self._requested_s = now
+        self._chunk_size = sizes.snapshot_chunk_size
         self.kind = kind
         self.header: SnapshotHeader | None = None
-        self._dimension = num_parameters
+        self._num_parameters = num_parameters
         self._size = num_parameters + buffer_size
         self._values: Floats | None = None
         self._filled = 0
-        self._expected = checksum
+        self._expected_checksum = checksum
         self._checksum = 0
 
     def add(self, chunk: SnapshotChunk) -> bool:
-        """Receive a slice; True if the vector is complete now.
+        """Store the next chunk, and return whether the snapshot is complete.
 
         Raises:
-            MalformedMessageError, NonFiniteError: nothing was changed.
-            RejectedError: the server has no memory for it.
+            MalformedMessageError: If the chunk is unexpected, or the complete snapshot has the wrong checksum.
+            NonFiniteError: If a parameter is NaN or infinite.
+            RejectedError: If the server cannot allocate the snapshot.
         """
         if chunk.kind is not self.kind or (self.kind is SnapshotKind.ANCHOR and self.header is None):
-            raise MalformedMessageError(f"a chunk of {chunk.kind.name} where {self.kind.name} was asked for")
+            raise MalformedMessageError(f"unexpected {chunk.kind.name} chunk; the server requested {self.kind.name}")
         if chunk.total != self._size or chunk.offset != self._filled:
             raise MalformedMessageError(
-                f"a vector chunk at {chunk.offset} of {chunk.total}; {self._filled} of {self._size} was next"
+                f"snapshot chunk at offset {chunk.offset} of {chunk.total}; expected {self._filled} of {self._size}"
             )
         values = chunk.decoded_values
         if values.size > self._size - self._filled:
-            raise MalformedMessageError(f"a vector chunk of {values.size} values at {chunk.offset} of {self._size}")
-        require_finite(values[: max(0, self._dimension - self._filled)], "the model")
+            raise MalformedMessageError(
+                f"snapshot chunk of {values.size} values at {chunk.offset} exceeds {self._size}"
+            )
+        require_finite(values[: max(0, self._num_parameters - self._filled)], "the model")
         if self._values is None:
             try:
                 self._values = np.empty(self._size, np.float32)
@@ -74,8 +77,8 @@ class DonorTransfer:
         self._values[self._filled : self._filled + values.size] = values
         self._filled += values.size
         self._checksum = crc32(as_bytes(values), self._checksum)
-        if self.is_complete and self._expected is not None and self._checksum != self._expected:
-            raise MalformedMessageError("not the state that the worker said it has")
+        if self.is_complete and self._expected_checksum is not None and self._checksum != self._expected_checksum:
+            raise MalformedMessageError("the snapshot does not match the checksum that the worker reported")
         return self.is_complete
 
     @property
@@ -83,14 +86,14 @@ class DonorTransfer:
         return self._filled == self._size
 
     def deadline(self, timeout_s: float) -> float:
-        """When the donor counts as too slow (R12); its time is per message, not for the whole vector."""
-        return math.inf if self.is_complete else self._asked_s + timeout_s * (1 + self._filled // self._stream)
+        """Return the server time at which the donor counts as too slow, allowing `timeout_s` per chunk (R12)."""
+        return math.inf if self.is_complete else self._requested_s + timeout_s * (1 + self._filled // self._chunk_size)
 
     def to_replica(self) -> Replica:
-        """The state, once it is complete."""
+        """Return the complete snapshot as a replica."""
         assert self._values is not None
-        vector = self._values[: self._dimension]
-        statistics = self._values[self._dimension :].copy()
+        vector = self._values[: self._num_parameters]
+        buffers = self._values[self._num_parameters :].copy()
         if self.header is None:
-            return Replica.initial(vector, statistics)
-        return Replica.from_snapshot(self.header, vector, statistics)
+            return Replica.initial(vector, buffers)
+        return Replica.from_snapshot(self.header, vector, buffers)

@@ -956,7 +956,7 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
     again = processes.server(*FLAGS, *saving, "--resume", "--run-name", "mine", listen=listen)
     worker.train_until(lambda: worker.session.reconnects == 1, "the worker is back")
     worker.train_until(lambda: status_of(again.address).round > held, "the run goes on where the worker was")
-    assert "adopting 1:" in again.err or "adopting 2:" in again.err
+    assert "recovering 1:" in again.err or "recovering 2:" in again.err
     assert worker.session.contributions["deferred"] == 0
     worker.session.close()
 

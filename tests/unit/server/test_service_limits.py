@@ -321,7 +321,7 @@ def test_a_model_that_is_larger_than_allowed_is_refused(processes: Processes) ->
         stream.send(engine_of("large", 1001).make_hello())
         code, details = stream.status()
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert "1001 coordinates; this server takes at most 1000" in details
+    assert "1001 coordinates; this server accepts at most 1000" in details
 
 
 class Call:

@@ -161,7 +161,7 @@ def test_a_checkpoint_takes_no_memory_until_the_run_goes_on_from_it(tmp_path: Pa
     with at_most(0.1 * desk.vector.nbytes):
         desk.machine = ServerMachine(RunConfig(), desk.machine.limits, RUN, desk.now, read_checkpoint(path))
     desk.hello(2)
-    while desk.member(2).snapshot_transfer is not None:
+    while desk.member(2).replication.transfer is not None:
         desk.drained(2)
     desk.ready(2)
     desk.contribute(2, 8.0)

@@ -37,7 +37,7 @@ class Run:
 
     def disconnect(self, peer: int) -> None:
         self.desk.drop(peer)
-        self.reducer.on_departure(self.desk.machine.members.departures[-1], self.now)
+        self.reducer.on_departure(self.desk.machine.members.departures.recent[-1], self.now)
         self.wait(0.0)
 
     def replies(self, *peers: int) -> list[Any]:

@@ -15,8 +15,9 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Hello
 from loscar_core.protocol.replica import Replica
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member, MemberState, MemberTable, SnapshotTransfer
+from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
 from loscar_core.server.membership.quorum import Quorum
+from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.membership.terms import MAX_TERM_LEAD, TermTracker
 from loscar_core.server.phases.handler import PHASE_TRANSITIONS, Phase
 from loscar_core.server.run_clock import RunClock
@@ -64,22 +65,22 @@ def test_a_member_that_is_brought_to_a_state_again_is_not_waited_for() -> None:
 
     activate(member)
     member.start_streaming(4, SnapshotTransfer(None, 8, 4))
-    assert (member.state, member.ready, member.is_streaming) == (MemberState.SUSPENDED, False, True)
-    member.snapshot_transfer.offset = 4  # type: ignore[union-attr]
+    assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, True)
+    member.replication.transfer.offset = 4  # type: ignore[union-attr]
     member.pause_streaming(state(), 1)
-    assert (member.snapshot_transfer, member.is_streaming, member.sent_round) == (None, False, 0)
-    assert member.partial_snapshot is not None
-    assert member.partial_snapshot.filled == 4
+    assert (member.replication.transfer, member.is_streaming, member.replication.sent_round) == (None, False, 0)
+    assert member.replication.partial_snapshot is not None
+    assert member.replication.partial_snapshot.filled == 4
     activate(member)
-    assert member.partial_snapshot is None
+    assert member.replication.partial_snapshot is None
     member.require_resync()
-    assert (member.state, member.ready, member.is_streaming) == (MemberState.SUSPENDED, False, False)
+    assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, False)
     with pytest.raises(AssertionError):
         member.become_ready()
 
 
 def crew(names: str, **changes: Any) -> dict[int, Member]:
-    return {i: Member(i, hello(name, **changes), i, 0.0, 0.0) for i, name in enumerate(names)}
+    return {i: Member(i, hello(name, **changes), i, 0.0) for i, name in enumerate(names)}
 
 
 def test_half_of_the_last_two_rounds_members_close_a_round_where_others_may_be_elsewhere() -> None:

@@ -13,7 +13,7 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Commit, OpenRound
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.members import Member, MemberState
+from loscar_core.server.membership.member import Member, MemberState
 
 
 def test_one_miss_suspends_and_ready_brings_back() -> None:
@@ -27,7 +27,7 @@ def test_one_miss_suspends_and_ready_brings_back() -> None:
     desk.tick(t0 + 100)
     assert desk.round == 1
     assert desk.member(3).state is MemberState.SUSPENDED
-    assert desk.member(3).rounds_missed == 1
+    assert desk.member(3).stats.rounds_missed == 1
     # It is sent what the others are sent, but neither waited for nor counted.
     assert desk.got(3, Commit) == desk.got(1, Commit)
     assert desk.machine.open_round is not None

@@ -72,7 +72,7 @@ def test_the_newest_incarnation_of_a_name_wins() -> None:
     desk.contribute(1, 7.0)
     desk.hello(3, "w1", incarnation=incarnation("new"))
     assert isinstance(desk.error(1), SupersededError)
-    assert desk.machine.members.departures[-1].reason is Reason.SUPERSEDED
+    assert desk.machine.members.departures.recent[-1].reason is Reason.SUPERSEDED
     assert desk.member(3).slot == 0
     # The old one's contribution is the old one's: the new one is told so, and not counted in this round.
     assert desk.last(3, Welcome).roster[0] == incarnation("w1")  # type: ignore[union-attr]
@@ -106,7 +106,7 @@ def test_a_name_belongs_to_the_process_that_has_it() -> None:
     # Nobody else gets it, with an incarnation of its own, or with the one that everybody is told.
     desk.hello(11, "w1", **owned("stranger"))
     assert isinstance(desk.error(11), RejectedError)
-    assert "belongs to a worker that was heard 0 s ago" in str(desk.error(11))
+    assert "belongs to a worker that was last seen 0 s ago" in str(desk.error(11))
     for said in ({}, {"secret": b"x" * 16}):
         for name in ("w1", "another"):
             desk.hello(12, name, **{**said, "incarnation": owned("w1")["incarnation"]})
@@ -226,7 +226,7 @@ def test_every_departure_has_a_reason() -> None:
     reasons = [d.departure.reason for d in desk.logged(fx.MemberLeft)]
     assert reasons == [Reason.STREAM_CLOSED, Reason.DIVERGED, Reason.REJECTED, Reason.LEASE_EXPIRED]
     assert desk.closed[2].goodbye == Goodbye(Reason.DIVERGED, "bad memory")
-    assert desk.machine.members.departure_counts[Reason.DIVERGED] == 1
+    assert desk.machine.members.departures.counts[Reason.DIVERGED] == 1
 
 
 def test_a_full_server_refuses() -> None:

@@ -1,0 +1,50 @@
+"""Records why a run or its server is ending, and which progress the final model lacks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.messages import StopRun
+
+
+@dataclass(slots=True)
+class Ending:
+    """The state of a run's end. All fields are empty while the run continues.
+
+    Attributes:
+        stop_reason: Reason why the run is ending or has ended.
+        stop_request: The accepted request to stop the run, which members repeat to the next server (R16).
+        lost_progress: Reason why the final model lacks a worker's last progress, by worker name.
+        shutdown_reason: Reason why this server process no longer serves workers.
+    """
+
+    stop_reason: str | None = None
+    stop_request: StopRun | None = None
+    lost_progress: dict[str, str] = field(default_factory=dict)
+    shutdown_reason: str | None = None
+
+    @classmethod
+    def from_checkpoint(cls, saved: SavedState) -> Ending:
+        if saved.finish_reason:
+            return cls(saved.finish_reason, lost_progress=dict(saved.lost_progress))
+        if saved.pending_stop_reason:
+            return cls(saved.pending_stop_reason, StopRun(saved.pending_stop_reason, relayed=True))
+        return cls()
+
+    def stop(self, reason: str) -> None:
+        """Mark the run as ending. An earlier reason is kept."""
+        if self.stop_reason is None:
+            self.stop_reason = reason
+
+    def accept_request(self, reason: str) -> StopRun:
+        """Mark the run as ending on request, and return the message that announces this to the members."""
+        self.stop(reason)
+        self.stop_request = StopRun(reason, relayed=True)
+        return self.stop_request
+
+    def add_lost_progress(self, name: str, reason: str) -> None:
+        self.lost_progress[name] = reason
+
+    def shut_down(self, reason: str) -> None:
+        self.shutdown_reason = reason

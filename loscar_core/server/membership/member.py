@@ -1,0 +1,443 @@
+"""The server's record of one connected worker.
+
+A member is one stream, identified by its name and incarnation (R10). It has two states, each with a table of allowed
+transitions: `MemberState` says how it participates in rounds, and `ReplicationState` says what the server sends to it.
+An active member is always in the replication state `READY`.
+
+Only this module assigns to the fields of a member, of its replication progress and of its statistics.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum, auto
+
+from loscar_core.protocol.identity import worker_id_of
+from loscar_core.protocol.messages import Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
+from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.sizes import Sizes
+from loscar_core.selection.selectors import Indices
+from loscar_core.server.aggregation.aggregator import Aggregator
+from loscar_core.server.aggregation.autotune import SpeedEstimator
+from loscar_core.server.config import ServerLimits
+
+MIN_DEADLINE_S = 10.0
+"""Lower bound of a member's deadline, so that a pause of a few seconds does not count as a failure."""
+
+MAX_LATENCY_SAMPLES = 16
+RECENT_LATENCY_SAMPLES = 3
+
+
+class MemberState(StrEnum):
+    """The way in which a member participates in rounds."""
+
+    JOINING = "joining"
+    """No round has included the member since it joined or was reset."""
+    ACTIVE = "active"
+    """The open round waits for the member."""
+    SUSPENDED = "suspended"
+    """The member missed a round or is catching up. No round waits for it."""
+    STRAGGLER = "straggler"
+    """The member contributes to asynchronous rounds of its own."""
+    GONE = "gone"
+    """The member's stream has ended."""
+
+
+MEMBER_TRANSITIONS: dict[MemberState, set[MemberState]] = {
+    MemberState.JOINING: {MemberState.ACTIVE, MemberState.STRAGGLER, MemberState.GONE},
+    MemberState.ACTIVE: {MemberState.SUSPENDED, MemberState.GONE},
+    MemberState.SUSPENDED: {MemberState.ACTIVE, MemberState.STRAGGLER, MemberState.JOINING, MemberState.GONE},
+    MemberState.STRAGGLER: {MemberState.JOINING, MemberState.GONE},
+    MemberState.GONE: set(),
+}
+
+
+class ReplicationState(Enum):
+    """The data that the server sends to keep a member's replica up to date."""
+
+    PAUSED = auto()
+    """Nothing. The member gets a catch-up once its outbox is empty."""
+    SENDING_SNAPSHOT = auto()
+    """A snapshot, interleaved with the aggregates and commits of new rounds."""
+    STREAMING = auto()
+    """The aggregates and commits of new rounds. The member has yet to report that it is ready."""
+    READY = auto()
+    """The aggregates and commits of new rounds. The member has reported that it is ready, so rounds may include it."""
+
+
+REPLICATION_TRANSITIONS: dict[ReplicationState, set[ReplicationState]] = {
+    ReplicationState.PAUSED: {ReplicationState.SENDING_SNAPSHOT, ReplicationState.STREAMING},
+    ReplicationState.SENDING_SNAPSHOT: {ReplicationState.STREAMING, ReplicationState.PAUSED},
+    ReplicationState.STREAMING: {ReplicationState.READY, ReplicationState.SENDING_SNAPSHOT, ReplicationState.PAUSED},
+    ReplicationState.READY: {ReplicationState.STREAMING},
+}
+
+
+class MemberNotice(Enum):
+    """A log message that appears at most once per member."""
+
+    SLOW_STEPS = auto()
+    DELAYS_ROUNDS = auto()
+    STOP_DENIED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The origin of a stream or call, as the transport knows it.
+
+    Attributes:
+        address: The peer's host; empty in a simulation.
+        join_url_name: The name of the peer's join URL; empty if the server issues none.
+        may_stop: Whether the peer may stop the run.
+    """
+
+    address: str = ""
+    join_url_name: str = ""
+    may_stop: bool = True
+
+    def __str__(self) -> str:
+        prefix = f"join URL {self.join_url_name}, " if self.join_url_name else ""
+        return f"{prefix}address {self.address}"
+
+
+@dataclass(slots=True)
+class SnapshotTransfer:
+    """The progress of sending values of the global model to a member.
+
+    Attributes:
+        indices: Coordinates to send, or None for the full model.
+        total: Number of values to send, including buffers.
+        chunk_size: Base number of values per message.
+        offset: Number of values already handed to the transport.
+        growth: Multiple of `chunk_size` that is handed to the transport at a time.
+        last_sent_s: Server time at which the member's empty outbox was last refilled.
+    """
+
+    indices: Indices | None
+    total: int
+    chunk_size: int
+    offset: int = 0
+    growth: int = 1
+    last_sent_s: float = -math.inf
+
+
+@dataclass(slots=True)
+class ReplicationProgress:
+    """The server's knowledge of a member's replica and outbox, like a follower's progress in Raft.
+
+    Attributes:
+        state: The data that is being sent.
+        transfer: The snapshot in progress. It is set exactly in the state `SENDING_SNAPSHOT`.
+        sent_round: Last round whose commit was queued for the member; 0 if it needs a full snapshot.
+        partial_snapshot: Prefix that the member holds of an interrupted full snapshot.
+        chunk_size: Reduced number of values per snapshot message after a transfer fell behind; 0 for the default.
+        chunk_bytes: Largest message size that suits the member's link.
+        backlog_rounds: Number of rounds committed since the outbox was last empty.
+        backlog_bytes: Size of the aggregates of those rounds.
+        resync_sent: Whether a resync request was served since the outbox was last empty.
+        snapshot_acked: Whether the member acknowledged the latest catch-up. Until then, its heartbeats describe an
+            older replica.
+        load_deadline_s: Server time until which the member may be silent while it loads a snapshot.
+    """
+
+    state: ReplicationState = ReplicationState.PAUSED
+    transfer: SnapshotTransfer | None = None
+    sent_round: int = 0
+    partial_snapshot: PartialSnapshot | None = None
+    chunk_size: int = 0
+    chunk_bytes: int = Sizes().message_bytes
+    backlog_rounds: int = 0
+    backlog_bytes: int = 0
+    resync_sent: bool = False
+    snapshot_acked: bool = False
+    load_deadline_s: float = -math.inf
+
+    def on_round_queued(self, round_: int, num_bytes: int) -> None:
+        """Record that the aggregate and the commit of a round were added to the outbox."""
+        self.sent_round = round_
+        self.backlog_rounds += 1
+        self.backlog_bytes += num_bytes
+
+    def on_drained(self) -> None:
+        """Record that the outbox is empty."""
+        self.backlog_rounds = self.backlog_bytes = 0
+        self.resync_sent = False
+
+    def on_resync_sent(self) -> None:
+        self.resync_sent = True
+
+    def set_chunk_bytes(self, chunk_bytes: int) -> None:
+        self.chunk_bytes = chunk_bytes
+
+    def allow_silence_until(self, deadline_s: float) -> None:
+        """Keep the member's lease alive until this server time, or until it acknowledges its snapshot."""
+        self.load_deadline_s = deadline_s
+
+
+@dataclass(slots=True)
+class MemberStats:
+    """Counters and measurements of one member. Times are on the server clock.
+
+    Attributes:
+        joined_s: Time at which the member joined.
+        last_contribution_s: Time of its latest contribution message.
+        rounds_contributed: Number of rounds that received its complete contribution.
+        rounds_missed: Number of rounds that were committed without it although it was active.
+        num_demotions: Number of times that it became a straggler.
+        latency_s: Median time from the end of a round's sync interval to its complete contribution; 0 if unknown.
+        recent_latency_s: Median of the last three latency samples, which ignores a single outlier.
+        merged_round: Last round that the worker reported as merged into its local model.
+        staleness: Number of committed rounds that it had not merged at its last heartbeat.
+        report: Metrics from its last heartbeat.
+        speed: Step time and round-trip time, estimated from all its heartbeats.
+        local_steps: Local steps of its last contribution.
+        overlap_steps: Overlap steps reported with its last contribution.
+    """
+
+    joined_s: float = 0.0
+    last_contribution_s: float = 0.0
+    rounds_contributed: int = 0
+    rounds_missed: int = 0
+    num_demotions: int = 0
+    latency_s: float = 0.0
+    recent_latency_s: float = 0.0
+    merged_round: int = 0
+    staleness: int = 0
+    report: WorkerReport = field(default_factory=WorkerReport)
+    speed: SpeedEstimator = field(default_factory=SpeedEstimator)
+    local_steps: int = 0
+    overlap_steps: int = 0
+    _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
+
+    @property
+    def num_latency_samples(self) -> int:
+        return len(self._latencies_s)
+
+    def inherit(self, previous: MemberStats) -> None:
+        """Take over the history of the same worker's previous stream, since its link and speed are unchanged."""
+        self.rounds_contributed = previous.rounds_contributed
+        self.num_demotions = previous.num_demotions
+        self._latencies_s = previous._latencies_s
+        self.latency_s = previous.latency_s
+        self.recent_latency_s = previous.recent_latency_s
+
+    def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None, now: float) -> None:
+        """Store a heartbeat. `committed_round` is the last round of the member's aggregator, if there is one."""
+        self.merged_round = heartbeat.round
+        self.report = heartbeat.report
+        self.speed.on_report(heartbeat.report, now)
+        if committed_round is not None:
+            self.staleness = max(0, committed_round - heartbeat.round)
+
+    def record_steps(self, contribution: Contribution) -> None:
+        self.local_steps = contribution.local_steps
+        self.overlap_steps = contribution.overlap_steps
+
+    def record_latency(self, seconds: float) -> None:
+        self._latencies_s.append(seconds)
+        self.latency_s = statistics.median(self._latencies_s)
+        self.recent_latency_s = statistics.median(list(self._latencies_s)[-RECENT_LATENCY_SAMPLES:])
+
+    def count_contribution(self) -> None:
+        self.rounds_contributed += 1
+
+    def count_demotion(self) -> None:
+        self.num_demotions += 1
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    """A connected worker.
+
+    Attributes:
+        peer: The transport's ID of the stream.
+        hello: The stream's first message.
+        slot: The worker's index in rosters and contributor bitmaps.
+        last_seen_s: Server time at which its lease was last renewed.
+        caller: Its address and permissions.
+        state: The way in which it participates in rounds.
+        replication: The state of its replica and outbox.
+        stats: Its counters and measurements.
+        straggler_aggregator: The aggregator of its asynchronous rounds; None unless it is a straggler.
+        is_contributing: Whether it has contributed since it joined or last missed a round (R11).
+        stop_acked: Whether it has requested the end of the run, or repeated such a request (R16).
+    """
+
+    peer: int
+    hello: Hello
+    slot: int
+    last_seen_s: float
+    caller: Caller = Caller()
+    state: MemberState = MemberState.JOINING
+    replication: ReplicationProgress = field(default_factory=ReplicationProgress)
+    stats: MemberStats = field(default_factory=MemberStats)
+    straggler_aggregator: Aggregator | None = None
+    is_contributing: bool = False
+    stop_acked: bool = False
+    _logged: set[MemberNotice] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.stats.joined_s = self.last_seen_s
+        self.replication.partial_snapshot = self.hello.partial_snapshot
+
+    @property
+    def name(self) -> str:
+        return self.hello.name
+
+    @property
+    def incarnation(self) -> bytes:
+        return self.hello.incarnation
+
+    @property
+    def worker_id(self) -> bytes:
+        return worker_id_of(self.hello.incarnation)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the member's replica is up to date, so that a synchronous round may include it."""
+        return self.replication.state is ReplicationState.READY
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the member is sent the aggregates and commits of new rounds."""
+        return self.replication.state is not ReplicationState.PAUSED
+
+    def deadline_s(self, limits: ServerLimits, size_ratio: float = 1.0) -> float:
+        """Return how many seconds a round waits for this member after its sync interval.
+
+        Args:
+            limits: The server's timeouts.
+            size_ratio: Size of the round relative to the rounds in which the latency was measured.
+        """
+        if self.stats.num_latency_samples < RECENT_LATENCY_SAMPLES:
+            return limits.round_timeout_s
+        scaled_s = limits.deadline_latency_factor * self.stats.latency_s * max(1.0, size_ratio)
+        return min(limits.round_timeout_s, max(MIN_DEADLINE_S, scaled_s))
+
+    # Participation
+
+    def become_joining(self) -> None:
+        """Reset the member, because the server has discarded the replica that it was following."""
+        self._stop_streaming()
+        self._set_state(MemberState.JOINING)
+        self.straggler_aggregator = None
+
+    def become_active(self) -> None:
+        """Let the open round wait for the member, which must be ready."""
+        assert self.is_ready
+        self._set_state(MemberState.ACTIVE)
+
+    def become_suspended(self) -> None:
+        """Exclude the member from rounds until it reports again that it is ready."""
+        if self.state is MemberState.ACTIVE:
+            self._set_state(MemberState.SUSPENDED)
+        if self.is_ready:
+            self._set_replication(ReplicationState.STREAMING)
+
+    def become_straggler(self, aggregator: Aggregator) -> None:
+        """Move the member to the asynchronous rounds of `aggregator`."""
+        self.become_suspended()
+        self._set_state(MemberState.STRAGGLER)
+        self.straggler_aggregator = aggregator
+
+    def become_gone(self) -> None:
+        self._set_state(MemberState.GONE)
+
+    def mark_contributing(self) -> None:
+        """Let the next round include the member as soon as it is ready."""
+        self.is_contributing = True
+
+    def mark_lagging(self) -> None:
+        """Leave the member out of new rounds until it sends a contribution again (R11)."""
+        self.is_contributing = False
+
+    def on_contribution(self, now: float) -> None:
+        """Record that a contribution message arrived, even if it is too late for its round."""
+        self.is_contributing = True
+        self.stats.last_contribution_s = now
+
+    def on_round_missed(self, waited_s: float) -> None:
+        """Suspend the member after a round waited `waited_s` seconds and was committed without it."""
+        self.become_suspended()
+        self.mark_lagging()
+        self.stats.rounds_missed += 1
+        # The wait is a lower bound of the latency. Without it, a worker that slowed down would miss every round.
+        self.stats.record_latency(waited_s)
+
+    def renew_lease(self, now: float) -> None:
+        self.last_seen_s = now
+
+    def acknowledge_stop(self) -> None:
+        self.stop_acked = True
+
+    def claim_notice(self, notice: MemberNotice) -> bool:
+        """Mark `notice` as logged for this member, and return True if it was not marked before."""
+        is_new = notice not in self._logged
+        self._logged.add(notice)
+        return is_new
+
+    # Replication
+
+    def start_streaming(self, round_: int, transfer: SnapshotTransfer | None) -> None:
+        """Begin a catch-up: the member is sent `transfer`, if it lacks any values, and all rounds after `round_`."""
+        self.become_suspended()
+        self._set_replication(ReplicationState.STREAMING if transfer is None else ReplicationState.SENDING_SNAPSHOT)
+        progress = self.replication
+        progress.transfer = transfer
+        progress.sent_round = round_
+        progress.partial_snapshot = None
+        progress.snapshot_acked = False
+        progress.backlog_rounds = progress.backlog_bytes = 0
+
+    def finish_snapshot(self) -> None:
+        """Record that the last chunk of the snapshot was queued."""
+        self._set_replication(ReplicationState.STREAMING)
+        self.replication.transfer = None
+
+    def acknowledge_snapshot(self, round_: int) -> None:
+        """Record that the member has applied its catch-up and reached `round_`."""
+        self.stats.merged_round = round_
+        self.replication.snapshot_acked = True
+
+    def become_ready(self) -> None:
+        """Make the member eligible for synchronous rounds."""
+        self._set_replication(ReplicationState.READY)
+        self.replication.chunk_size = 0
+
+    def pause_streaming(self, replica: Replica, min_chunk_size: int) -> None:
+        """Stop sending rounds to a member that cannot keep up. It gets a catch-up once its outbox is empty.
+
+        Args:
+            replica: The server's replica, whose position is recorded with an interrupted snapshot.
+            min_chunk_size: Lower bound of the number of values per snapshot message.
+        """
+        progress = self.replication
+        if (transfer := progress.transfer) is not None:
+            # Even the snapshot fell behind. With smaller chunks, fewer commits are queued between two of them.
+            progress.chunk_size = max(min_chunk_size, transfer.chunk_size // 4)
+            num_sent = min(transfer.offset, replica.vector.size)
+            progress.partial_snapshot = PartialSnapshot(replica.position, replica.digest, num_sent)
+            progress.sent_round = 0
+        self._stop_streaming()
+
+    def require_resync(self) -> None:
+        """Stop sending rounds, and schedule a full snapshot for when the member's outbox is empty."""
+        self._stop_streaming()
+        self.replication.sent_round = 0
+
+    def _stop_streaming(self) -> None:
+        self.become_suspended()
+        self._set_replication(ReplicationState.PAUSED)
+        self.replication.transfer = None
+
+    def _set_state(self, state: MemberState) -> None:
+        assert state is self.state or state in MEMBER_TRANSITIONS[self.state], f"from {self.state} to {state}"
+        self.state = state
+
+    def _set_replication(self, state: ReplicationState) -> None:
+        previous = self.replication.state
+        assert state is previous or state in REPLICATION_TRANSITIONS[previous], f"from {previous} to {state}"
+        self.replication.state = state

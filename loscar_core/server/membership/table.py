@@ -1,0 +1,346 @@
+"""The server's table of members, with their names, slots and leases, and a log of the members that have left."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import count
+
+from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
+from loscar_core.protocol.identity import (
+    INCARNATION_BYTES,
+    OWNED_INCARNATION_PREFIX,
+    owns_incarnation,
+    require_owner,
+)
+from loscar_core.protocol.inclusion import EVICTED_INCARNATION
+from loscar_core.protocol.messages import Hello, Reason, RosterChange, SlotAssignment
+from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.member import Caller, Member, MemberState, MemberStats
+
+MAX_WORKER_NAME_LENGTH = 200
+MAX_REMEMBERED_SUPERSEDED = 4096
+MAX_REMEMBERED_NAME_CONFLICTS = 4096
+SPARE_SLOTS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Departure:
+    """The record of a member that has left, for the status and the logs."""
+
+    name: str
+    slot: int
+    reason: Reason
+    detail: str
+    left_at_s: float
+    incarnation: bytes
+
+
+class DepartureLog:
+    """The history of the streams that have ended.
+
+    Attributes:
+        recent: The latest departures, oldest first.
+        counts: Number of departures by reason.
+        rejection_counts: Number of streams that were closed with an error, by the name of the error class.
+        last_s: Server time of the latest departure, or of the server's start.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.recent: deque[Departure] = deque(maxlen=256)
+        self.counts: dict[Reason, int] = {}
+        self.rejection_counts: dict[str, int] = {}
+        self.last_s = now
+        self._stats: dict[bytes, MemberStats] = {}  # By worker ID, oldest departure first.
+        self._superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_SUPERSEDED)
+
+    def add(self, member: Member, reason: Reason, detail: str, now: float, capacity: int) -> Departure:
+        """Record a departure, and keep the statistics of up to `capacity` workers in case they return."""
+        self.last_s = now
+        if reason is Reason.SUPERSEDED:
+            self._superseded.append(member.incarnation)
+        self._stats[member.worker_id] = member.stats
+        while len(self._stats) > capacity:
+            del self._stats[next(iter(self._stats))]
+        departure = Departure(member.name, member.slot, reason, detail, now, member.incarnation)
+        self.recent.append(departure)
+        self.counts[reason] = self.counts.get(reason, 0) + 1
+        return departure
+
+    def count_rejection(self, error: Exception) -> None:
+        key = type(error).__name__
+        self.rejection_counts[key] = self.rejection_counts.get(key, 0) + 1
+
+    def is_superseded(self, incarnation: bytes) -> bool:
+        return incarnation in self._superseded
+
+    def pop_stats(self, worker_id: bytes) -> MemberStats | None:
+        return self._stats.pop(worker_id, None)
+
+
+class NameRegistry:
+    """Assigns a unique name to each member (R10)."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, Member] = {}
+        self._suffixed: dict[str, Member] = {}  # Members with a name of the form `name~2`.
+        self._conflict_since_s: dict[bytes, float] = {}  # First attempt of each incarnation whose name was taken.
+
+    def add(self, member: Member) -> None:
+        self.by_name[member.name] = member
+        if "~" in member.name:
+            self._suffixed[member.name] = member
+
+    def remove(self, member: Member) -> None:
+        del self.by_name[member.name]
+        self._suffixed.pop(member.name, None)
+
+    def resolve(self, hello: Hello, lease_s: float, now: float) -> str:
+        """Return the name that a joining worker gets.
+
+        A name that is in use passes to another process only if that process has the holder's secret. Any other process
+        gets a numbered name such as `name~2`. A new process first waits for one lease, because the holder may be its
+        own predecessor, whose exit the server has not noticed yet.
+
+        Raises:
+            RejectedError: If the worker has to wait and try again.
+        """
+        namesakes = [member for name, member in self._suffixed.items() if name.rpartition("~")[0] == hello.name]
+        holder = self.by_name.get(hello.name)
+        for member in namesakes if holder is None else [*namesakes, holder]:
+            if member.incarnation == hello.incarnation or owns_incarnation(hello.secret, member.incarnation):
+                return member.name
+        if holder is None or not holder.incarnation.startswith(OWNED_INCARNATION_PREFIX):
+            return hello.name
+        since_s = self._conflict_since_s.setdefault(hello.incarnation, now)
+        while len(self._conflict_since_s) > MAX_REMEMBERED_NAME_CONFLICTS:
+            del self._conflict_since_s[next(iter(self._conflict_since_s))]
+        remaining_s = since_s + lease_s - now
+        if hello.term == 0 and remaining_s > 0:
+            raise RejectedError(
+                f"the name {hello.name!r} belongs to a worker that was last seen {now - holder.last_seen_s:.0f} s ago; "
+                f"if that worker is still connected in {remaining_s:.0f} s, this worker gets another name"
+            )
+        taken = {member.name for member in namesakes}
+        candidates = (f"{hello.name}~{number}" for number in count(2))
+        return next(name for name in candidates if name not in taken)
+
+
+class SlotTable:
+    """Assigns slots to members, and reserves the slot of a departed worker for its return.
+
+    Attributes:
+        roster: The incarnation in each slot as of the open round. A change replaces the list instead of mutating it.
+    """
+
+    def __init__(self) -> None:
+        self.roster: list[bytes | None] = []
+        self._names: dict[int, str] = {}  # The name of the member in each occupied slot.
+        self._reserved: dict[int, tuple[str, float]] = {}  # Slot -> (name, expiry time), oldest departure first.
+        self._pending: dict[int, bytes] = {}  # Roster entries that change when the next round opens.
+
+    def other_holder(self, slot: int, name: str) -> str | None:
+        """Return the name of a worker other than `name` that occupies or has reserved `slot`, if there is one."""
+        if self._names.get(slot, name) != name:
+            return self._names[slot]
+        reservation = self._reserved.get(slot)
+        return reservation[0] if reservation is not None and reservation[0] != name else None
+
+    def reserved_names(self, now: float) -> set[str]:
+        return {name for name, expiry_s in self._reserved.values() if expiry_s > now}
+
+    def assign(self, hello: Hello) -> int:
+        """Give a worker the slot that it requests, or else its reserved slot, or else the lowest free slot."""
+        slot = self._choose(hello)
+        self._reserved.pop(slot, None)
+        self._names[slot] = hello.name
+        # The roster changes only with the next round, since the open round's bitmaps refer to the former holder (R8).
+        self._pending.pop(slot, None)
+        if slot >= len(self.roster) or self.roster[slot] != hello.incarnation:
+            self._pending[slot] = hello.incarnation
+        return slot
+
+    def release(self, slot: int, expiry_s: float, capacity: int) -> None:
+        """Reserve a slot for its last holder. At most `capacity` stay reserved, since they enlarge every bitmap."""
+        self._reserved[slot] = (self._names.pop(slot), expiry_s)
+        while len(self._reserved) > capacity:
+            del self._reserved[next(iter(self._reserved))]
+
+    def expire_reservations(self, now: float) -> None:
+        self._reserved = {slot: (name, until_s) for slot, (name, until_s) in self._reserved.items() if until_s > now}
+
+    def apply_roster_changes(self) -> RosterChange | None:
+        """Enter new slot holders into the roster before a round opens, and return the change, if there is any."""
+        if not self._pending:
+            return None
+        self.roster = self.roster + [None] * (max(self._pending) + 1 - len(self.roster))
+        for slot, incarnation in self._pending.items():
+            self.roster[slot] = incarnation
+        change = RosterChange(tuple(SlotAssignment(slot, incarnation) for slot, incarnation in self._pending.items()))
+        self._pending = {}
+        return change
+
+    def _choose(self, hello: Hello) -> int:
+        if hello.slot is not None and self.other_holder(hello.slot, hello.name) is None:
+            return hello.slot
+        if reserved := [slot for slot, (name, _) in self._reserved.items() if name == hello.name]:
+            return min(reserved)
+        taken = self._names.keys() | self._reserved.keys()
+        return next(slot for slot in range(len(taken) + 1) if slot not in taken)
+
+
+class MemberTable:
+    """The connected workers.
+
+    Attributes:
+        by_peer: The members by stream ID.
+        slots: The assignment of slots.
+        departures: The history of ended streams.
+        chunk_bytes: Size of the aggregate messages that are broadcast to the members.
+        join_wait_start_s: Server time of the latest join, or at which the server obtained its replica if that is later.
+        first_loss_s: Server time at which a worker was first absent after all expected workers had joined, or None.
+    """
+
+    def __init__(self, limits: ServerLimits, now: float) -> None:
+        self._limits = limits
+        self.by_peer: dict[int, Member] = {}
+        self.slots = SlotTable()
+        self.departures = DepartureLog(now)
+        self.chunk_bytes = limits.sizes.message_bytes
+        self.join_wait_start_s = now
+        self.first_loss_s: float | None = None
+        self._names = NameRegistry()
+        self._by_last_seen: OrderedDict[int, Member] = OrderedDict()  # The member that was silent longest is first.
+        self._sorted_by_slot: list[Member] | None = None  # A cache, which every join and departure resets.
+        self._peak_size = 0
+
+    def __len__(self) -> int:
+        return len(self.by_peer)
+
+    @property
+    def roster(self) -> list[bytes | None]:
+        """The incarnation in each slot as of the open round."""
+        return self.slots.roster
+
+    def workers(self) -> list[Member]:
+        """Return all members, ordered by slot. The caller must not modify the list."""
+        if self._sorted_by_slot is None:
+            self._sorted_by_slot = sorted(self.by_peer.values(), key=lambda member: member.slot)
+        return self._sorted_by_slot
+
+    def active(self) -> list[Member]:
+        """Return the active members, ordered by slot."""
+        return [member for member in self.workers() if member.state is MemberState.ACTIVE]
+
+    def available(self) -> list[Member]:
+        """Return the members for a new round: the ready ones that contribute (R11), or all ready ones if none does."""
+        ready = [member for member in self.workers() if member.is_ready]
+        return [member for member in ready if member.is_contributing] or ready
+
+    def streaming_peers(self) -> tuple[int, ...]:
+        """Return the IDs of the streams that receive the aggregates and commits of the synchronous rounds."""
+        return tuple(peer for peer, m in self.by_peer.items() if m.is_streaming and m.straggler_aggregator is None)
+
+    def find_by_name(self, name: str) -> Member | None:
+        return self._names.by_name.get(name)
+
+    def set_chunk_sizes(self, sizes: Mapping[int, int]) -> None:
+        """Set each member's message size from `sizes` (bytes by stream ID). Broadcasts use the smallest size."""
+        default = self._limits.sizes.message_bytes
+        for peer, member in self.by_peer.items():
+            member.replication.set_chunk_bytes(sizes.get(peer, default))
+        self.chunk_bytes = min((sizes.get(peer, default) for peer in self.streaming_peers()), default=default)
+
+    # Joining and leaving
+
+    def admit(self, hello: Hello, now: float) -> Hello:
+        """Check that a worker may join, and return its hello with the name that it gets.
+
+        Raises:
+            MalformedMessageError: If the incarnation is invalid or another worker's, or the position has no term.
+            SupersededError: If a newer process has replaced this incarnation.
+            RejectedError: If the server is full, or the name or the requested slot belongs to another worker.
+            ConfigError: If the name, the slot or the incarnation is not an allowed value.
+        """
+        if len(hello.incarnation) != INCARNATION_BYTES:
+            raise MalformedMessageError(f"incarnation must be {INCARNATION_BYTES} bytes, got {len(hello.incarnation)}")
+        require_owner(hello.secret, hello.incarnation)
+        if hello.position.round > 0 and hello.position.term == 0:
+            raise MalformedMessageError(f"the hello reports round {hello.position.round} without a term")
+        if not 0 < len(hello.name) <= MAX_WORKER_NAME_LENGTH or not hello.name.isprintable():
+            raise ConfigError(f"a worker's name must be 1 to {MAX_WORKER_NAME_LENGTH} printable characters")
+        hello = replace(hello, name=self._names.resolve(hello, self._limits.worker_timeout_s, now))
+        if hello.incarnation == EVICTED_INCARNATION:
+            raise ConfigError("an incarnation of zeros is reserved and cannot identify a worker")
+        if self.departures.is_superseded(hello.incarnation):
+            raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
+        replaces_member = self.find_by_name(hello.name) is not None
+        if len(self) - replaces_member >= self._limits.max_workers:
+            raise RejectedError(f"the server is full: {self._limits.max_workers} members")
+        if hello.slot is not None:
+            if not 0 <= hello.slot < self._limits.max_workers:
+                raise ConfigError(f"slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")
+            self.slots.expire_reservations(now)
+            holder = self.slots.other_holder(hello.slot, hello.name)
+            # A returning worker, or one whose slot comes from shard 0, gets another slot instead of an error.
+            if holder is not None and hello.term == 0 and hello.shard.index == 0:
+                raise RejectedError(f"slot {hello.slot} belongs to {holder!r}")
+        return hello
+
+    def add(self, peer: int, hello: Hello, now: float, caller: Caller = Caller()) -> Member:
+        """Add a worker that `admit` has accepted. Any member of the same name must have been removed."""
+        self.slots.expire_reservations(now)
+        member = Member(peer, hello, self.slots.assign(hello), last_seen_s=now, caller=caller)
+        if (previous := self.departures.pop_stats(member.worker_id)) is not None:
+            member.stats.inherit(previous)
+        self.by_peer[peer] = self._by_last_seen[peer] = member
+        self._names.add(member)
+        self._sorted_by_slot = None
+        self._peak_size = max(self._peak_size, len(self))
+        self.restart_join_wait(now)
+        self._track_first_loss(now)
+        return member
+
+    def remove(self, member: Member, reason: Reason, detail: str, now: float) -> Departure:
+        """Remove a member, and reserve its slot for `slot_ttl_s`."""
+        del self.by_peer[member.peer], self._by_last_seen[member.peer]
+        self._names.remove(member)
+        self._sorted_by_slot = None
+        member.become_gone()
+        capacity = self._peak_size + SPARE_SLOTS
+        self.slots.release(member.slot, now + self._limits.slot_ttl_s, capacity)
+        self._track_first_loss(now)
+        return self.departures.add(member, reason, detail, now, capacity)
+
+    def restart_join_wait(self, now: float) -> None:
+        self.join_wait_start_s = now
+
+    def _track_first_loss(self, now: float) -> None:
+        if not self.by_peer:
+            self.first_loss_s = None
+        elif self.first_loss_s is None:
+            num_absent = len(self.slots.reserved_names(now) - self._names.by_name.keys())
+            if num_absent and len(self) + num_absent >= (self._limits.min_workers or 0):
+                self.first_loss_s = now
+
+    # Leases
+
+    def renew_lease(self, member: Member, now: float) -> None:
+        member.renew_lease(now)
+        self._by_last_seen.move_to_end(member.peer)
+
+    def renew_leases_of_loading_members(self, now: float) -> None:
+        """Renew the expired leases of members that are allowed to be silent while they load a snapshot."""
+        for member in self.expired(now):
+            if not member.replication.snapshot_acked and now < member.replication.load_deadline_s:
+                self.renew_lease(member, now)
+
+    def expired(self, now: float) -> list[Member]:
+        """Return the members whose lease has expired."""
+        return [member for member in self.by_peer.values() if now >= member.last_seen_s + self._limits.worker_timeout_s]
+
+    def next_lease_expiry(self) -> float | None:
+        """Return the server time at which the next lease expires, or None if there are no members."""
+        oldest = next(iter(self._by_last_seen.values()), None)
+        return None if oldest is None else oldest.last_seen_s + self._limits.worker_timeout_s

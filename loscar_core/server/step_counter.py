@@ -1,0 +1,29 @@
+"""Tracks the run's step count, which the workers' learning rate schedules may follow."""
+
+from __future__ import annotations
+
+import math
+
+MIN_STEP_RAMP_S = 32.0
+"""Minimum number of seconds in which reports can raise the step count from 0 to `--max-steps`."""
+
+
+class StepCounter:
+    """The largest number of optimizer steps that any worker has reported.
+
+    The server cannot verify a report. With `--max-steps` the count therefore rises at a limited rate, so that one false
+    report cannot move all learning rate schedules to their end.
+    """
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self._changed_s = -math.inf
+
+    def on_report(self, steps: int, max_steps: int | None, heartbeat_s: float, now: float) -> None:
+        """Raise the count toward `steps`, by at most the allowance of one heartbeat interval."""
+        if max_steps is not None:
+            interval_s = min(now - self._changed_s, heartbeat_s)
+            steps = min(steps, self.steps + math.ceil(max_steps * interval_s / MIN_STEP_RAMP_S))
+        if steps > self.steps:
+            self.steps = steps
+            self._changed_s = now
