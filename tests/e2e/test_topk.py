@@ -213,13 +213,13 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, s
         grpc.StatusCode.INVALID_ARGUMENT,
         "MalformedMessageError",
     ),
-    "too many": (lambda m: replace(m, total=K + 1), grpc.StatusCode.INVALID_ARGUMENT, "of a selection of 6"),
-    "too few": (lambda m: replace(m, total=K - 1), grpc.StatusCode.INVALID_ARGUMENT, "of a selection of 6"),
+    "too many": (lambda m: replace(m, total=K + 1), grpc.StatusCode.INVALID_ARGUMENT, "the selection has 6 values"),
+    "too few": (lambda m: replace(m, total=K - 1), grpc.StatusCode.INVALID_ARGUMENT, "the selection has 6 values"),
     "another base": (lambda m: replace(m, base=1), grpc.StatusCode.INVALID_ARGUMENT, "indices from 1"),
     "as if it were seeded": (
         lambda m: replace(m, indices=b"", total=0),
         grpc.StatusCode.INVALID_ARGUMENT,
-        "of a selection of 6",
+        "the selection has 6 values",
     ),
     "a selection of another round": (
         lambda m: replace(m, checksum=1),

@@ -196,7 +196,7 @@ def test_a_replay_with_other_bytes_is_refused() -> None:
     desk.send(1, desk.contribution(1.0))
     desk.send(1, desk.contribution(2.0))
     assert isinstance(desk.error(1), MalformedMessageError)
-    assert "other bytes" in str(desk.error(1))
+    assert "different bytes" in str(desk.error(1))
     desk.contribute(2)
     assert desk.machine.replica is not None
     np.testing.assert_array_equal(desk.machine.replica.vector, desk.vector + np.array([1, 1, 1, 0.5, 0.5, 0.5]))

@@ -192,7 +192,7 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], type[LoscarError],
     "a part that is none": (lambda m: replace(m, bucket=3), MalformedMessageError, "part 3 of 3"),
     "another base": (lambda m: replace(m, base=m.base + 1), MalformedMessageError, "indices from"),
     "an offset": (lambda m: replace(m, offset=512), MalformedMessageError, "a message at 512"),
-    "more than K": (lambda m: replace(m, total=K + 1), MalformedMessageError, "of a selection of 7"),
+    "more than K": (lambda m: replace(m, total=K + 1), MalformedMessageError, "the selection has 7 values"),
     "more than a part": (lambda m: replace(m, total=17), MalformedMessageError, "part"),
     "one less": (lambda m: replace(m, total=m.total - 1), MalformedMessageError, "values"),
     "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "no number of"),
@@ -260,7 +260,7 @@ def test_all_parts_together_hold_exactly_k() -> None:
             if message.bucket == part:
                 break
         assert isinstance(desk.error(1), MalformedMessageError)
-        assert "of a selection of 7" in str(desk.error(1))
+        assert "the selection has 7 values" in str(desk.error(1))
 
 
 def test_a_repetition_is_harmless_with_the_same_bytes_only() -> None:
@@ -272,9 +272,9 @@ def test_a_repetition_is_harmless_with_the_same_bytes_only() -> None:
     assert desk.error(1) is None
     at = next(i for i, m in enumerate(good) if m.total)
     desk.send(1, replace(good[at], values=np.zeros(good[at].total, np.float32).tobytes()))
-    assert "sent again with other bytes" in str(desk.error(1))
+    assert "resent with different bytes" in str(desk.error(1))
     desk.send(2, replace(good[at], total=good[at].total + 1))
-    assert "another number of values" in str(desk.error(2))
+    assert "different number of values" in str(desk.error(2))
 
 
 def test_what_a_broken_stream_left_unfinished_is_sent_again() -> None:

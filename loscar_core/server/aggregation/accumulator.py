@@ -1,8 +1,8 @@
-"""One open round on the server: collects contributions part by part, sums them by slot, and makes the answers.
+"""Collects the contributions to one open round on the server, and aggregates them bucket by bucket.
 
-The weights of a part depend on all of its contributions, so these wait until the part is closed. They are then added in
-ascending slot order, whatever the order of arrival. The consensus does not change here; the round's results stay in
-buffers of size K until the whole round is committed.
+The weights of a bucket depend on all of its contributions, so these are stored until the bucket is closed. They are
+then added in slot order, which makes the result independent of the order of arrival. The round's results stay in arrays
+of the selection's size; the global model changes only when the round is committed.
 """
 
 from __future__ import annotations
@@ -21,55 +21,183 @@ from loscar_core.protocol.buffers import MAX_MAGNITUDE, average_buffers, from_by
 from loscar_core.protocol.inclusion import encode_bitmap
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats, Replica
+from loscar_core.protocol.replica import Floats, Replica, slice_indexer
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate, block_norms
 from loscar_core.server.config import ServerLimits
 
 WeightFn = Callable[[Bucket, Mapping[int, float]], BucketWeights]
-"""Returns the weights of a part's contributions, given the root mean square of each by slot, in slot order."""
+"""Returns the weights of a bucket's contributions, given their root mean squares by slot, in slot order."""
 
 EMPTY_BUCKET_CRC = -1
-"""In place of the CRC of a part that was sent without values: no progress, or statistics that are as they were."""
+"""Stands in for the CRC of a bucket that was sent without values, because the worker had no changes in it."""
 
 
 @dataclass(slots=True)
-class _Incoming:
-    """A member's part whose messages are arriving."""
+class _PartialUpload:
+    """One member's contribution to a bucket, while its chunks are arriving."""
 
     values: Floats
     filled: int = 0
     crc: int = 0
-    payloads: list[tuple[Payload, int]] = field(default_factory=list)  # with their numbers of values, see `encoded`
+    payloads: list[tuple[Payload, int]] = field(default_factory=list)  # Encoded chunks with their numbers of values.
 
 
 @dataclass(slots=True)
 class BucketSum:
-    """One part: the contributions that have arrived, and their weights and the answer once it is closed."""
+    """The contributions to one bucket, and its weights and aggregate once it is closed. All dicts are keyed by slot.
+
+    Attributes:
+        bucket: The bucket.
+        wire_dtype: Wire dtype of its values; always float32 for a bucket of buffers.
+        keeps_encoded: Whether waiting contributions are stored in their wire dtype to save memory.
+        incoming: Contributions whose chunks are still arriving.
+        decoded: Complete contributions that are stored as float32.
+        encoded: Complete contributions that are stored as (payload, number of values) chunks.
+        received: CRC of each complete contribution, or `EMPTY_BUCKET_CRC`.
+        norms: `block_norms` of each complete contribution that has parameter values.
+        weights: Weights of the contributions; None while the bucket is open.
+        aggregate_chunks: The encoded aggregate; None while the bucket is open.
+    """
 
     bucket: Bucket
-    incoming: dict[int, _Incoming] = field(default_factory=dict)
+    wire_dtype: WireDtype
+    keeps_encoded: bool
+    incoming: dict[int, _PartialUpload] = field(default_factory=dict)
     decoded: dict[int, Floats] = field(default_factory=dict)
-    encoded: dict[int, list[tuple[Payload, int]]] = field(default_factory=dict)  # others that wait, as they were sent
-    received: dict[int, int] = field(default_factory=dict)  # slot -> CRC of its bytes, or WITHOUT_VALUES
-    rms_by_slot: dict[int, float] = field(default_factory=dict)  # slot -> root mean square of its values
+    encoded: dict[int, list[tuple[Payload, int]]] = field(default_factory=dict)
+    received: dict[int, int] = field(default_factory=dict)
+    norms: dict[int, Floats] = field(default_factory=dict)
     weights: BucketWeights | None = None
     aggregate_chunks: list[AggregateChunk] | None = None
 
+    def add_chunk(self, slot: int, message: Contribution, num_members: int) -> bool:
+        """Append the next chunk of a member's contribution, and return whether the contribution is now complete."""
+        bucket, upload = self.bucket, self.incoming.get(slot)
+        filled = upload.filled if upload else 0
+        if message.offset != filled:
+            raise MalformedMessageError(
+                f"bucket {bucket.index}: expected a chunk at offset {filled}, got {message.offset}"
+            )
+        if not message.values and filled == 0:
+            self.store(slot, EMPTY_BUCKET_CRC, np.broadcast_to(np.float32(0), bucket.size))  # Allocates no memory.
+            return True
+        crc = crc32(message.values, upload.crc if upload else 0)
+        count = _count_values(message.values, self.wire_dtype, bucket.size - filled)
+        if bucket.is_buffer:
+            values = from_bytes(message.values)
+            validate_buffer_changes(values)
+        else:
+            values = decode(message.values, self.wire_dtype, count, MAX_MAGNITUDE)
+        if count < bucket.size:
+            if upload is None:
+                upload = self.incoming[slot] = _PartialUpload(np.empty(bucket.size, np.float32))
+            upload.values[filled : filled + count] = values
+            upload.filled += count
+            upload.crc = crc
+            if upload.filled < bucket.size:
+                # Unaligned chunks are not kept, or a peer could make this list very long.
+                if self.keeps_encoded and count % bucket.alignment == 0:
+                    upload.payloads.append((bytes(message.values), count))  # A view would keep the message alive.
+                return False
+            values = upload.values
+        self.incoming.pop(slot, None)
+        self.store(slot, crc, values)
+        is_last = len(self.received) == num_members
+        if self.keeps_encoded and len(self.decoded) > 1 and not is_last:
+            payloads = [*(upload.payloads if upload else ()), (bytes(message.values), count)]
+            if sum(length for _, length in payloads) == bucket.size:
+                self.encoded[slot] = payloads
+                del self.decoded[slot]
+        return True
+
+    def store(self, slot: int, crc: int, values: Floats) -> None:
+        """Keep a member's complete contribution until the bucket is closed."""
+        self.received[slot] = crc
+        self.decoded[slot] = values
+        if crc != EMPTY_BUCKET_CRC and not self.bucket.is_buffer:
+            self.norms[slot] = block_norms(values)
+
+    def check_resent_chunk(self, slot: int, message: Contribution) -> None:
+        """Check that a resent contribution has the original bytes (R6). The CRCs are compared after its last chunk."""
+        if self.received[slot] == EMPTY_BUCKET_CRC or not message.values:
+            if message.values or message.offset or self.received[slot] != EMPTY_BUCKET_CRC:
+                raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
+            return
+        resent = self.incoming.get(slot)
+        if resent is None or message.offset == 0:
+            resent = self.incoming[slot] = _PartialUpload(np.empty(0, np.float32))
+        resent.filled += _count_values(message.values, self.wire_dtype, self.bucket.size - message.offset)
+        resent.crc = crc32(message.values, resent.crc)
+        if resent.filled >= self.bucket.size:
+            del self.incoming[slot]
+            if resent.crc != self.received[slot]:
+                raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
+
+    def rms_by_slot(self) -> dict[int, float]:
+        """Return the root mean square of each complete contribution, in slot order; 0 if it has no parameter values."""
+        root_size = math.sqrt(self.bucket.size)
+        return {
+            slot: math.hypot(*self.norms[slot].tolist()) / root_size if slot in self.norms else 0.0
+            for slot in sorted(self.received)
+        }
+
+    def iter_updates(self) -> Iterator[Floats]:
+        """Yield the values of the complete contributions in slot order, decoding one at a time."""
+        for slot in sorted(self.received):
+            if slot in self.encoded:
+                chunks = self.encoded[slot]
+                yield np.concatenate([decode(payload, self.wire_dtype, count) for payload, count in chunks])
+            else:
+                yield self.decoded[slot]
+
+    def close(self, aggregate_chunks: list[AggregateChunk]) -> None:
+        """Record the aggregate, and free the contributions' values."""
+        self.aggregate_chunks = aggregate_chunks
+        self.incoming.clear()
+        self.decoded.clear()
+        self.encoded.clear()
+        self.norms.clear()
+
+
+@dataclass(slots=True)
+class _BufferUpdate:
+    """The model's buffers after the open round.
+
+    Attributes:
+        values: The complete buffer vector; None while no bucket of it has changed.
+        changed_size: End of the last bucket that has changed.
+    """
+
+    values: Floats | None = None
+    changed_size: int = 0
+
+    def set_bucket(self, bucket: Bucket, new_values: Floats, current_buffers: Floats) -> None:
+        """Replace one bucket. The first call copies `current_buffers`."""
+        if self.values is None:
+            self.values = current_buffers.copy()
+        self.values[bucket.start : bucket.stop] = new_values
+        self.changed_size = max(self.changed_size, bucket.stop)
+
 
 class RoundAccumulator:
-    """The sums of one round.
+    """Accumulates the contributions to one round in which all workers select the same coordinates.
 
     Args:
-        plan: the round's plan.
-        seed: the run's seed.
-        replica: the state that the round builds on; never changed here.
-        residual: the quantisation errors of earlier answers, d float32, or None with float32 answers.
-        slots: the active members at the round's opening, slot -> incarnation.
-        limits: has the sizes of parts.
-        weight_fn: provides the weights of a part's contributions when the part is closed.
-        reusable_array: memory of an earlier round; allocating new pages of that size would cost more than the sums.
+        plan: Plan of the round.
+        seed: Seed of the run.
+        replica: The state that the round builds on. Only `commit` changes it.
+        residual: The server's error-feedback residual, float32 of shape (num_parameters,), or None if it has none.
+        slots: Incarnation of each member that the round is opened for, by slot.
+        limits: The server's limits, which include the bucket sizes.
+        weight_fn: Called when a bucket is closed, to get the weights of its contributions.
+        reusable_array: `new_values` of an earlier round. Reusing it avoids page faults that cost more than the sums.
+
+    Attributes:
+        new_values: The global model's values on the selection after the round. Valid for closed buckets.
+        new_residual: The residual on the selection after the round, or None without a residual.
+        reopened: Whether the round was restarted with other members, which may be in the middle of an upload.
     """
 
     def __init__(
@@ -83,306 +211,238 @@ class RoundAccumulator:
         weight_fn: WeightFn,
         reusable_array: Floats | None = None,
     ) -> None:
-        dimension = replica.vector.size
+        num_parameters = replica.vector.size
         self.plan = plan
         self.slots = dict(slots)
-        self.indexer: Indexer = plan.indexer(seed, dimension)
-        self.checksum = plan.checksum(seed, dimension, limits.sizes)
-        size = 0 if plan.is_top_k else plan.size(seed, dimension)
-        self.buckets = plan.buckets(seed, dimension, replica.buffers.size, limits.sizes)
-        self.parameter_buckets = [part for part in self.buckets if not part.is_buffer]
-        self.new_values = (
-            reusable_array if reusable_array is not None and reusable_array.size == size else np.empty(size, np.float32)
-        )
+        self.indexer: Indexer = plan.indexer(seed, num_parameters)
+        self.checksum = plan.checksum(seed, num_parameters, limits.sizes)
+        self.buckets = plan.buckets(seed, num_parameters, replica.buffers.size, limits.sizes)
+        size = 0 if plan.is_top_k else plan.size(seed, num_parameters)
+        if reusable_array is None or reusable_array.size != size:
+            reusable_array = np.empty(size, np.float32)
+        self.new_values = reusable_array
         self.new_residual = None if residual is None else np.empty(size, np.float32)
-        self.new_buffers: Floats | None = None
-        """All of them, once a part of them has changed."""
-        self._changing = 0  # the end of the last such part
         self.reopened = False
-        """Whether the round was begun again with other members, which may have been sending already."""
-        self._order = sorted(self.slots)
-        self._sums = [BucketSum(part) for part in self.buckets]
-        self._open = len(self._sums)
-        self._replica = replica
-        self._remainder = residual
-        self._weigh = weight_fn
+        self._buffer_update = _BufferUpdate()
         # Decoded, the waiting contributions of 32 workers would take as much memory as the model.
-        self._waits_encoded = (
-            MemoryPolicy.for_model(dimension, limits.sizes).keeps_contributions_encoded
-            and plan.wire_dtype is not WireDtype.FLOAT32
-        )
+        saves_memory = MemoryPolicy.for_model(num_parameters, limits.sizes).keeps_contributions_encoded
+        self._sums: list[BucketSum] = []
+        for bucket in self.buckets:
+            wire_dtype = WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype
+            self._sums.append(BucketSum(bucket, wire_dtype, saves_memory and wire_dtype is not WireDtype.FLOAT32))
+        self._num_open = len(self._sums)
+        self._replica = replica
+        self._residual = residual
+        self._weight_fn = weight_fn
 
     def attach_residual(self, residual: Floats) -> None:
-        """There is a remainder now, though there was none when the round opened. Nothing is answered yet."""
-        self._remainder, self.new_residual = residual, np.empty_like(self.new_values)
+        """Use a residual that was created after the round opened. No bucket may be closed yet."""
+        self._residual = residual
+        self.new_residual = np.empty_like(self.new_values)
+
+    @property
+    def parameter_buckets(self) -> list[Bucket]:
+        """The buckets of the selected parameters, without those of the buffers."""
+        return [bucket for bucket in self.buckets if not bucket.is_buffer]
+
+    @property
+    def new_buffers(self) -> Floats | None:
+        """The complete buffer vector after the round; None if no closed bucket has changed it."""
+        return self._buffer_update.values
 
     @property
     def members(self) -> int:
-        """The number of members that the round was opened for."""
+        """Number of members that the round was opened for, at least 1."""
         return max(1, len(self.slots))
 
     @property
     def is_complete(self) -> bool:
-        """Whether every part is answered."""
-        return self._open == 0
+        """Whether all buckets are closed."""
+        return self._num_open == 0
 
     @property
     def has_closed_buckets(self) -> bool:
-        """Whether any part is answered."""
-        return self._open < len(self._sums)
+        """Whether at least one bucket is closed."""
+        return self._num_open < len(self._sums)
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing was received or answered yet."""
-        return all(s.aggregate_chunks is None and not s.received and not s.incoming for s in self._sums)
-
-    def has_all_buckets(self, slot: int) -> bool:
-        """Whether a slot's contribution to every part is complete."""
-        return all(slot in s.received for s in self._sums)
-
-    def has_sent_values(self, slot: int) -> bool:
-        """Whether a whole contribution had values for most parts of the selection. Statistics may never have any."""
-        sums = self._sums[: len(self.parameter_buckets)]
-        return 2 * sum(s.received[slot] != EMPTY_BUCKET_CRC for s in sums) > len(sums)
-
-    def complete_slots(self) -> set[int]:
-        """The slots whose contributions to every part are complete."""
-        return set.intersection(*(set(s.received) for s in self._sums))
+        """Whether no chunk has arrived and no bucket is closed."""
+        return all(state.aggregate_chunks is None and not state.received and not state.incoming for state in self._sums)
 
     @property
     def num_incomplete(self) -> int:
-        """The number of members whose contributions are incomplete."""
-        return len(self.slots) - min(len(s.received) for s in self._sums)
+        """Number of members that have not completed the bucket with the fewest contributions."""
+        return len(self.slots) - min(len(state.received) for state in self._sums)
+
+    def has_all_buckets(self, slot: int) -> bool:
+        """Return whether the member in `slot` has completed its contribution to every bucket."""
+        return all(slot in state.received for state in self._sums)
+
+    def has_sent_values(self, slot: int) -> bool:
+        """Return whether a member's complete contribution has values in more than half of the parameter buckets."""
+        crcs = [state.received[slot] for state in self._sums if not state.bucket.is_buffer]
+        return 2 * crcs.count(EMPTY_BUCKET_CRC) < len(crcs)
+
+    def complete_slots(self) -> set[int]:
+        """Return the slots of the members that have completed their contributions to every bucket."""
+        return set.intersection(*(set(state.received) for state in self._sums))
 
     def open_buckets(self) -> list[int]:
-        return [i for i, s in enumerate(self._sums) if s.aggregate_chunks is None]
+        """Return the indices of the buckets that are not closed yet."""
+        return [index for index, state in enumerate(self._sums) if state.aggregate_chunks is None]
 
     def has_bucket(self, slot: int, bucket: int) -> bool:
-        """Whether a slot's contribution to a part is complete."""
+        """Return whether the member in `slot` has completed its contribution to the bucket with this index."""
         return slot in self._sums[bucket].received
 
     def contributors(self, bucket: int) -> set[int]:
-        """Slots whose contributions to a part are complete."""
+        """Return the slots of the members that have completed their contributions to the bucket with this index."""
         return set(self._sums[bucket].received)
 
     def bitmaps(self) -> list[bytes]:
-        """For each part the slots in its sum, for the inclusion table (R2)."""
-        size = self._order[-1] + 1 if self._order else 1
-        return [encode_bitmap(s.received, size) for s in self._sums]
+        """Return, for each bucket, a bitmap of the slots that contributed to it, for the inclusion table (R2)."""
+        num_slots = max(self.slots, default=0) + 1
+        return [encode_bitmap(state.received, num_slots) for state in self._sums]
 
     def weights(self) -> list[BucketWeights]:
-        """Return the weights of the parts that are closed."""
+        """Return the weights of the closed buckets."""
         return [state.weights for state in self._sums if state.weights is not None]
 
     def closed_chunks(self) -> list[AggregateChunk]:
-        """The answers so far, for a member that has missed them."""
-        return [a for s in self._sums if s.aggregate_chunks is not None for a in s.aggregate_chunks]
+        """Return the aggregate chunks of all closed buckets, for a member that has missed them."""
+        return [chunk for state in self._sums for chunk in state.aggregate_chunks or ()]
 
     def drop_incomplete(self, slot: int) -> None:
-        """A member's stream broke: drop its incomplete parts, which it will send again."""
-        for s in self._sums:
-            s.incoming.pop(slot, None)
+        """Discard a member's partly received buckets after its stream broke. The member will resend them."""
+        for state in self._sums:
+            state.incoming.pop(slot, None)
 
     def add(self, slot: int, message: Contribution) -> bool:
-        """Receive a message of a contribution.
+        """Add one chunk of the contribution of the member in `slot`.
+
+        Resent chunks are only checked, and chunks for a closed bucket are ignored. An error changes nothing.
 
         Returns:
-            Whether the member's part is complete now. Repetitions are ignored, and so are messages for a part that was
-            closed without this member.
+            Whether this chunk completed the member's contribution to its bucket.
 
         Raises:
-            RoundMismatchError, SelectionMismatchError, MalformedMessageError, NonFiniteError: nothing was changed.
+            RoundMismatchError: If the chunk belongs to another round.
+            SelectionMismatchError: If the worker selected other coordinates than the server.
+            MalformedMessageError: If the chunk's bucket, offset or size is invalid, or it was resent with other bytes.
+            DivergedError: If a value is too large or not finite.
         """
         if message.round != self.plan.round:
             raise RoundMismatchError(f"contribution to round {message.round}; round {self.plan.round} is open")
         if message.checksum != self.checksum:
             raise SelectionMismatchError(f"round {self.plan.round}: the contribution selects other coordinates")
         if not 0 <= message.bucket < len(self.buckets):
-            raise MalformedMessageError(f"part {message.bucket} of {len(self.buckets)}")
+            raise MalformedMessageError(f"bucket index must be below {len(self.buckets)}, got {message.bucket}")
         state = self._sums[message.bucket]
-        return (self._take_dense if state.bucket.is_buffer else self._take)(state, slot, message)
+        if state.bucket.is_buffer:
+            return self._add_dense_chunk(state, slot, message)
+        return self._add_parameter_chunk(state, slot, message)
 
-    def _take(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        """Like `add`, for a part of the selection."""
-        return self._take_dense(state, slot, message)
+    def _add_parameter_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
+        """Add a chunk of a parameter bucket. Top-k rounds override this, because their chunks have indices."""
+        return self._add_dense_chunk(state, slot, message)
 
-    def _take_dense(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        """Like `add`, for a part whose positions follow from the plan."""
+    def _add_dense_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
+        """Add a chunk without indices, and return whether it completed the member's contribution to the bucket."""
         if message.indices:
-            raise SelectionMismatchError(f"round {self.plan.round}: coordinates where they follow from the seed")
-        part = state.bucket
-        kind = WireDtype.FLOAT32 if part.is_buffer else self.plan.wire_dtype
-        incoming = state.incoming.get(slot)
-        crc = crc32(message.values, incoming.crc if incoming else 0)
+            raise SelectionMismatchError(f"round {self.plan.round}: a chunk has indices, but the seed determines them")
         if slot in state.received:
-            self._check_replay(state, slot, message)
+            state.check_resent_chunk(slot, message)
             return False
         if state.aggregate_chunks is not None:
-            return False  # closed without this member, which sends this progress in a later round
-        filled = incoming.filled if incoming else 0
-        if self.reopened and filled == 0 and message.offset > 0:
-            return False  # the rest of a part whose beginning was dropped; the worker is sending all of it again
-        if message.offset != filled:
-            raise MalformedMessageError(f"part {part.index}: a message at {message.offset} where {filled} was next")
-        if not message.values and filled == 0:
-            self._received(state, slot, EMPTY_BUCKET_CRC, np.broadcast_to(np.float32(0), part.size))  # takes no memory
-            return True
-        count = _count_in(message.values, kind, part.size - filled)
-        if part.is_buffer:
-            values = from_bytes(message.values)
-            validate_buffer_changes(values)
-        else:
-            values = decode(message.values, kind, count, MAX_MAGNITUDE)
-        if filled == 0 and count == part.size:
-            whole = values
-        else:
-            if incoming is None:
-                incoming = state.incoming[slot] = _Incoming(np.empty(part.size, np.float32))
-            incoming.values[filled : filled + count] = values
-            incoming.filled += count
-            incoming.crc = crc
-            if incoming.filled < part.size:
-                if self._waits_encoded and count % part.alignment == 0:  # else they could be very many
-                    incoming.payloads.append((bytes(message.values), count))  # a view would keep the whole message
-                return False
-            whole = incoming.values
-        state.incoming.pop(slot, None)
-        self._received(state, slot, crc, whole)
-        is_last = len(state.received) == len(self.slots)
-        if self._waits_encoded and not part.is_buffer and len(state.decoded) > 1 and not is_last:
-            payloads = [*(incoming.payloads if incoming else ()), (bytes(message.values), count)]
-            if sum(n for _, n in payloads) == part.size:
-                state.encoded[slot] = payloads
-                del state.decoded[slot]
-        return True
-
-    def _received(self, state: BucketSum, slot: int, crc: int, values: Floats) -> None:
-        """Keep a member's complete part until the part is closed."""
-        state.received[slot] = crc
-        state.decoded[slot] = values
-        if crc != EMPTY_BUCKET_CRC and not state.bucket.is_buffer:
-            state.rms_by_slot[slot] = math.hypot(*block_norms(values).tolist()) / math.sqrt(state.bucket.size)
-
-    def _check_replay(self, state: BucketSum, slot: int, message: Contribution) -> None:
-        """Check that a repeated part has the same bytes (R6). This is possible only if it arrives as a whole."""
-        if state.received[slot] == EMPTY_BUCKET_CRC or not message.values:
-            if message.values or message.offset or state.received[slot] != EMPTY_BUCKET_CRC:
-                raise MalformedMessageError(f"part {state.bucket.index}: sent again with other bytes")
-            return
-        replay = state.incoming.get(slot)
-        if replay is None or message.offset == 0:
-            replay = state.incoming[slot] = _Incoming(np.empty(0, np.float32))
-        kind = WireDtype.FLOAT32 if state.bucket.is_buffer else self.plan.wire_dtype
-        replay.filled += _count_in(message.values, kind, state.bucket.size - message.offset)
-        replay.crc = crc32(message.values, replay.crc)
-        if replay.filled >= state.bucket.size:
-            del state.incoming[slot]
-            if replay.crc != state.received[slot]:
-                raise MalformedMessageError(f"part {state.bucket.index}: sent again with other bytes")
-
-    def _updates(self, state: BucketSum) -> Iterator[Floats]:
-        """Yield the values of a part's contributions in slot order, decoding one at a time."""
-        for slot in sorted(state.received):
-            if slot in state.encoded:
-                yield np.concatenate([decode(p, self.plan.wire_dtype, n) for p, n in state.encoded[slot]])
-            else:
-                yield state.decoded[slot]
+            return False  # The bucket was closed without this member, which will send the progress in a later round.
+        if self.reopened and slot not in state.incoming and message.offset > 0:
+            return False  # The first chunks were dropped when the round was reopened. The worker resends the bucket.
+        return state.add_chunk(slot, message, len(self.slots))
 
     def close_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
-        """Answer a part with the contributions that have arrived; missing ones count as zero.
+        """Aggregate the complete contributions to a bucket, and return the encoded aggregate.
 
         Args:
-            message_bytes: size of the answer's messages. They are encoded once for all members.
+            index: Index of the bucket.
+            message_bytes: Approximate size of each returned chunk. The chunks are encoded once for all members.
         """
         state = self._sums[index]
-        part = state.bucket
-        state.weights = self._weigh(part, {slot: state.rms_by_slot.get(slot, 0.0) for slot in sorted(state.received)})
-        state.incoming.clear()
-        close = self._close_statistics if part.is_buffer else self._close_values
-        included = encode_bitmap(state.received, self._order[-1] + 1 if self._order else 1)
-        state.aggregate_chunks = close(state, message_bytes, included)
-        state.decoded.clear()
-        state.encoded.clear()
-        self._open -= 1
-        return state.aggregate_chunks
+        state.weights = self._weight_fn(state.bucket, state.rms_by_slot())
+        included = encode_bitmap(state.received, max(self.slots, default=0) + 1)
+        close = self._close_buffers if state.bucket.is_buffer else self._close_parameters
+        chunks = close(state, message_bytes, included)
+        state.close(chunks)
+        self._num_open -= 1
+        return chunks
 
     def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
-        """Take the whole round over into the state that it builds on (R1); every part is answered.
+        """Apply the round to the replica atomically (R1). All buckets must be closed.
 
         Args:
-            term: of this server.
-            roster: the incarnation in each slot.
+            term: Term of this server.
+            roster: The incarnation in each slot, or None for a free slot.
         """
-        state, values, statistics = self._replica, self.new_values, self.new_buffers
-        digest = state.next_digest(self.plan, self.indexer, values, statistics)
-        bitmaps = self.bitmaps()
-        if state.mutable_buffer_size is not None:
-            state.mutable_buffer_size = max(state.mutable_buffer_size, self._changing)
-        state.commit(term, self.plan, self.indexer, values, statistics, digest, bitmaps, roster, self.members)
+        replica, values, buffers = self._replica, self.new_values, self.new_buffers
+        digest = replica.next_digest(self.plan, self.indexer, values, buffers)
+        if replica.mutable_buffer_size is not None:
+            replica.mutable_buffer_size = max(replica.mutable_buffer_size, self._buffer_update.changed_size)
+        replica.commit(term, self.plan, self.indexer, values, buffers, digest, self.bitmaps(), roster, self.members)
 
     def _aggregate(self, state: BucketSum) -> Floats:
-        """Combine the contributions to a part into the update of the global model; a new array."""
+        """Combine the contributions to a bucket into the update of the global model, as a new array."""
         assert state.weights is not None
-        return aggregate(state.weights, self._updates(state), state.bucket.size)
+        norms = [state.norms.get(slot) for slot in sorted(state.received)]
+        return aggregate(state.weights, state.iter_updates(), state.bucket.size, norms)
 
-    def _close_values(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        part = state.bucket
-        mean = self._aggregate(state)
-        here = slice(part.start, part.stop)
-        if self._remainder is not None:
-            where = self.indexer
-            mean += self._remainder[where][here] if isinstance(where, slice) else self._remainder.take(where[here])
-        kind = self.plan.wire_dtype
-        base = self._replica.gather(self.plan, self.indexer, part.start, part.stop)
-        answers = []
-        for offset, length in chunk_ranges(part, int(message_bytes / kind.itemsize)):
-            piece = mean[offset : offset + length]
-            payload = encode_view(piece, kind)
-            sent = decode(payload, kind, length)
-            at = slice(part.start + offset, part.start + offset + length)
-            np.add(base[offset : offset + length], sent, out=self.new_values[at])
+    def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
+        """Encode a parameter bucket's aggregate with error feedback, and fill `new_values` and `new_residual`."""
+        bucket, wire_dtype = state.bucket, state.wire_dtype
+        update = self._aggregate(state)
+        if self._residual is not None:
+            update += self._residual[slice_indexer(self.indexer, slice(bucket.start, bucket.stop))]
+        base = self._replica.gather(self.plan, self.indexer, bucket.start, bucket.stop)
+        chunks = []
+        for offset, length in chunk_ranges(bucket, int(message_bytes / wire_dtype.itemsize)):
+            exact = update[offset : offset + length]
+            payload = encode_view(exact, wire_dtype)
+            sent = decode(payload, wire_dtype, length)
+            positions = slice(bucket.start + offset, bucket.start + offset + length)
+            np.add(base[offset : offset + length], sent, out=self.new_values[positions])
             if self.new_residual is not None:
-                np.subtract(piece, sent, out=self.new_residual[at])
-            answers.append(self._answer(part, offset, payload, included))
-        return answers
+                np.subtract(exact, sent, out=self.new_residual[positions])
+            chunks.append(self._make_chunk(bucket, offset, payload, included))
+        return chunks
 
-    def _answer(self, part: Bucket, offset: int, payload: Payload, included: bytes) -> AggregateChunk:
-        return AggregateChunk(self.plan.round, part.index, offset, payload, included if offset == 0 else b"")
+    def _make_chunk(self, bucket: Bucket, offset: int, payload: Payload, included: bytes) -> AggregateChunk:
+        return AggregateChunk(self.plan.round, bucket.index, offset, payload, included if offset == 0 else b"")
 
-    def _close_statistics(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        part = state.bucket
-        known = self._replica.buffers[part.start : part.stop]
-        new = self._changed(state, known)
-        if new is None:
-            return [self._answer(part, 0, b"", included)]
-        if self.new_buffers is None:
-            self.new_buffers = self._replica.buffers.copy()
-        self.new_buffers[part.start : part.stop] = new
-        self._changing = max(self._changing, part.stop)
+    def _close_buffers(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
+        """Encode the new values of a bucket of buffers; an unchanged bucket becomes one chunk without values."""
+        bucket = state.bucket
+        new_values = self._average_buffers(state, self._replica.buffers[bucket.start : bucket.stop])
+        if new_values is None:
+            return [self._make_chunk(bucket, 0, b"", included)]
+        self._buffer_update.set_bucket(bucket, new_values, self._replica.buffers)
         return [
-            self._answer(part, offset, to_bytes(new[offset : offset + length]), included)
-            for offset, length in chunk_ranges(part, message_bytes // 4)
+            self._make_chunk(bucket, offset, to_bytes(new_values[offset : offset + length]), included)
+            for offset, length in chunk_ranges(bucket, message_bytes // 4)
         ]
 
-    def _changed(self, state: BucketSum, known: Floats) -> Floats | None:
-        """A part's new statistics; None if no member has changed them."""
+    def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:
+        """Return the new values of a bucket of buffers, or None if no member has changed the `current` values."""
         assert state.weights is not None
-        weighted = [pair for pair in zip(sorted(state.received), state.weights.buffer_weights, strict=True) if pair[1]]
-        weights = {slot: weight for slot, weight in weighted if state.received[slot] != EMPTY_BUCKET_CRC}
-        if not weights:
+        weights = dict(zip(sorted(state.received), state.weights.buffer_weights, strict=True))
+        changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != EMPTY_BUCKET_CRC]
+        if not changed:
             return None
-        changed = [state.decoded[slot] for slot in weights]
-        total_weight = sum(weight for _, weight in weighted)
-        return average_buffers(changed, list(weights.values()), total_weight, known)
+        changes = [state.decoded[slot] for slot in changed]
+        return average_buffers(changes, [weights[slot] for slot in changed], sum(weights.values()), current)
 
 
-def _count_in(payload: Payload, kind: WireDtype, most: int) -> int:
-    """The number of values in a payload.
-
-    Raises:
-        MalformedMessageError: the payload is empty, has a fraction of a value, or more than `most` values.
-    """
-    count = value_count(kind, len(payload), most)
-    if not 0 < count <= most:
-        raise MalformedMessageError(f"a message of {count} values where 1 to {most} fit")
+def _count_values(payload: Payload, wire_dtype: WireDtype, max_count: int) -> int:
+    """Return the number of values in a payload, or raise MalformedMessageError unless it is in [1, max_count]."""
+    count = value_count(wire_dtype, len(payload), max_count)
+    if not 0 < count <= max_count:
+        raise MalformedMessageError(f"a chunk must have 1 to {max_count} values, got {count}")
     return count

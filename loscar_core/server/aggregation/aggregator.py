@@ -1,4 +1,4 @@
-"""A lane of a run: a consensus, the round that is open on it, and what its rounds are like."""
+"""The base class of aggregators. An aggregator owns a replica and runs a sequence of rounds on it."""
 
 from __future__ import annotations
 
@@ -14,19 +14,21 @@ from loscar_core.server.config import ServerLimits
 
 
 class Aggregator:
-    """What `SyncAggregator`, the lane of all usual members, and `StragglerAggregator`, that of a single one, have in common.
+    """Common state of `SyncAggregator`, which serves all regular members, and `StragglerAggregator`, which serves one.
 
     Args:
-        replica: the state to start from; kept, not copied.
-        config: the run's configuration.
-        limits: this server's limits.
+        replica: The state to start from. It is not copied.
+        config: Configuration of the run.
+        limits: Limits of this server.
 
     Attributes:
-        tuner: the size, value type and pause of ordinary rounds.
-        open_round: the open round; None before the first and after the last.
-        opened_s, pause_end_s: server clock at its opening, and when its pause is over.
-        ended: whether the last round is over.
-        async_applied: what the next commit has to tell of contributions made aside, see `Commit`.
+        tuner: Chooses the density, the wire dtype and the pause of regular rounds.
+        open_round: The open round; None before the first round and after the last.
+        opened_s: Time on the server's clock when that round opened.
+        pause_end_s: Time on the server's clock from which workers contribute to that round.
+        ended: Whether the last round is over.
+        async_applied: Inclusion entries of the stragglers' updates that the next `Commit` must announce, by
+            incarnation.
     """
 
     def __init__(self, replica: Replica, config: RunConfig, limits: ServerLimits) -> None:
@@ -45,39 +47,41 @@ class Aggregator:
         return MemoryPolicy.for_model(self.replica.vector.size, self.limits.sizes)
 
     def reset_tuner(self) -> None:
-        """Measure anew what rounds cost, since other members take part; begin with rounds like the last ones."""
-        dimension, last = self.replica.vector.size, self.replica.history.last_regular_plan()
-        self.tuner = AutoTuner(self.config, dimension, self.limits.sizes, last)
+        """Restart auto-tuning from the settings of the last regular round, because the set of members has changed."""
+        num_parameters, last_plan = self.replica.vector.size, self.replica.history.last_regular_plan()
+        self.tuner = AutoTuner(self.config, num_parameters, self.limits.sizes, last_plan)
 
     def set_open_round(self, current: RoundAccumulator, now: float) -> None:
-        """A round is open."""
+        """Make `current` the open round, and start its pause at `now`."""
         self.open_round = current
         self.opened_s, self.pause_end_s = now, now + self.tuner.pause_s
 
     def end(self) -> None:
-        """No round follows."""
+        """Record that no further round follows."""
         self.open_round = None
         self.ended = True
 
     @property
     def pause_ms(self) -> int:
-        """From a round's opening to the contributions."""
+        """Milliseconds from the opening of a round until the workers contribute."""
         return round(1000 * self.tuner.pause_s)
 
     def make_commit_message(self, plan: RoundPlan, elapsed_s: float) -> Commit:
-        """Tells that the last round is committed.
+        """Return the `Commit` for the round that was just committed, and clear `async_applied`.
 
         Args:
-            plan: of the next one.
-            elapsed_s: run time.
+            plan: Plan of the next round.
+            elapsed_s: Run time in seconds.
         """
-        state = self.replica
+        replica = self.replica
         elapsed_ms = round(1000 * elapsed_s)
-        taken_in, self.async_applied = self.async_applied, {}
-        return Commit(state.position.round, state.members, state.digest, plan, elapsed_ms, self.pause_ms, taken_in)
+        async_applied, self.async_applied = self.async_applied, {}
+        return Commit(
+            replica.position.round, replica.members, replica.digest, plan, elapsed_ms, self.pause_ms, async_applied
+        )
 
     def open_round_messages(self, elapsed_s: float) -> list[ServerMessage]:
-        """The messages for a member that joins during a round: the round's plan, and the answers so far."""
+        """Return the open round's plan and its aggregates so far, for a member that joins in the middle of it."""
         if self.ended:
             return [OpenRound(make_end_plan(self.replica.position.round + 1), elapsed_s)]
         if self.open_round is None:

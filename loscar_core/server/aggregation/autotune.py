@@ -1,11 +1,11 @@
-"""Chooses what the run's configuration leaves open: how much a round carries, in which type, and how often rounds come.
+"""Tunes the density, the wire dtype and the frequency of rounds from measured round times.
 
-A round takes f + s·b seconds: f whatever its size, above all the round trip, and s for each of its b bytes. The whole
-model takes T = s·B in its B bytes. L rounds that share it take L·f + T, and each of them is in flight for f + T/L. Both
-let the workers drift apart. FLIGHT_WEIGHT is what a second of flight counts against a second of the cycle; then
-L = √(FLIGHT_WEIGHT · T/f) is best.
+A round of b bytes takes f + s·b seconds, where f is a fixed latency (mostly the round trip) and s is the time per byte.
+Sending the whole model of B bytes takes T = s·B. If a sweep spreads the model over L rounds, it takes L·f + T, and each
+round is in flight for f + T/L. Both delays let the workers drift apart. With w = `IN_FLIGHT_COST_WEIGHT` as the
+relative cost of time in flight, the best sweep length is L = √(w·T/f).
 
-f and s are told apart by the members' round trips, and by every change: rounds of two sizes give both.
+The tuner estimates f from the members' round-trip times, and from the round times before and after a change of size.
 """
 
 from __future__ import annotations
@@ -22,15 +22,19 @@ from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_count
 from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.units import ceil_div
 
 IN_FLIGHT_COST_WEIGHT = 4.0
-"""See above. With 4 workers, steps of 200 ms, f = 50 ms and T = 200 ms, four rounds a cycle trained best."""
+"""Cost of one second in flight, relative to one second of a sweep's duration.
+
+It was measured with 4 workers, steps of 200 ms, f = 50 ms and T = 200 ms, where four rounds per sweep trained best.
+"""
 
 MAX_SWEEP_LENGTH = 1024
-"""Largest L; `min_sweep_length` has the smallest."""
+"""Maximum number of rounds in a sweep. The minimum is `MemoryPolicy.min_sweep_length`."""
 
 MAX_SWEEP_STEPS = 20.0
-"""A cycle of more steps than these, of the fastest worker, costs more than processor time."""
+"""Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
 
 DTYPE_STEP_BUDGETS = (
     (WireDtype.INT2, math.inf),
@@ -39,68 +43,73 @@ DTYPE_STEP_BUDGETS = (
     (WireDtype.BFLOAT16, 1.0),
     (WireDtype.FLOAT32, 1.0),
 )
-"""The types to choose from, narrowest first, and how many steps of the fastest worker the whole model may take in each.
-Within one step wider values cost nothing. A small GPT learned as much with int2 as with int4 where the model took 1.7
-steps in int4, and more where it took 5 or 12."""
+"""The wire dtypes, narrowest first, each with the longest acceptable time to send the whole model in it.
+
+Times are in steps of the fastest worker. Within one step, a wider dtype costs nothing. A small GPT learned as much with
+int2 as with int4 when the model took 1.7 steps in int4, and more when it took 5 or 12 steps.
+"""
 
 MIN_ROUND_INTERVAL_S = 0.05
-"""Shortest time from one round to the next: more frequent ones only cost processor time."""
+"""Minimum time between the openings of two rounds. More frequent rounds only cost CPU time."""
 
 MIN_SWEEP_STEPS = 1.5
-"""Shortest cycle in steps of the fastest worker: values change only at the steps."""
+"""Minimum duration of a sweep in steps of the fastest worker, because the parameters change only once per step."""
 
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
-"""The same for a large model: in further rounds nobody would have anything to send. Far from whole numbers and simple
-fractions, or a worker that is half as fast would miss the same coordinates in each cycle."""
+"""Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
+
+The value is far from integers and simple fractions. Otherwise a worker that is half as fast would miss the same
+coordinates in every sweep.
+"""
 
 MEMORY_SAVING_SWEEP_LENGTH = 128
-"""Up to so many share a very large model if the cycle has time for them: each process keeps a few in memory."""
+"""Sweep length that a very large model aims for if time allows, because each process holds a few rounds in memory."""
 
 MAX_OVERHEAD_FRACTION = 0.1
-"""Largest share of its time that a usual training thread may spend on averaging. Averages that come three times as
-often gain more than a tenth of the steps. It may be more where cycles would become too long."""
+"""Fraction of the median worker's training time that synchronization may take, unless sweeps would get too long."""
 
 INITIAL_ROUND_BYTES = 1 << 20
-"""Size of the first rounds, before anything is known of the links; smaller for small models."""
+"""Payload size of the first rounds, before the links are measured. Small models start with smaller rounds."""
 
 FIRST_TUNING_DELAY_S = 5.0
-"""The first decision comes after the members' first reports."""
+"""Time from the first commit to the first decision, so that the members have reported their speeds."""
 
 TUNING_INTERVAL_S, TUNING_INTERVAL_ROUNDS = 2.0, 8
 SLOW_TUNING_INTERVAL_S, SLOW_TUNING_INTERVAL_ROUNDS = 10.0, 3
-"""A decision needs this much time and as many rounds since the last one; with long rounds, the second pair."""
+"""A decision is due when both the time and the number of rounds of either pair have passed since the last one."""
 
 HYSTERESIS_FACTOR = 1.6
-"""A value that is off by less than this factor stays."""
+"""A setting is not changed while it is within this factor of its optimum."""
 
 MAX_ROUND_GROWTH = 4
-"""Largest factor by which rounds grow at a time, since one that is too long holds up all members."""
+"""Maximum factor by which one decision enlarges rounds, because a round that is too large delays all members."""
 
 STEP_TIME_WINDOW_STEPS = 8
 MAX_RTT_SAMPLES = 16
 STEP_RATE_WINDOW_REPORTS = 6
 """Number of heartbeats over which the step rate is measured: ten seconds by default."""
 STEP_CONFIRMATION_INTERVAL_S = 1.0
-"""Time between two reports that confirm each other."""
+"""Minimum time between the two reports that confirm a worker's step count."""
 
 
 class SpeedEstimator:
-    """What a worker's reports say of its speed.
+    """Estimates a worker's speed from the reports in its heartbeats.
 
     Attributes:
-        step_s: time of a step without waits; None if unknown.
-        overhead_s: time of its training thread that one contribution takes; 0 if unknown.
-        steps: optimizer steps that it has taken, as two reports say. Everybody's learning rate may follow them, so a
-            single one could do harm.
+        step_s: Seconds per optimizer step, excluding waits; None if not known yet.
+        overhead_s: Seconds of sync overhead in the training thread per contribution; 0 if not known yet.
+        steps: Number of optimizer steps, confirmed by two reports. All workers' learning rates may depend on it, so a
+            single wrong report must not change it.
     """
 
     def __init__(self) -> None:
         self.steps = 0
-        self._claimed, self._claimed_s = 0, -math.inf
+        self._unconfirmed_steps = 0
+        self._last_confirmation_s = -math.inf
         self.step_s: float | None = None
         self.overhead_s = 0.0
-        self._since: WorkerReport | None = None
-        self._round_trips_s: deque[float] = deque(maxlen=MAX_RTT_SAMPLES)
+        self._window_start: WorkerReport | None = None
+        self._rtt_samples_s: deque[float] = deque(maxlen=MAX_RTT_SAMPLES)
         self._reports: deque[WorkerReport] = deque(maxlen=STEP_RATE_WINDOW_REPORTS)
 
     @property
@@ -113,212 +122,254 @@ class SpeedEstimator:
 
     @property
     def rtt_s(self) -> float:
-        """The shortest recent one, which did not wait behind a contribution; 0 if unknown."""
-        return min(self._round_trips_s, default=0.0)
+        """Shortest recent round-trip time, which excludes queueing behind contributions; 0 if not known yet."""
+        return min(self._rtt_samples_s, default=0.0)
 
     def on_report(self, report: WorkerReport, now: float) -> None:
-        """A heartbeat has arrived, at this time of the server's clock."""
-        self._claimed = min(self._claimed, report.steps)
-        if now >= self._claimed_s + STEP_CONFIRMATION_INTERVAL_S:
-            self.steps, self._claimed, self._claimed_s = self._claimed, report.steps, now
+        """Update the estimates with a heartbeat's report that arrived at `now` on the server's clock."""
+        self._unconfirmed_steps = min(self._unconfirmed_steps, report.steps)
+        if now >= self._last_confirmation_s + STEP_CONFIRMATION_INTERVAL_S:
+            self.steps = self._unconfirmed_steps
+            self._unconfirmed_steps = report.steps
+            self._last_confirmation_s = now
         previous_s = self._reports[-1].elapsed_s if self._reports else 0.0
         if report.elapsed_s > previous_s + 1e-3:
             self._reports.append(report)
         if report.rtt_s is not None:
-            self._round_trips_s.append(report.rtt_s)
-        since = self._since
-        if since is None or report.steps < since.steps:
-            self._since = report
+            self._rtt_samples_s.append(report.rtt_s)
+        start = self._window_start
+        if start is None or report.steps < start.steps:
+            self._window_start = report
             return
-        steps, sent = report.steps - since.steps, report.sent - since.sent
-        whole = steps >= STEP_TIME_WINDOW_STEPS
-        if steps and (whole or self.step_s is None):
-            self.step_s = max(0.0, (report.elapsed_s - since.elapsed_s) - (report.idle_s - since.idle_s)) / steps
-        if whole:
+        steps, sent = report.steps - start.steps, report.sent - start.sent
+        is_window_full = steps >= STEP_TIME_WINDOW_STEPS
+        if steps and (is_window_full or self.step_s is None):
+            self.step_s = max(0.0, (report.elapsed_s - start.elapsed_s) - (report.idle_s - start.idle_s)) / steps
+        if is_window_full:
             if sent > 0:
-                self.overhead_s = max(0.0, report.overhead_s - since.overhead_s) / sent
-            self._since = report
+                self.overhead_s = max(0.0, report.overhead_s - start.overhead_s) / sent
+            self._window_start = report
+
+
+class _RoundTimer:
+    """Measures the duration of regular rounds, and schedules the auto-tuner's decisions."""
+
+    def __init__(self) -> None:
+        self._durations_s: deque[float] = deque(maxlen=TUNING_INTERVAL_ROUNDS)  # Since the round size last changed.
+        self._rounds_since_decision = 0
+        self._last_decision_s: float | None = None
+        self._fixed_latency_s = 0.0
+        self._previous_sample: tuple[int, float] | None = None  # (bytes, seconds) of a round before the last change.
+
+    def start(self, now: float) -> None:
+        """Start the wait for the first decision. Later calls do nothing."""
+        if self._last_decision_s is None:
+            self._last_decision_s = now + FIRST_TUNING_DELAY_S - TUNING_INTERVAL_S
+
+    def record(self, duration_s: float) -> None:
+        """Record the duration of a round with the current settings, excluding its pause."""
+        self._durations_s.append(duration_s)
+        self._rounds_since_decision += 1
+
+    def is_due(self, now: float) -> bool:
+        """Return whether enough time and enough rounds have passed since the last decision."""
+        if self._last_decision_s is None:
+            return False
+        waited_s, rounds = now - self._last_decision_s, self._rounds_since_decision
+        if waited_s >= TUNING_INTERVAL_S and rounds >= TUNING_INTERVAL_ROUNDS:
+            return True
+        return waited_s >= SLOW_TUNING_INTERVAL_S and rounds >= SLOW_TUNING_INTERVAL_ROUNDS
+
+    def on_decision(self, now: float) -> None:
+        """Start the wait for the next decision."""
+        self._last_decision_s = now
+        self._rounds_since_decision = 0
+
+    def update_estimate(self, round_bytes: int) -> tuple[float, float]:
+        """Return the median round time and the fixed latency f, both in seconds.
+
+        The first call after a large enough change of the round size solves for f from the times at both sizes.
+        """
+        round_s = statistics.median(self._durations_s)
+        if self._previous_sample is not None:
+            previous_bytes, previous_s = self._previous_sample
+            if not _is_within(round_bytes / previous_bytes, HYSTERESIS_FACTOR):
+                intercept_s = (round_s * previous_bytes - previous_s * round_bytes) / (previous_bytes - round_bytes)
+                self._fixed_latency_s = min(round_s, max(0.0, intercept_s))
+            self._previous_sample = None
+        return round_s, self._fixed_latency_s
+
+    def on_size_changed(self, previous_bytes: int, previous_s: float) -> None:
+        """Discard the measured durations, and remember the size and the median time of the previous rounds."""
+        self._previous_sample = previous_bytes, previous_s
+        self._durations_s.clear()
 
 
 class AutoTuner:
-    """The settings of ordinary rounds, now.
+    """Chooses the density, the wire dtype and the pause of regular rounds, unless the configuration fixes them.
 
     Args:
-        config: the run's; what it fixes stays.
-        num_parameters: d.
-        sizes: the server's.
-        last_plan: the last ordinary round of a run that goes on.
+        config: Configuration of the run.
+        num_parameters: Number of parameters of the model.
+        sizes: The server's sizes, which determine the memory policy.
+        last_plan: Plan of the last regular round of a resumed run. Tuning starts from its settings.
 
     Attributes:
-        count: K, the coordinates of a round.
-        wire_dtype: what a value is on the wire.
-        pause_s: seconds from a round's opening to the contributions.
-        sweep_length: L, if it is chosen here; else 1.
+        count: Number of coordinates in a round.
+        wire_dtype: Wire dtype of a round.
+        pause_s: Seconds from the opening of a round until the workers contribute.
+        sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
     """
 
     def __init__(
         self, config: RunConfig, num_parameters: int, sizes: Sizes, last_plan: RoundPlan | None = None
     ) -> None:
-        fixed = (
-            num_parameters if config.selection is SelectionKind.ALL else resolve_count(config, num_parameters, sizes)
-        )
-        self._dimension = num_parameters
-        policy = MemoryPolicy.for_model(num_parameters, sizes)
-        self._fewest = policy.min_sweep_length
-        self._has_length, self._has_type = fixed is None, config.wire_dtype is None
-        self._cycle_steps = MIN_SWEEP_STEPS_LARGE_MODEL if policy.limits_prefetch and fixed is None else MIN_SWEEP_STEPS
-        self._saves_memory = policy.prefers_small_rounds
-        self._has_pause = config.sync_interval_s is None and not config.has_fixed_schedule
+        is_dense = config.selection is SelectionKind.ALL
+        fixed_count = num_parameters if is_dense else resolve_count(config, num_parameters, sizes)
+        self._num_parameters = num_parameters
+        self._policy = MemoryPolicy.for_model(num_parameters, sizes)
+        self._tunes_density = fixed_count is None
+        self._tunes_dtype = config.wire_dtype is None
+        self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_schedule
+        self._timer = _RoundTimer()
+        self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
-        self.count = num_parameters if fixed is None else fixed
-        if fixed is None:
-            first = payload_size(self.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
-            self._share(num_parameters / last_plan.count if last_plan is not None else _power(first, self._fewest))
-        self._rounds_s: deque[float] = deque(maxlen=TUNING_INTERVAL_ROUNDS)  # since the last change, without pauses
-        self._seen = 0  # rounds since the last decision
-        self._looked_s: float | None = None
-        self._told = False
-        self._fixed_s = 0.0  # f, as far as changes have told it
-        self._before: tuple[int, float] | None = None  # bytes and seconds of a round before the last change
-
-    @property
-    def _is_open(self) -> bool:
-        return self._has_length or self._has_type or self._has_pause
+        self.count = num_parameters if fixed_count is None else fixed_count
+        if self._tunes_density and last_plan is not None:
+            self._set_sweep_length(num_parameters / last_plan.count)
+        elif self._tunes_density:
+            initial_length = payload_size(self.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
+            self._set_sweep_length(max(self._policy.min_sweep_length, _nearest_power_of_two(initial_length)))
 
     @property
     def round_bytes(self) -> int:
-        """Bytes of a round."""
+        """Payload size of one contribution with the current settings."""
         return payload_size(self.wire_dtype, self.count)
 
-    def _share(self, length: float) -> None:
-        """Let L rounds share the model."""
-        self.sweep_length = max(1, min(self._dimension, round(length)))
-        self.count = -(-self._dimension // self.sweep_length)
+    def _set_sweep_length(self, length: float) -> None:
+        self.sweep_length = max(1, min(self._num_parameters, round(length)))
+        self.count = ceil_div(self._num_parameters, self.sweep_length)
 
     def on_commit(self, plan: RoundPlan, duration_s: float, now: float) -> None:
-        """A round is over.
+        """Record the duration of a committed round, if it used the current settings.
 
         Args:
-            duration_s: from its opening, pause included.
-            now: server clock.
+            plan: Plan of the round.
+            duration_s: Seconds from the opening of the round to its commit, including the pause.
+            now: Time on the server's clock.
         """
-        if self._looked_s is None:
-            self._looked_s = now + FIRST_TUNING_DELAY_S - TUNING_INTERVAL_S
+        self._timer.start(now)
         if plan.kind.is_regular and (plan.count, plan.wire_dtype) == (self.count, self.wire_dtype):
-            self._rounds_s.append(max(0.0, duration_s - self.pause_s))
-            self._seen += 1
-            if (
-                self._has_pause and duration_s < MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR
-            ):  # links are better now; the next decision may be far
+            self._timer.record(max(0.0, duration_s - self.pause_s))
+            if self._tunes_pause and duration_s < MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR:
+                # The links have become faster. Lengthen the pause now, because the next decision may be far away.
                 self.pause_s += MIN_ROUND_INTERVAL_S - duration_s
 
     def is_due(self, now: float) -> bool:
-        """Whether enough was measured since the last decision. With fixed settings, this paces the search for
-        stragglers."""
-        if self._looked_s is None:
-            return False
-        waited_s = now - self._looked_s
-        return (waited_s >= TUNING_INTERVAL_S and self._seen >= TUNING_INTERVAL_ROUNDS) or (
-            waited_s >= SLOW_TUNING_INTERVAL_S and self._seen >= SLOW_TUNING_INTERVAL_ROUNDS
-        )
+        """Return whether enough rounds were measured to call `autotune`. The server checks for stragglers as often."""
+        return self._timer.is_due(now)
 
     def autotune(self, speeds: Collection[SpeedEstimator], now: float) -> str | None:
-        """Decide anew.
+        """Adapt the settings to the measured round times.
 
         Args:
-            speeds: of the active members.
+            speeds: Speed estimates of the active members.
+            now: Time on the server's clock.
 
         Returns:
-            What rounds carry from now on and why, if that has changed or was never told; or None.
+            A log line after the first decision and whenever the round size changes; otherwise None.
         """
-        self._looked_s, self._seen = now, 0
-        if not self._is_open:
+        self._timer.on_decision(now)
+        if not (self._tunes_density or self._tunes_dtype or self._tunes_pause):
             return None
-        seconds, size = statistics.median(self._rounds_s), self.round_bytes
-        self._learn(size, seconds)
-        rtt_s = max((s.rtt_s for s in speeds), default=0.0)
-        fixed_s = min(seconds, max(self._fixed_s, rtt_s))
-        per_byte = (seconds - fixed_s) / size
-        step_s = min((s.step_s for s in speeds if s.step_s is not None), default=None)
-        if self._has_type and step_s is not None:
-            self.wire_dtype = self._wanted_type(per_byte, step_s)
-        costly_s = statistics.median([s.overhead_s for s in speeds] or [0.0]) / MAX_OVERHEAD_FRACTION
-        shortest_s = max(
-            MIN_ROUND_INTERVAL_S, min(costly_s, MAX_SWEEP_STEPS * (step_s or 0.0) * self.count / self._dimension)
-        )
-        cycle_s = self._cycle_steps * (step_s or 0.0)
-        if self._has_length:
-            whole_s = per_byte * payload_size(self.wire_dtype, self._dimension)
-            wanted = math.sqrt(IN_FLIGHT_COST_WEIGHT * whole_s / max(fixed_s, shortest_s))
-            if self._saves_memory and self._has_pause:
-                wanted = max(
-                    wanted,
-                    min(
-                        MEMORY_SAVING_SWEEP_LENGTH,
-                        (cycle_s - whole_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR,
-                    ),
-                )
-            wanted = min(MAX_SWEEP_LENGTH, max(self._fewest, wanted))
-            if not 1 / HYSTERESIS_FACTOR < wanted / self.sweep_length < HYSTERESIS_FACTOR:
-                self._share(max(_power(wanted), self.sweep_length / MAX_ROUND_GROWTH))
-        if self._has_pause:
-            period_s = max(shortest_s, cycle_s * self.count / self._dimension)
-            round_s = fixed_s + per_byte * self.round_bytes
-            pause_s = max(0.0, period_s - round_s)
-            before_s, margin = round_s + self.pause_s, math.sqrt(HYSTERESIS_FACTOR)
-            if pause_s == 0 or not before_s / margin < round_s + pause_s < before_s * margin:
-                self.pause_s = pause_s
+        measured_bytes = self.round_bytes
+        measured_s, fixed_s = self._timer.update_estimate(measured_bytes)
+        rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
+        fixed_s = min(measured_s, max(fixed_s, rtt_s))
+        per_byte_s = (measured_s - fixed_s) / measured_bytes
+        step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
+        if self._tunes_dtype and step_s is not None:
+            self.wire_dtype = self._choose_dtype(per_byte_s, step_s)
 
-        if self.round_bytes != size:
-            self._before = size, seconds
-            self._rounds_s.clear()
-        elif self._told:  # a pause changes too often to be told
+        min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
+        is_prefetch_limited = self._policy.limits_prefetch and self._tunes_density
+        min_sweep_s = (MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS) * (step_s or 0.0)
+        if self._tunes_density:
+            self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
+        if self._tunes_pause:
+            interval_s = max(min_interval_s, min_sweep_s * self.count / self._num_parameters)
+            self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes)
+
+        if self.round_bytes != measured_bytes:
+            self._timer.on_size_changed(measured_bytes, measured_s)
+        elif self._has_reported:  # The pause changes too often to be logged.
             return None
-        self._told = True
-        return self._reasons(seconds, fixed_s, step_s)
+        self._has_reported = True
+        return self._describe(measured_s, fixed_s, step_s)
 
-    def _learn(self, size: int, seconds: float) -> None:
-        """The first decision after a change: rounds of two sizes tell which part of their time is the same for both."""
-        if self._before is not None:
-            other, other_s = self._before
-            if not 1 / HYSTERESIS_FACTOR < size / other < HYSTERESIS_FACTOR:
-                self._fixed_s = min(seconds, max(0.0, (seconds * other - other_s * size) / (other - size)))
-            self._before = None
+    def _min_interval_s(self, speeds: Collection[SpeedEstimator], step_s: float) -> float:
+        """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""
+        for_overhead_s = statistics.median([speed.overhead_s for speed in speeds] or [0.0]) / MAX_OVERHEAD_FRACTION
+        for_longest_sweep_s = MAX_SWEEP_STEPS * step_s * self.count / self._num_parameters
+        return max(MIN_ROUND_INTERVAL_S, min(for_overhead_s, for_longest_sweep_s))
 
-    def _wanted_type(self, per_byte: float, step_s: float) -> WireDtype:
-        """The present type or one of its neighbours."""
-        kinds = [kind for kind, _ in DTYPE_STEP_BUDGETS]
-        at, margin = kinds.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
+    def _tune_density(self, per_byte_s: float, fixed_s: float, rtt_s: float, min_sweep_s: float) -> None:
+        """Move the sweep length towards the optimum that the module's docstring derives."""
+        model_s = per_byte_s * payload_size(self.wire_dtype, self._num_parameters)
+        length = math.sqrt(IN_FLIGHT_COST_WEIGHT * model_s / fixed_s)
+        if self._policy.prefers_small_rounds and self._tunes_pause:
+            affordable = (min_sweep_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR
+            length = max(length, min(MEMORY_SAVING_SWEEP_LENGTH, affordable))
+        length = min(MAX_SWEEP_LENGTH, max(self._policy.min_sweep_length, length))
+        if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):
+            self._set_sweep_length(max(_nearest_power_of_two(length), self.sweep_length / MAX_ROUND_GROWTH))
 
-        def steps(index: int) -> float:
-            """Time of the whole model in units of the longest that is allowed."""
-            kind, most = DTYPE_STEP_BUDGETS[index]
-            return per_byte * payload_size(kind, self._dimension) / (most * step_s) if step_s else math.inf
+    def _tune_pause(self, interval_s: float, round_s: float) -> None:
+        """Set the pause so that rounds that take `round_s` open every `interval_s`, unless the change is small."""
+        pause_s = max(0.0, interval_s - round_s)
+        previous_interval_s, margin = round_s + self.pause_s, math.sqrt(HYSTERESIS_FACTOR)
+        if pause_s == 0 or not previous_interval_s / margin < round_s + pause_s < previous_interval_s * margin:
+            self.pause_s = pause_s
 
-        if at > 0 and steps(at) > margin:
-            return kinds[at - 1]
-        if at + 1 < len(kinds) and steps(at + 1) * margin < 1:
-            return kinds[at + 1]
+    def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
+        """Return the current wire dtype, or the next narrower or wider one if `DTYPE_STEP_BUDGETS` calls for it."""
+        dtypes = [dtype for dtype, _ in DTYPE_STEP_BUDGETS]
+        current, margin = dtypes.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
+
+        def budget_used(index: int) -> float:
+            dtype, max_steps = DTYPE_STEP_BUDGETS[index]
+            return per_byte_s * payload_size(dtype, self._num_parameters) / (max_steps * step_s) if step_s else math.inf
+
+        if current > 0 and budget_used(current) > margin:
+            return dtypes[current - 1]
+        if current + 1 < len(dtypes) and budget_used(current + 1) * margin < 1:
+            return dtypes[current + 1]
         return self.wire_dtype
 
-    def _reasons(self, seconds: float, fixed_s: float, step_s: float | None) -> str:
-        share = f"1/{self.sweep_length}" if self._has_length else f"{self.count / self._dimension:.3g}"
-        pause = f", {_span(self.pause_s)} after the last one" if self.pause_s else ""
-        step = "" if step_s is None else f"; a step takes {_span(step_s)}"
-        took, fixed = _span(seconds), _span(fixed_s)
-        part = "" if fixed == took else f"{fixed} of it "
+    def _describe(self, round_s: float, fixed_s: float, step_s: float | None) -> str:
+        """Return a log line with the current settings and the measurements that led to them."""
+        density = f"1/{self.sweep_length}" if self._tunes_density else f"{self.count / self._num_parameters:.3g}"
+        pause = f", pause {_format_seconds(self.pause_s)}" if self.pause_s else ""
+        round_text, fixed_text = _format_seconds(round_s), _format_seconds(fixed_s)
+        fixed = "all of it fixed latency" if fixed_text == round_text else f"fixed latency {fixed_text}"
+        step = "" if step_s is None else f", step time {_format_seconds(step_s)}"
         return (
-            f"a round carries {share} of the model in {self.wire_dtype.value}{pause}: "
-            f"one took {took}, {part}whatever its size{step}"
+            f"auto-tuning: density {density}, wire dtype {self.wire_dtype.value}{pause} "
+            f"(round time {round_text}, {fixed}{step})"
         )
 
 
-def _power(length: float, least: int = 1) -> int:
-    """The nearest power of two: then the sweeps of two lengths begin together."""
-    return max(least, 1 << max(0, round(math.log2(max(1.0, length)))))
-
-
-def _span(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1000 * seconds:.3g} ms"
+
+
+def _is_within(ratio: float, factor: float) -> bool:
+    """Return whether `ratio` differs from 1 by less than `factor`, in either direction."""
+    return 1 / factor < ratio < factor
+
+
+def _nearest_power_of_two(length: float) -> int:
+    """Round a sweep length to a power of two, at least 1, so that sweeps of different lengths start together."""
+    return 1 << max(0, round(math.log2(max(1.0, length))))

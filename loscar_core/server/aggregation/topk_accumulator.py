@@ -1,7 +1,6 @@
-"""One open round on the server with an explicit selection: each worker has chosen its own coordinates.
+"""Accumulates the contributions to a top-k round, in which each worker selects its own coordinates.
 
-A part is a range of coordinates. Its contributions are aggregated on the union of their coordinates, which the answer
-and the commit cover.
+A bucket is a range of coordinates. Its aggregate covers the union of the coordinates that the workers sent in it.
 """
 
 from __future__ import annotations
@@ -27,158 +26,164 @@ from loscar_core.server.aggregation.update_rule import aggregate
 
 
 @dataclass(slots=True)
-class _Arriving:
-    """A member's part whose messages are arriving, for the first time or again."""
+class _SparseUpload:
+    """One member's contribution to a bucket while its chunks arrive. `sparse` is None if it is a resend."""
 
     sparse: SparseBucket | None
     filled: int = 0
     crc: int = 0
 
-    def note(self, message: Contribution, count: int) -> None:
+    def record(self, message: Contribution, count: int) -> None:
+        """Count a chunk of `count` values, and add its bytes to the CRC."""
         self.filled += count
         self.crc = crc32(message.values, crc32(message.indices, self.crc))
 
 
 @dataclass(slots=True)
-class _Answered:
-    """The changes of a closed part."""
+class _ClosedBucket:
+    """The coordinates that a closed bucket changes, with their new values and their new residual."""
 
     indices: Indices
     values: Floats
-    remainder: Floats | None
+    residual: Floats | None
 
 
 class TopKAccumulator(RoundAccumulator):
-    """The sums of a round with an explicit selection; arguments as for `RoundAccumulator`. The changed coordinates are known
-    once the round is complete."""
+    """Accumulates a top-k round. It takes the same arguments as `RoundAccumulator`.
+
+    `indexer`, `new_values` and `new_residual` are valid only after the last bucket is closed, because the changed
+    coordinates are not known before.
+    """
 
     def __init__(self, plan: RoundPlan, *args: Any) -> None:
         super().__init__(plan, *args)
-        self._expected = min(plan.count, self._replica.vector.size)
-        self._arriving: dict[tuple[int, int], _Arriving] = {}  # part, slot
+        self._expected_count = min(plan.count, self._replica.vector.size)
+        self._uploads: dict[tuple[int, int], _SparseUpload] = {}  # Keyed by (bucket index, slot).
         self._indices: dict[tuple[int, int], Indices] = {}
-        self._totals: dict[int, dict[int, int]] = {}  # slot -> part -> number of values
-        self._closed: dict[int, _Answered] = {}
+        self._totals: dict[int, dict[int, int]] = {}  # slot -> bucket index -> announced number of values
+        self._closed: dict[int, _ClosedBucket] = {}
 
     @property
     def is_empty(self) -> bool:
-        return super().is_empty and not self._arriving
+        return super().is_empty and not self._uploads
 
     def drop_incomplete(self, slot: int) -> None:
         super().drop_incomplete(slot)
-        for part, other in list(self._arriving):
-            if other == slot:
-                del self._arriving[part, slot]
-        known = self._totals.get(slot, {})
-        self._totals[slot] = {part: total for part, total in known.items() if self.has_bucket(slot, part)}
+        for key in [key for key in self._uploads if key[1] == slot]:
+            del self._uploads[key]
+        announced = self._totals.get(slot, {})
+        self._totals[slot] = {index: total for index, total in announced.items() if self.has_bucket(slot, index)}
 
-    def _take(self, state: BucketSum, slot: int, message: Contribution) -> bool:
-        part = state.bucket
-        key = part.index, slot
+    def _add_parameter_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
+        bucket = state.bucket
+        key = bucket.index, slot
         if slot in state.received:
-            self._check_repeated(state, slot, message)
+            self._check_resent_chunk(state, slot, message)
             return False
         if state.aggregate_chunks is not None:
-            return False  # closed without this member: its progress stays with it and goes out later
-        arriving = self._arriving.get(key)
-        if arriving is None:
+            return False  # The bucket was closed without this member, which will send the progress later.
+        upload = self._uploads.get(key)
+        if upload is None:
             if self.reopened and message.offset > 0:
-                return False  # the rest of a part whose beginning did not count: all of it is on its way again
-            self._check_total(slot, part, message.total)
-            arriving = _Arriving(SparseBucket(part, self.plan.wire_dtype, message.total, MAX_MAGNITUDE))
-        sparse = arriving.sparse
+                return False  # The first chunks were dropped when the round was reopened. The worker resends them.
+            self._check_total(slot, bucket, message.total)
+            upload = _SparseUpload(SparseBucket(bucket, self.plan.wire_dtype, message.total, MAX_MAGNITUDE))
+        sparse = upload.sparse
         assert sparse is not None
         before = sparse.filled
         sparse.add(message)
-        arriving.note(message, sparse.filled - before)
-        self._arriving[key] = arriving
-        self._totals.setdefault(slot, {})[part.index] = message.total
+        upload.record(message, sparse.filled - before)
+        self._uploads[key] = upload
+        self._totals.setdefault(slot, {})[bucket.index] = message.total
         if not sparse.is_complete:
             return False
         indices, values = sparse.concatenate()
-        del self._arriving[key]
+        del self._uploads[key]
         self._indices[key] = indices
-        self._received(state, slot, arriving.crc, values)
+        state.store(slot, upload.crc, values)
         return True
 
-    def _check_total(self, slot: int, part: Bucket, total: int) -> None:
-        """Check a part's announced number of values: all parts together must be able to have exactly K."""
-        known = self._totals.get(slot, {})
-        left = self._expected - sum(known.values()) - total
-        room = sum(p.size for p in self.parameter_buckets if p.index != part.index and p.index not in known)
-        if not 0 <= left <= room:
-            said = self._expected - left
+    def _check_total(self, slot: int, bucket: Bucket, total: int) -> None:
+        """Check that a member announces a number of values with which its buckets can add up to the plan's count."""
+        announced = self._totals.get(slot, {})
+        unannounced = self._expected_count - sum(announced.values()) - total
+        remaining_capacity = sum(
+            p.size for p in self.parameter_buckets if p.index != bucket.index and p.index not in announced
+        )
+        if not 0 <= unannounced <= remaining_capacity:
+            total_announced = self._expected_count - unannounced
             raise MalformedMessageError(
-                f"part {part.index}: {said} values with {room} coordinates to come, of a selection of {self._expected}"
+                f"bucket {bucket.index}: {total_announced} values are announced and {remaining_capacity} coordinates remain, "
+                f"but the selection has {self._expected_count} values"
             )
 
-    def _check_repeated(self, state: BucketSum, slot: int, message: Contribution) -> None:
-        """As `_check_replay`, with coordinates."""
-        part = state.bucket
-        key = part.index, slot
-        total = self._totals[slot][part.index]
-        replay = self._arriving.get(key)
-        if replay is None or message.offset == 0:
-            replay = self._arriving[key] = _Arriving(None)
-        count = value_count(self.plan.wire_dtype, len(message.values), total - replay.filled)
-        replay.note(message, count)
-        if message.total != total or replay.filled > total or (total > 0 and not count):
-            raise MalformedMessageError(f"part {part.index}: sent again with another number of values")
-        if replay.filled == total:
-            del self._arriving[key]
-            if replay.crc != state.received[slot]:
-                raise MalformedMessageError(f"part {part.index}: sent again with other bytes")
+    def _check_resent_chunk(self, state: BucketSum, slot: int, message: Contribution) -> None:
+        """Check that a resent contribution has the same indices and values as the original (R6)."""
+        bucket = state.bucket
+        key = bucket.index, slot
+        total = self._totals[slot][bucket.index]
+        resent = self._uploads.get(key)
+        if resent is None or message.offset == 0:
+            resent = self._uploads[key] = _SparseUpload(None)
+        count = value_count(self.plan.wire_dtype, len(message.values), total - resent.filled)
+        resent.record(message, count)
+        if message.total != total or resent.filled > total or (total > 0 and not count):
+            raise MalformedMessageError(f"bucket {bucket.index} was resent with a different number of values")
+        if resent.filled == total:
+            del self._uploads[key]
+            if resent.crc != state.received[slot]:
+                raise MalformedMessageError(f"bucket {bucket.index} was resent with different bytes")
 
-    def _on_union(self, state: BucketSum, union: Indices) -> Iterator[Floats]:
-        """Yield each contribution to a part in slot order, with zeros where only other workers have sent a value."""
+    def _iter_updates_on_union(self, state: BucketSum, union: Indices) -> Iterator[Floats]:
+        """Yield each contribution to a bucket in slot order, padded with zeros to the coordinates in `union`."""
         for slot in sorted(state.received):
             update = np.zeros(union.size, np.float32)
             update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.decoded[slot]
             yield update
 
     def close_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
-        answer = super().close_bucket(index, message_bytes)
-        for key in [key for key in self._arriving if key[0] == index]:
-            del self._arriving[key]
+        chunks = super().close_bucket(index, message_bytes)
+        for key in [key for key in self._uploads if key[0] == index]:
+            del self._uploads[key]
         if self.is_complete:
-            self._finish()
-        return answer
+            self._concatenate_results()
+        return chunks
 
-    def _close_values(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
-        part, kind = state.bucket, self.plan.wire_dtype
+    def _close_parameters(self, state: BucketSum, message_bytes: int, included: bytes) -> list[AggregateChunk]:
+        bucket, wire_dtype = state.bucket, self.plan.wire_dtype
         assert state.weights is not None
-        touched = np.zeros(part.size, np.bool_)
+        touched = np.zeros(bucket.size, np.bool_)
         for slot in state.received:
-            touched[self._indices[part.index, slot] - part.start] = True
-        union = np.flatnonzero(touched).astype(np.int64, copy=False) + part.start
-        mean = aggregate(state.weights, self._on_union(state, union), union.size)
-        if self._remainder is not None:
-            mean += self._remainder[union]
-        sent = np.empty_like(mean)
-        answers = []
-        for piece in encode_sparse_chunks(part, union, mean, kind, message_bytes):
-            sent[piece.offset : piece.offset + piece.count] = decode(piece.values, kind, piece.count)
-            answers.append(
+            touched[self._indices[bucket.index, slot] - bucket.start] = True
+        union = np.flatnonzero(touched).astype(np.int64, copy=False) + bucket.start
+        update = aggregate(state.weights, self._iter_updates_on_union(state, union), union.size)
+        if self._residual is not None:
+            update += self._residual[union]
+        sent = np.empty_like(update)
+        chunks = []
+        for chunk in encode_sparse_chunks(bucket, union, update, wire_dtype, message_bytes):
+            sent[chunk.offset : chunk.offset + chunk.count] = decode(chunk.values, wire_dtype, chunk.count)
+            chunks.append(
                 AggregateChunk(
                     self.plan.round,
-                    part.index,
-                    piece.offset,
-                    piece.values,
-                    included if piece.offset == 0 else b"",
-                    piece.indices,
-                    piece.base,
-                    piece.total,
+                    bucket.index,
+                    chunk.offset,
+                    chunk.values,
+                    included if chunk.offset == 0 else b"",
+                    chunk.indices,
+                    chunk.base,
+                    chunk.total,
                 )
             )
         values = self._replica.vector[union] + sent
-        self._closed[part.index] = _Answered(union, values, None if self._remainder is None else mean - sent)
-        return answers
+        self._closed[bucket.index] = _ClosedBucket(union, values, None if self._residual is None else update - sent)
+        return chunks
 
-    def _finish(self) -> None:
-        """Every part is answered: join their changes in the order of the coordinates."""
-        closed = [self._closed[part.index] for part in self.parameter_buckets]
-        self.indexer = np.concatenate([c.indices for c in closed])
-        self.new_values = np.concatenate([c.values for c in closed])
-        if self._remainder is not None:
-            self.new_residual = np.concatenate([c.remainder for c in closed if c.remainder is not None])
+    def _concatenate_results(self) -> None:
+        """Concatenate the results of all closed buckets, in the order of their coordinates."""
+        closed = [self._closed[bucket.index] for bucket in self.parameter_buckets]
+        self.indexer = np.concatenate([result.indices for result in closed])
+        self.new_values = np.concatenate([result.values for result in closed])
+        if self._residual is not None:
+            self.new_residual = np.concatenate([result.residual for result in closed if result.residual is not None])
         self._closed.clear()

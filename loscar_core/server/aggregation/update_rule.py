@@ -24,7 +24,7 @@ whole tensors. The server and the audits share this module, so both compute the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -86,13 +86,16 @@ def _block_norms(values: np.ndarray) -> Floats:
     return norms
 
 
-def aggregate(weights: BucketWeights, updates: Iterable[Floats], size: int) -> Floats:
+def aggregate(
+    weights: BucketWeights, updates: Iterable[Floats], size: int, known_norms: Sequence[Floats | None] | None = None
+) -> Floats:
     """Combine the updates of one bucket by the rule in the module's docstring, or by the plain mean.
 
     Args:
         weights: Weights of the updates.
         updates: One float32 array of shape (size,) per entry of `weights.scales`. The arrays are not changed.
         size: Number of values in the bucket.
+        known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
 
     Returns:
         The update of the global model, a new float32 array of shape (size,).
@@ -110,8 +113,13 @@ def aggregate(weights: BucketWeights, updates: Iterable[Floats], size: int) -> F
         return total
 
     lengths, direction_weights, length_weights = [], [], []
-    for speed, scale, update in zip(weights.speeds, weights.scales, updates, strict=True):
-        if speed * scale > 0 and (norms := block_norms(update)).any():
+    known_norms = known_norms or [None] * len(weights.scales)
+    for speed, scale, update, norms in zip(weights.speeds, weights.scales, updates, known_norms, strict=True):
+        if not speed * scale > 0:
+            continue
+        if norms is None:
+            norms = block_norms(update)
+        if norms.any():
             _accumulate(total, scale * speed**0.5, update)
             lengths.append(norms.astype(np.float64) * scale)
             direction_weights.append([speed**0.5])

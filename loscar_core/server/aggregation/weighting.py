@@ -35,11 +35,11 @@ class Weighting:
         self.aggregation = aggregation
         self.work = WorkTracker()
         self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
-        self._dimension = num_parameters
+        self._num_parameters = num_parameters
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
-        self.work.on_round_opened(plan.count / self._dimension, names)
+        self.work.on_round_opened(plan.count / self._num_parameters, names)
         self.guard.retain(names)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
@@ -67,9 +67,9 @@ class Weighting:
             rms_by_worker: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
         """
         if not bucket.is_buffer:
-            selected = bucket.size * plan.count / self._dimension if plan.is_top_k else bucket.size
+            selected = bucket.size * plan.count / self._num_parameters if plan.is_top_k else bucket.size
             updates = {name: size * self.work.late_scale(name) for name, size in rms_by_worker.items() if size > 0}
-            fraction = selected / self._dimension
+            fraction = selected / self._num_parameters
             # A scattered selection samples all tensors in every round.
             coverage = fraction if plan.selection is SelectionKind.RANGE else selected / plan.count
             self.guard.check_bucket(updates, workers, round(selected), fraction, coverage)

@@ -220,7 +220,7 @@ class _AsyncAccumulator(RoundAccumulator):
         self.progress[span] = super()._aggregate(state)
         return sync.values_with_residual(indexer) + self.progress[span] - self._replica.vector[indexer]
 
-    def _changed(self, state: BucketSum, known: Floats) -> Floats | None:
+    def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
         """Return the global model's buffers in this bucket, or None if the straggler's replica already has them."""
         global_buffers = self._sync.replica.buffers[state.bucket.start : state.bucket.stop]
         return None if global_buffers.tobytes() == known.tobytes() else global_buffers

@@ -198,8 +198,8 @@ def test_short_steps_that_each_cost_something_do_not_make_rounds_ever_rarer() ->
 
 
 def test_its_reasons_repeat_nothing_and_are_in_plain_numbers() -> None:
-    said = Link().tuning._reasons(0.047, 0.0470001, 0.9997)
-    assert said.endswith(": one took 47 ms, whatever its size; a step takes 1 s")
+    said = Link().tuning._describe(0.047, 0.0470001, 0.9997)
+    assert said.endswith("(round time 47 ms, all of it fixed latency, step time 1 s)")
 
 
 def test_what_the_configuration_fixes_stays() -> None:
