@@ -121,7 +121,7 @@ def excess(
 
 def mixvr(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
     budget = SAMPLES // (workers * rounds)
-    method = f"mixvr:budget={budget},share={SHARE},schedule=theory"
+    method = f"mixvr:budget={budget},sync_fraction={SHARE},schedule=theory"
     local = budget - int(np.ceil(SHARE * budget - 1e-9))
     task.configure(lr=rate / (rounds * (local + 1)))
     found = _simulated.simulate_method(task, method, workers=workers, rounds=rounds, seed=seed)

@@ -45,7 +45,7 @@ def trained(task: Task, method: str, rounds: int, rate: float, seed: int) -> flo
         found = _simulated.simulate_method(task, method, workers=WORKERS, rounds=rounds, seed=seed, local_steps=budget)
         return _simulated.average(task, found, False)[1]
     if method.startswith("mixvr"):
-        text = f"mixvr:budget={budget},share={SHARE},schedule=fixed,beta=0.1,gamma={method.rpartition(' ')[2]}"
+        text = f"mixvr:budget={budget},sync_fraction={SHARE},schedule=fixed,beta=0.1,gamma={method.rpartition(' ')[2]}"
         found = _simulated.simulate_method(task, text, workers=WORKERS, rounds=rounds, seed=seed)
         return _simulated.average(task, found, False)[1]
     return minibatch(task, rounds, rate, seed, accelerated=method.startswith("accelerated"))

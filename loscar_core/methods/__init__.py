@@ -1,4 +1,4 @@
-"""The training methods by name."""
+"""The built-in training methods, and their lookup by name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from loscar_core.methods.base import (
     MergeInput,
     Method,
     apply_method_config,
-    frozen_dict,
     parse_options,
     require_selection,
 )
@@ -18,21 +17,24 @@ from loscar_core.methods.merge import Merge
 from loscar_core.methods.mixvr import MixVr
 
 METHODS: dict[str, type[Method]] = {
-    kind.name: kind for kind in (LoscarSgd, Dppf, MixVr, LocalSgd, Cocod, OverlapLocalSgd, Blend, Sparta)
+    method_class.name: method_class
+    for method_class in (LoscarSgd, Dppf, MixVr, LocalSgd, Cocod, OverlapLocalSgd, Blend, Sparta)
 }
 
 
 def parse_method(text: str) -> Method:
-    """A built-in method from NAME or NAME:KEY=VALUE,…; `loscar_proto.system.plugins.load_method` also knows people's own.
+    """Parse a built-in method from `NAME` or `NAME:KEY=VALUE,…`.
+
+    `loscar_proto.system.plugins.load_method` also loads custom methods.
 
     Raises:
-        ConfigError: naming the known methods, or the method's options.
+        ConfigError: If the method or one of its options is unknown, or a value is invalid.
     """
     name, _, options = text.partition(":")
-    kind = METHODS.get(name.strip())
-    if kind is None:
+    method_class = METHODS.get(name.strip())
+    if method_class is None:
         raise ConfigError(f"method {name.strip()!r} is not one of {', '.join(METHODS)}, nor package.module:Class")
-    return parse_options(kind, options)
+    return parse_options(method_class, options)
 
 
 __all__ = [
@@ -41,7 +43,6 @@ __all__ = [
     "MergeInput",
     "Method",
     "apply_method_config",
-    "frozen_dict",
     "parse_method",
     "parse_options",
     "require_selection",

@@ -1,8 +1,8 @@
-"""The base of all training methods: the settings that a method needs, and how a worker merges an average.
+"""The base class of training methods.
 
-Server, wire and state machines know nothing about methods: they average what workers send. A method says which settings
-it needs (density, selection, pace) and turns a delayed average into new live values. Its options are a dataclass. The
-command line and the run's configuration write them as NAME:KEY=VALUE,KEY=VALUE.
+The server and the protocol know nothing about methods; they only aggregate what the workers send. A method declares the
+run settings that it needs, and defines how a worker merges a delayed aggregate into its local parameters. Its options
+are dataclass fields, which the command line and the run's configuration write as `NAME:KEY=VALUE,KEY=VALUE`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import typing
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, dataclass, fields
 from enum import Enum, EnumType
-from types import MappingProxyType, NoneType, UnionType
+from types import NoneType, UnionType
 from typing import Any, ClassVar
 from urllib.parse import quote, unquote
 
@@ -20,28 +20,32 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import Merge, MergeKind
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 
-
-def frozen_dict(**values: Any) -> Mapping[str, Any]:
-    """An immutable mapping of settings."""
-    return MappingProxyType(values)
-
-
-EMPTY_MAPPING = frozen_dict()
-
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 
 @dataclass(frozen=True, slots=True)
 class MergeInput:
-    """An average that has arrived, on the round's selection; arrays are K float32, and read-only but for one.
+    """The result of one round as one worker sees it; the argument of `Method.merge`.
 
-    Attributes:
-        anchor: a, the consensus before the round.
-        new_anchor: a_new, the consensus after it. Nobody else needs the array: a method may change it.
-        sent: δ̂, this worker's contribution to the average, or None if it is not in it. The worker was at y = a + δ̂.
-        fully_included: its whole contribution is in.
-        fraction: K/d, the share of the coordinates in the selection, in (0, 1].
-        progress: the share of the run that is over, in 0..1; 0 if the end is not known.
+    All arrays are float32 of shape (K,), where K is the number of coordinates that the round selected. When it
+    contributed, the worker was at y = `anchor + sent`, and `new_anchor` is the average m̄ of LOSCAR-SGD (arXiv
+    2605.20866).
+
+    Args:
+        anchor: The global model before the round. Read-only.
+        new_anchor: The global model after the round. A method may overwrite this array and return it in its `Merge`.
+        sent: The update that this worker contributed, after quantization. Read-only. It is zero in buckets that arrived
+            too late, and None if the aggregate contains nothing from this worker.
+        fully_included: Whether the aggregate contains all buckets of this worker's contribution.
+        fraction: Fraction of the model's parameters that the round selected, in (0, 1].
+        progress: Completed fraction of the run, in [0, 1]; 0 if the run has no known end.
+
+    Example:
+        >>> import numpy as np
+        >>> from loscar.methods import MergeInput
+        >>> update = MergeInput(anchor=np.float32([1, 1]), new_anchor=np.float32([2, 3]), sent=np.float32([2, 0]))
+        >>> (update.new_anchor - (update.anchor + update.sent)).tolist()  # From this worker to the average.
+        [-1.0, 2.0]
     """
 
     anchor: Floats
@@ -54,29 +58,57 @@ class MergeInput:
 
 @dataclass(frozen=True)
 class Method:
-    """One training method; subclasses are frozen dataclasses whose fields are its options.
+    """Base class of training methods. A method defines how a worker merges the aggregate of a round.
 
-    Class attributes:
-        name: on the command line; that of a class outside this package is package.module:Class.
-        summary: one line for the documentation of a built-in one.
-        source: where it is published.
-        fixed: settings of `RunConfig` that the user cannot change.
-        defaults: settings that the user can change.
-        ignores_catch_up: only rounds and a worker's own steps move it, not catch-ups or recoveries.
-        requires_shared_selection: why all workers must select the same coordinates; empty if they need not.
-        elementwise: `merge` may be called for a few coordinates at a time, which saves memory. Not inherited.
-        option_aliases: fields by option names that Python reserves (`lambda`).
+    A subclass is a frozen dataclass that overrides `merge`. Its fields with defaults are its options, as in `--method
+    package.module:Class:KEY=VALUE`. They may be `bool`, `int`, `float`, `str`, an enum or a `Literal`, each optionally
+    with `| None`. The server imports the subclass too, so its module should not import PyTorch.
+
+    Attributes:
+        name: Name on the command line. It is set to `package.module:Class` for a custom method.
+        summary: One-line description of a built-in method.
+        source: Publication that a built-in method comes from.
+        fixed: Run settings that the user cannot change, such as `{"overlap_steps": 0}`.
+        defaults: Run settings that apply unless the user gives them, such as `{"density": 1.0}`.
+        ignores_catch_up: If True, a worker that catches up on missed rounds leaves its local parameters unchanged.
+        requires_shared_selection: The reason why all workers must select the same coordinates, which rules out top-k
+            selection; empty if they need not. It continues the sentence "method NAME, which …".
+        elementwise: Whether `merge` treats each coordinate independently, so that it may be called on slices of a round
+            to save memory. Subclasses do not inherit this flag.
+        option_aliases: Field name for each option whose name is a Python keyword, such as `{"lambda": "push"}`.
+
+    Raises:
+        ConfigError: A subclass should raise it from `__post_init__` if an option is invalid.
+
+    Example:
+        Elastic averaging (after arXiv 1412.6651) pulls each worker part of the way to the average:
+
+        >>> from dataclasses import dataclass
+        >>> import numpy as np
+        >>> from loscar.methods import Merge, MergeInput, Method
+        >>> @dataclass(frozen=True)
+        ... class Elastic(Method):
+        ...     defaults = {"density": 1.0}
+        ...     pull: float = 0.5
+        ...
+        ...     def merge(self, update):
+        ...         if update.sent is None:
+        ...             return None
+        ...         return Merge(self.pull * (update.new_anchor - update.anchor - update.sent))
+        >>> update = MergeInput(anchor=np.float32([0]), new_anchor=np.float32([1]), sent=np.float32([3]))
+        >>> Elastic().merge(update)(np.float32([3])).tolist()
+        [2.0]
     """
 
     name: ClassVar[str]
     summary: ClassVar[str]
     source: ClassVar[str]
-    fixed: ClassVar[Mapping[str, Any]] = EMPTY_MAPPING
-    defaults: ClassVar[Mapping[str, Any]] = EMPTY_MAPPING
+    fixed: ClassVar[Mapping[str, Any]] = {}
+    defaults: ClassVar[Mapping[str, Any]] = {}
     ignores_catch_up: ClassVar[bool] = False
     requires_shared_selection: ClassVar[str] = ""
     elementwise: ClassVar[bool] = False
-    option_aliases: ClassVar[Mapping[str, str]] = EMPTY_MAPPING
+    option_aliases: ClassVar[Mapping[str, str]] = {}
 
     def __init_subclass__(cls) -> None:
         cls.elementwise = vars(cls).get("elementwise", False)
@@ -84,72 +116,86 @@ class Method:
             cls.name = f"{cls.__module__}:{cls.__qualname__}"
 
     def merge(self, merge_input: MergeInput) -> Merge | None:
-        """What the average does to the live values: a pure function. None leaves them as they are."""
+        """Return how the result of a round changes this worker's parameters.
+
+        This runs on a background thread while training continues, so it must be a pure function of its argument.
+
+        Args:
+            merge_input: The global model before and after the round, and this worker's contribution.
+
+        Returns:
+            The change on the round's coordinates, or None to leave the parameters as they are.
+
+        Raises:
+            NotImplementedError: If the subclass does not override this method.
+        """
         raise NotImplementedError
 
     @property
     def requires_run_length(self) -> bool:
-        """Whether it needs to know when the run ends."""
+        """Whether the method needs `MergeInput.progress`, so that the run must have a known end."""
         return False
 
     @property
     def uses_merge(self) -> bool:
-        """Whether `--merge` is one of its settings."""
+        """Whether the `--merge` option applies to this method."""
         return False
 
     def with_merge(self, kind: MergeKind) -> Method:
-        """The method with the run's `--merge`."""
+        """Return the method configured with the run's `--merge` option. Methods that do not use it return themselves."""
         return self
 
     def required_config(self) -> Mapping[str, Any]:
-        """All fixed settings, including those that follow from its options."""
+        """Return the run settings that the user cannot change: `fixed`, and any that follow from the options."""
         return self.fixed
 
     @classmethod
     def options(cls) -> dict[str, tuple[str, type, Any]]:
-        """Its options by their names on the command line: (field, type, default)."""
+        """Return (field name, type, default) of each option, keyed by its name on the command line."""
         hints = typing.get_type_hints(cls)
-        back = {field: spelled for spelled, field in cls.option_aliases.items()}
-        own = (f for f in fields(cls) if f.default is not MISSING and f.metadata.get("option", True))
-        return {back.get(f.name, f.name): (f.name, hints[f.name], f.default) for f in own}
+        aliases = {field_name: alias for alias, field_name in cls.option_aliases.items()}
+        return {
+            aliases.get(field.name, field.name): (field.name, hints[field.name], field.default)
+            for field in fields(cls)
+            if field.default is not MISSING and field.metadata.get("option", True)
+        }
 
     def settings(self) -> dict[str, Any]:
-        """Its options and their values, by their names on the command line."""
-        return {spelled: getattr(self, field) for spelled, (field, _, _) in self.options().items()}
+        """Return the value of each option, keyed by its name on the command line."""
+        return {option_name: getattr(self, field) for option_name, (field, _, _) in self.options().items()}
 
     def to_spec(self) -> str:
-        """The method as on the command line, with all options; `parse_method` reads it."""
-        return self.name + "".join(
-            f"{',' if i else ':'}{key}={_format_value(value)}" for i, (key, value) in enumerate(self.settings().items())
-        )
+        """Return the method in the form that `--method` accepts, with all of its options."""
+        options = ",".join(f"{key}={_format_value(value)}" for key, value in self.settings().items())
+        return f"{self.name}:{options}" if options else self.name
 
 
 def parse_options(method_class: type[Method], text: str) -> Method:
-    """A method from the KEY=VALUE,… after its name. Raises ConfigError naming what is wrong."""
-    known = method_class.options()
-    given: dict[str, Any] = {}
-    for piece in filter(None, (p.strip() for p in text.split(","))):
-        key, equals, value = piece.partition("=")
-        if not equals or key.strip() not in known:
-            options = ", ".join(f"{name}={_shown(default)}" for name, (_, _, default) in known.items())
+    """Create a method from options written as `KEY=VALUE,…`. Raise ConfigError if one is unknown or invalid."""
+    known_options = method_class.options()
+    arguments: dict[str, Any] = {}
+    for assignment in filter(None, (p.strip() for p in text.split(","))):
+        key, equals, value = assignment.partition("=")
+        if not equals or key.strip() not in known_options:
+            options = ", ".join(f"{name}={_enum_value(default)}" for name, (_, _, default) in known_options.items())
             raise ConfigError(
-                f"method {method_class.name}: {piece!r} is not one of its options: {options or 'it has none'}"
+                f"method {method_class.name}: {assignment!r} is not one of its options: {options or 'it has none'}"
             )
-        field, type_, _ = known[key.strip()]
-        if field in given:
+        field, type_, _ = known_options[key.strip()]
+        if field in arguments:
             raise ConfigError(f"method {method_class.name}: {key.strip()} is given twice")
         try:
-            given[field] = _parse_value(type_, value.strip())
+            arguments[field] = _parse_value(type_, value.strip())
         except ValueError as error:
             raise ConfigError(f"method {method_class.name}: {key.strip()}={value.strip()} {error}") from None
-    return method_class(**given)
+    return method_class(**arguments)
 
 
 def _format_value(value: Any) -> str:
     """Return an option's value as text that `_parse_value` reads back unchanged."""
     if value is None or isinstance(value, bool):
         return str(value).lower()
-    text = quote(str(_shown(value)), safe="/:+=@")  # Commas separate options, and spaces are stripped.
+    text = quote(str(_enum_value(value)), safe="/:+=@")  # Commas separate options, and spaces are stripped.
     looks_like_none = isinstance(value, str) and not isinstance(value, Enum) and text.lower() == "none"
     return f"%{ord(text[0]):X}{text[1:]}" if looks_like_none else text
 
@@ -182,36 +228,37 @@ def _parse_value(annotation: Any, text: str) -> Any:
         raise ValueError("is not an integer" if annotation is int else "is not a number") from None
 
 
-def _shown(value: Any) -> Any:
+def _enum_value(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
 def apply_method_config(method: Method, values: Mapping[str, Any], user_specified: Collection[str]) -> dict[str, Any]:
-    """A run's settings, adapted to the method.
+    """Return the run's settings with the method's defaults and fixed settings applied.
 
     Args:
-        values: settings of `RunConfig`.
-        user_specified: names of the settings that the user chose; the others are defaults.
+        method: The run's method.
+        values: Arguments for `RunConfig`, by field name.
+        user_specified: Names of the settings that the user gave explicitly.
 
     Raises:
-        ConfigError: the user chose another value for a fixed setting, or the method needs to know the run's end.
+        ConfigError: If the user's settings conflict with the method, or if the method needs a run with a known end.
     """
-    settled = {**values, **{name: value for name, value in method.defaults.items() if name not in user_specified}}
+    settings = {**values, **{name: value for name, value in method.defaults.items() if name not in user_specified}}
     for name, value in method.required_config().items():
         if name in user_specified and values[name] != value:
-            option, shown = name.replace("_", "-"), "auto" if values[name] is None else _shown(values[name])
-            raise ConfigError(f"--{option} {shown} is not {method.name}, which has {_shown(value)}: leave it out")
-        settled[name] = value
+            option, shown = name.replace("_", "-"), "auto" if values[name] is None else _enum_value(values[name])
+            raise ConfigError(f"--{option} {shown} is not {method.name}, which has {_enum_value(value)}: leave it out")
+        settings[name] = value
     if "merge" in user_specified and not method.uses_merge:
         raise ConfigError(f"--merge is a setting of --method loscar: {method.name} has a merge of its own")
-    if method.requires_run_length and all(settled.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
+    if method.requires_run_length and all(settings.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
         raise ConfigError(f"method {method.name} needs to know the run's end: give --rounds, --duration or --max-steps")
-    require_selection(method, settled.get("selection"))
-    return settled
+    require_selection(method, settings.get("selection"))
+    return settings
 
 
 def require_selection(method: Method, selection: SelectionKind | None) -> None:
-    """Raises ConfigError if the method does not work with this selection."""
+    """Raise ConfigError if the method does not work with this kind of selection."""
     if selection in TOP_K_SELECTIONS and method.requires_shared_selection:
         raise ConfigError(
             f"--selection {selection.value} is not for method {method.name}, which {method.requires_shared_selection}"

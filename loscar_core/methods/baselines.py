@@ -1,7 +1,7 @@
-"""Merges of related published methods, as baselines.
+"""The merges of related published methods, as baselines.
 
-They do with an average what their papers do, on this project's rounds. They have no outer optimizers and no gradient
-compression.
+Each method treats an average as its paper does, but runs on LOSCAR's rounds. The papers' outer optimizers and gradient
+compression are not implemented.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method, frozen_dict
+from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge, MergeKind, merge
 from loscar_core.selection.selectors import SelectionKind
 
@@ -23,23 +23,23 @@ class LocalSgd(Method):
     name = "local-sgd"
     summary = "blocking Local SGD: all coordinates are averaged while everybody waits"
     source = "Local SGD, arXiv 1805.09767"
-    fixed = frozen_dict(overlap_steps=0)
-    defaults = frozen_dict(density=1.0)
+    fixed = {"overlap_steps": 0}
+    defaults = {"density": 1.0}
 
     def merge(self, merge_input: MergeInput) -> Merge:
-        # No steps are in flight: the corrected merge is the average, plus what quantisation left out.
+        # No steps are in flight, so this yields the average plus the worker's quantization error.
         return merge(MergeKind.DELAY_CORRECTED, merge_input.anchor, merge_input.new_anchor, merge_input.sent)
 
 
 @dataclass(frozen=True)
 class Cocod(Method):
-    """All coordinates, sent at the start of each period and corrected for the steps of that period."""
+    """CoCoD-SGD: all coordinates are sent at the start of each period, and the period's steps are kept in the merge."""
 
     name = "cocod"
     summary = "CoCoD-SGD: dense averages, sent right after each merge, with the steps in flight kept"
     source = "CoCoD-SGD, arXiv 1906.12043"
-    fixed = frozen_dict(local_steps=0, selection=SelectionKind.ALL)
-    defaults = frozen_dict(density=1.0)
+    fixed = {"local_steps": 0, "selection": SelectionKind.ALL}
+    defaults = {"density": 1.0}
 
     def merge(self, merge_input: MergeInput) -> Merge:
         return merge(MergeKind.DELAY_CORRECTED, merge_input.anchor, merge_input.new_anchor, merge_input.sent)
@@ -47,20 +47,20 @@ class Cocod(Method):
 
 @dataclass(frozen=True)
 class OverlapLocalSgd(Method):
-    """Workers are pulled back to an anchor that is one period old.
+    """Overlap-Local-SGD: each worker is pulled towards the average of one period ago.
 
     Attributes:
-        alpha: the pull, in (0, 1].
+        alpha: Strength of the pull, in (0, 1].
 
     Raises:
-        ConfigError: a pull outside of that.
+        ConfigError: If `alpha` is out of range.
     """
 
     name = "overlap-local-sgd"
     summary = "Overlap-Local-SGD: pulled back to the average of one period ago"
     source = "Overlap-Local-SGD, arXiv 2002.09539, without the anchor's momentum"
-    fixed = frozen_dict(local_steps=0, selection=SelectionKind.ALL)
-    defaults = frozen_dict(density=1.0)
+    fixed = {"local_steps": 0, "selection": SelectionKind.ALL}
+    defaults = {"density": 1.0}
     ignores_catch_up = True
 
     alpha: float = 0.6
@@ -70,19 +70,19 @@ class OverlapLocalSgd(Method):
             raise ConfigError(f"method overlap-local-sgd: alpha={self.alpha:g} is outside (0, 1]")
 
     def merge(self, merge_input: MergeInput) -> Merge:
-        # Also when this worker is not in the average.
+        # This applies even if the average does not contain this worker's contribution.
         return Merge(merge_input.new_anchor * np.float32(self.alpha), keep=1.0 - self.alpha)
 
 
 @dataclass(frozen=True)
 class Blend(Method):
-    """A fragment's late average is blended with the live values.
+    """The merge of Streaming DiLoCo: the late average of a fragment is blended with the current parameters.
 
     Attributes:
-        keep: the share of the live values, in [0, 1); 0 overwrites them.
+        keep: Weight of the current parameters, in [0, 1); 0 overwrites them.
 
     Raises:
-        ConfigError: a share outside of that.
+        ConfigError: If `keep` is out of range.
     """
 
     name = "blend"
@@ -97,19 +97,19 @@ class Blend(Method):
             raise ConfigError(f"method blend: keep={self.keep:g} is outside [0, 1): nothing would ever be averaged")
 
     def merge(self, merge_input: MergeInput) -> Merge:
-        # Also when this worker is not in the average.
+        # This applies even if the average does not contain this worker's contribution.
         return Merge(merge_input.new_anchor * np.float32(1.0 - self.keep), self.keep)
 
 
 @dataclass(frozen=True)
 class Sparta(Method):
-    """A few coordinates after every step, overwritten with their average."""
+    """SPARTA: after every step, a few random coordinates are overwritten with their average."""
 
     name = "sparta"
     summary = "as SPARTA: after every step a few random coordinates are overwritten with their average"
     source = "SPARTA, EXO Labs 2025"
-    fixed = frozen_dict(local_steps=1)
-    defaults = frozen_dict(density=0.005, selection=SelectionKind.RANDOM, overlap_steps=0)
+    fixed = {"local_steps": 1}
+    defaults = {"density": 0.005, "selection": SelectionKind.RANDOM, "overlap_steps": 0}
     requires_shared_selection = "overwrites the same coordinates in all workers"
 
     def merge(self, merge_input: MergeInput) -> Merge:

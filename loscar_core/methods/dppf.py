@@ -1,24 +1,25 @@
-"""DPPF: workers are pulled to their average and pushed away from it (arXiv 2507.20424).
+"""DPPF (arXiv 2507.20424): workers are pulled towards their average and pushed away from it.
 
-The paper gives the forces; their form here, acting every round on all coordinates at once, is reconstructed:
+The paper defines the two forces. Their form here, acting on all coordinates in every round, is our reconstruction. With
+blocking rounds, a worker at x and the average x_A:
 
-    x ← x + (x_A − x)(α − λ / max(r, ε)),   r = ‖x − x_A‖                                        (blocking)
+    x ← x + (x_A − x)(α − λ / max(r, ε)),   r = ‖x − x_A‖
 
-Without gradients r ← (1 − α) r + λ, which converges to the width λ/α for 0 < α ≤ 1, whatever the learning rate is.
+Without gradients, r ← (1 − α) r + λ. For 0 < α ≤ 1 this converges to the valley width λ/α at any learning rate.
 
-Overlapped. Let y be where the worker was at the snapshot, m̄ the average of all y, and z = y + p where it is now, after
-the steps p in flight. The forces are those of the blocking form at the snapshot, and the steps since are kept, as in
-LOSCAR-SGD's delay correction:
+With overlapped rounds, let y be the worker's parameters when it contributed, m̄ the average of all y, and z the
+worker's current parameters. The forces are evaluated at y, and later steps are kept, as in LOSCAR-SGD's delay
+correction:
 
-    z ← (y + g (m̄ − y)) + (z − y) = z + g (m̄ − y),   g = α − λ / max(r, ε),   r = ‖y − m̄‖
+    z ← z + g (m̄ − y),   g = α − λ / max(r, ε),   r = ‖y − m̄‖
 
-One round is in flight at a time, so with p = 0 the next snapshot finds y' − m̄ = (1 − g)(y − m̄): the same recursion
-of r, and the same fixed point λ/α, for any delay.
+Only one round is in flight at a time, so r follows the same recursion and has the same fixed point for any delay.
 
-Sparse (ours): the forces act on the round's selection S, and r is estimated from it, r ≈ ‖(y − m̄)_S‖ √(d/K).
+Sparse rounds are our extension. The forces act on the K selected coordinates S out of d, and r is estimated as ‖(y −
+m̄)_S‖ √(d/K).
 
-A worker that is not completely in the average stays where it is. Statistics are averaged, never pushed. The run saves
-the average.
+A worker whose contribution is not fully included does not move. Buffers are averaged, never pushed. The run saves the
+average.
 """
 
 from __future__ import annotations
@@ -31,46 +32,47 @@ import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method, frozen_dict
+from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge
 
 EPSILON = 1e-12
 """Below this distance the direction of the push is undefined."""
 MAX_VALLEY_WIDTH = 1e6
+"""Upper limit of λ/α, the distance from the average at which the workers settle."""
 
 
 class PushSchedule(StrEnum):
-    """How λ changes over the run; s is the share of the run that is over."""
+    """How the push λ changes with the completed fraction s of the run."""
 
     CONSTANT = "constant"
     INCREASING = "increasing"
-    """λ s"""
+    """The push is λ s."""
     DECREASING = "decreasing"
-    """λ (1 − s)"""
+    """The push is λ (1 − s)."""
 
 
 @dataclass(frozen=True)
 class Dppf(Method):
-    """Pull and push.
+    """Distributed pull-push force: keeps the workers at a fixed distance from their average.
 
     Attributes:
-        alpha: α, the pull, in (0, 1].
-        push: λ ≥ 0, the push, as a distance between models; workers settle at the distance λ/α from their average.
-        schedule: of λ; all but `constant` need a run whose end is known.
+        alpha: Strength α of the pull, in (0, 1].
+        push: Strength λ ≥ 0 of the push, as a distance between models. Workers settle at λ/α from their average.
+        schedule: Schedule of the push. Schedules other than `constant` need a run with a known end.
 
     Raises:
-        ConfigError: a pull or a push under which the workers would not keep together.
+        ConfigError: If `alpha` or `push` is out of range, so that the workers would drift apart.
     """
 
     name = "dppf"
     summary = "pulls workers to their average and pushes them away from it, which holds them in a wide valley"
     source = "DPPF, arXiv 2507.20424; the form of the update is reconstructed"
-    defaults = frozen_dict(density=1.0, wire_dtype=WireDtype.FLOAT32)
+    defaults = {"density": 1.0, "wire_dtype": WireDtype.FLOAT32}
     ignores_catch_up = True
     requires_shared_selection = (
         "takes the distance from the average from a round's coordinates: they must not be the largest ones"
     )
-    option_aliases = frozen_dict(**{"lambda": "push"})
+    option_aliases = {"lambda": "push"}
 
     alpha: float = 0.1
     push: float = 0.1
@@ -94,7 +96,7 @@ class Dppf(Method):
         return self.schedule is not PushSchedule.CONSTANT
 
     def push_at(self, progress: float) -> float:
-        """λ at this share of the run."""
+        """Return the push λ when the fraction `progress` of the run is complete."""
         match self.schedule:
             case PushSchedule.CONSTANT:
                 return self.push
@@ -106,9 +108,9 @@ class Dppf(Method):
     def merge(self, merge_input: MergeInput) -> Merge | None:
         if merge_input.sent is None or not merge_input.fully_included:
             return None
-        back = merge_input.new_anchor  # m̄ − y, once y is subtracted
-        back -= merge_input.anchor + merge_input.sent  # exactly 0 if all workers are in one place
-        r = float(np.linalg.norm(back)) / math.sqrt(merge_input.fraction)
-        force = self.alpha - self.push_at(merge_input.progress) / max(r, EPSILON)
-        back *= np.float32(force)
-        return Merge(back, distance=abs(1.0 - force) * r)
+        to_average = merge_input.new_anchor  # Becomes m̄ − y in the next line.
+        to_average -= merge_input.anchor + merge_input.sent  # Exactly 0 if all workers have equal parameters.
+        distance = float(np.linalg.norm(to_average)) / math.sqrt(merge_input.fraction)
+        force = self.alpha - self.push_at(merge_input.progress) / max(distance, EPSILON)
+        to_average *= np.float32(force)
+        return Merge(to_average, distance=abs(1.0 - force) * distance)

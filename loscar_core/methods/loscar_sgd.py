@@ -1,4 +1,4 @@
-"""LOSCAR-SGD itself."""
+"""LOSCAR-SGD (arXiv 2605.20866), the default training method."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from loscar_core.methods.merge import Merge, MergeKind, merge
 
 @dataclass(frozen=True)
 class LoscarSgd(Method):
-    """Sparse rounds whose average is merged late, with the steps taken meanwhile kept (or, to compare, overwritten)."""
+    """Sparse Local SGD that trains while rounds are in flight. `kind` selects how the late aggregate is merged."""
 
     name = "loscar"
     summary = "sparse, overlapped Local SGD with the delay-corrected merge (or --merge overwrite)"

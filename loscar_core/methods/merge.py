@@ -1,17 +1,15 @@
-"""The merges: how a worker applies an average that is several steps old.
+"""The merges of LOSCAR-SGD (arXiv 2605.20866): how a worker applies an aggregate that is several steps old.
 
-Let y be the worker's values on the selection S when it took the snapshot, z its values now, δ̂ = what it sent of y − a,
-a the anchor that y was compared with, and Δ̂ the average that came back, so that the new anchor is a_new = a + Δ̂:
+On the round's coordinates, let z be the worker's current parameters and y its parameters when it contributed. Let a and
+a_new be the global model before and after the round, and δ̂ the quantized update y − a that the worker sent.
 
-    delay-corrected   z ← z + ((a_new − a) − δ̂)         the paper's m̄ + (z − y) (arXiv 2605.20866), since m̄ = a_new and
-                                                       y = a + δ; keeps the steps taken in flight
-    overwrite         z ← a_new                         the naive merge, kept to compare with
+    delay-corrected   z ← z + ((a_new − a) − δ̂)    the paper's m̄ + (z − y), which keeps the overlap steps
+    overwrite         z ← a_new                    the naive merge, for comparison
 
-δ̂ is the decoded value that was sent. So what quantisation left out stays in z − a_new and goes out later. A worker that
-is not in the answer passes sent=None and subtracts nothing.
+Because δ̂ is the value after quantization, the quantization error stays in z − a_new and is sent in a later round.
 
-Every merge here has the form z ← k z + v. The loop computes v when the average arrives; the training thread needs
-nothing else, and the model's device gets one array.
+Every merge has the form z ← keep · z + values. The I/O thread computes `values` when the aggregate arrives, so the
+training thread only has to copy one array to the model's device and add it.
 """
 
 from __future__ import annotations
@@ -26,12 +24,22 @@ from loscar_core.compression.codecs import Floats
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """z ← keep · z + values, on a round's coordinates.
+    """The change that a round makes to a worker's parameters z: `z ← keep * z + values`, on the selected coordinates.
 
-    Attributes:
-        values: K float32.
-        keep: 1 keeps the steps taken in flight, 0 overwrites them.
-        distance: ‖x − x_A‖ over all coordinates just after the merge, for methods that keep workers apart; else None.
+    The delay-corrected merge of LOSCAR-SGD (arXiv 2605.20866) is `Merge(new_anchor - anchor - sent)`. Overwriting the
+    parameters with the average is `Merge(new_anchor, keep=0.0)`.
+
+    Args:
+        values: Values to add, float32 of shape (K,), like the arrays of the `MergeInput`.
+        keep: Factor for the current parameters. 1 keeps the steps taken while the round was in flight; 0 discards them.
+        distance: Estimated Euclidean distance between this worker and the average after the merge, over the whole
+            model. It is only reported, and is meant for methods that keep the workers apart.
+
+    Example:
+        >>> import numpy as np
+        >>> from loscar.methods import Merge
+        >>> Merge(np.float32([1, 2]), keep=0.5)(np.float32([4, 4])).tolist()
+        [3.0, 4.0]
     """
 
     values: Floats
@@ -39,22 +47,34 @@ class Merge:
     distance: float | None = None
 
     def __call__(self, live: Floats) -> Floats:
-        """The live values after the merge, K float32."""
+        """Return `keep * live + values` as a new array.
+
+        Args:
+            live: The worker's current parameters on the selected coordinates, float32 of shape (K,).
+
+        Raises:
+            ValueError: If the shapes of `live` and `values` cannot be broadcast together.
+        """
         return live * np.float32(self.keep) + self.values
 
 
 class MergeKind(StrEnum):
-    """The merges by their names on the command line."""
+    """The values of the `--merge` option."""
 
     DELAY_CORRECTED = "delay-corrected"
     OVERWRITE = "overwrite"
 
 
 def projection(progress_dot_gain: float, gain_dot_gain: float) -> float:
-    """β of x = c + u − β(c − a), with u = x − a the worker's progress and g = c − a what the run gained meanwhile.
+    """Return the factor β with which a worker rejoins after an absence, in x = c + u − βg.
 
-    β = clip(⟨u, g⟩ / ⟨g, g⟩, 0, 1), so that progress that the others made too is not added twice. After a long absence
-    u and g have nearly the same direction, and x = c + u would overshoot.
+    Here c is the current global model, u is the worker's unsent progress, and g is the change of the global model
+    during the absence. β = clip(⟨u, g⟩ / ⟨g, g⟩, 0, 1) removes the progress that the other workers have made too. After
+    a long absence, u and g point in nearly the same direction, so x = c + u would overshoot.
+
+    Args:
+        progress_dot_gain: ⟨u, g⟩.
+        gain_dot_gain: ⟨g, g⟩.
     """
     if not gain_dot_gain > 0:
         return 0.0
@@ -62,13 +82,13 @@ def projection(progress_dot_gain: float, gain_dot_gain: float) -> float:
 
 
 def merge(kind: MergeKind, anchor: Floats, new_anchor: Floats, sent: Floats | None) -> Merge:
-    """What a round does to a worker's values on its selection.
+    """Return the delay-corrected or the overwriting merge for one round. All arrays are float32 of shape (K,).
 
     Args:
-        kind: which merge.
-        anchor: a, the anchor before the round; K float32.
-        new_anchor: a_new, the anchor after it; K float32. Its memory is used for the result.
-        sent: δ̂, what this worker contributed to the round's sum (zero where it is not in it), or None.
+        kind: The merge to compute.
+        anchor: The global model before the round.
+        new_anchor: The global model after the round. Its memory is reused for the result.
+        sent: This worker's contribution, with zeros where the aggregate does not contain it; None if it contains none.
     """
     if kind is MergeKind.OVERWRITE:
         return Merge(new_anchor, keep=0.0)

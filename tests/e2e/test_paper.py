@@ -74,7 +74,9 @@ METHOD_CASES = [
     Case(1, "", "all", *PERIODS, method="overlap-local-sgd:alpha=0.4"),
     Case(0.1, "", "sweep", *OVERLAPPED, method="blend:keep=0.3"),
     Case(0.1, "", "random", (1, 1, 1), (0, 0, 0), method="sparta"),
-    Case(1, "", "all", (3, 3, 3), (0, 0, 0), method="mixvr:budget=5,share=0.3,schedule=fixed,gamma=0.8,beta=0.3"),
+    Case(
+        1, "", "all", (3, 3, 3), (0, 0, 0), method="mixvr:budget=5,sync_fraction=0.3,schedule=fixed,gamma=0.8,beta=0.3"
+    ),
 ]
 AGAIN = Case(0.1, "delay-corrected", "sweep", *OVERLAPPED, copy=1)
 COMMAND_LINE = Case(0.1, "delay-corrected", "random", *OVERLAPPED)

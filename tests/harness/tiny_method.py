@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from loscar_core.methods import Merge, MergeInput, Method
+from loscar.methods import Merge, MergeInput, Method
 
 
 @dataclass(frozen=True)

@@ -42,10 +42,10 @@ def test_the_budget_is_split(budget: int, share: float, local: int, averaging: i
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("mixvr:budget=4,share=0.9", "leave 0 local steps and 4 minibatches"),
+        ("mixvr:budget=4,sync_fraction=0.9", "leave 0 local steps and 4 minibatches"),
         ("mixvr:budget=1", "leave 0 local steps and 1 minibatches"),
-        ("mixvr:share=0", "outside \\(0, 1\\)"),
-        ("mixvr:share=1", "outside \\(0, 1\\)"),
+        ("mixvr:sync_fraction=0", "outside \\(0, 1\\)"),
+        ("mixvr:sync_fraction=1", "outside \\(0, 1\\)"),
         ("mixvr:gamma=0", "gamma=0 is outside"),
         ("mixvr:beta=2", "beta=2 is outside"),
         ("mixvr:budget=many", "not an integer"),
@@ -64,10 +64,10 @@ def run_config(text: str, **values: object) -> RunConfig:
 
 
 def test_its_local_steps_are_the_budget_s() -> None:
-    config = run_config("mixvr:budget=8,share=0.25")
+    config = run_config("mixvr:budget=8,sync_fraction=0.25")
     assert (config.local_steps, config.overlap_steps, config.selection) == (6, 0, SelectionKind.ALL)
     with pytest.raises(ConfigError, match="--local-steps 5 is not mixvr, which has 6"):
-        apply_method_config(parse_method("mixvr:budget=8,share=0.25"), {"local_steps": 5}, ["local_steps"])
+        apply_method_config(parse_method("mixvr:budget=8,sync_fraction=0.25"), {"local_steps": 5}, ["local_steps"])
 
 
 def test_weights() -> None:
@@ -111,8 +111,8 @@ def optimizer_of(model: nn.Module, loss: Any) -> MixVR:
 def test_the_run_s_options_count() -> None:
     model = nn.Linear(2, 1)
     optimizer = optimizer_of(model, lambda: (model.weight.sum() + model.bias) ** 2)
-    optimizer.prepare_sync(half_at(0, "mixvr:budget=4,share=0.5,schedule=fixed"))
-    assert optimizer._method == parse_method("mixvr:budget=4,share=0.5,schedule=fixed")
+    optimizer.prepare_sync(half_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"))
+    assert optimizer._method == parse_method("mixvr:budget=4,sync_fraction=0.5,schedule=fixed")
     with pytest.raises(ConfigError, match="the run's method is dppf, not mixvr"):
         optimizer_of(model, lambda: model.weight.sum()).prepare_sync(half_at(0, "dppf"))
 
@@ -123,7 +123,7 @@ def test_a_newcomer_is_as_old_as_the_others(round_: int) -> None:
     at once."""
     model = nn.Linear(2, 1)
     optimizer = optimizer_of(model, lambda: model.weight.sum())
-    vector = optimizer.prepare_sync(half_at(round_, "mixvr:budget=8,share=0.25"))
+    vector = optimizer.prepare_sync(half_at(round_, "mixvr:budget=8,sync_fraction=0.25"))
     assert optimizer.param_groups[0]["t"] == 1 + round_ * 7
     assert (vector is None) == (round_ > 0)
 
@@ -135,7 +135,7 @@ def test_a_synchronisation_moves_averages_and_corrects() -> None:
     def loss() -> torch.Tensor:
         return 0.5 * (model.weight**2).sum()
 
-    optimizer, half = optimizer_of(model, loss), half_at(0, "mixvr:budget=4,share=0.5,schedule=fixed")
+    optimizer, half = optimizer_of(model, loss), half_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed")
     own = optimizer.state[model.weight]
     assert optimizer.prepare_sync(half) is not None
     assert optimizer.prepare_sync(half) is None
@@ -209,7 +209,7 @@ def test_its_state_survives() -> None:
     again.load_state_dict(optimizer.state_dict())
     assert again.param_groups[0]["t"] == 4
     assert str(again.state_dict()) == str(optimizer.state_dict())
-    assert again.prepare_sync(half_at(5, "mixvr:budget=8,share=0.25")) is None
+    assert again.prepare_sync(half_at(5, "mixvr:budget=8,sync_fraction=0.25")) is None
     assert again.param_groups[0]["t"] == 36
     torch.testing.assert_close(again.state[model.weight]["d"], optimizer.state[model.weight]["d"])
 

@@ -51,7 +51,7 @@ def test_errors_are_raised_on_all_ranks(processes: Processes, tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--method", "mixvr:budget=4,share=0.5", "--min-workers", "1", "--rounds", "5")
+    server = processes.server("--method", "mixvr:budget=4,sync_fraction=0.5", "--min-workers", "1", "--rounds", "5")
     started = ranks(processes, tmp_path, "mixvr", server.address)
     assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
     assert started[0].out == started[1].out

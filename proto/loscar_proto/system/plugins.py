@@ -11,7 +11,7 @@ from itertools import accumulate
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, Method, parse_method, parse_options
 
-METHOD_MODULE_MARKER = "loscar_core.methods"
+METHOD_MODULE_MARKER = "loscar.methods"
 """Text that the source of a custom method's module must contain. A worker receives the method's name from the server,
 and this check keeps a server from making it import arbitrary modules.
 """

@@ -10,11 +10,11 @@ from typing import Literal
 import pytest
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods import Method
+from loscar.methods import Method
 from loscar_proto.system.plugins import load_method
 
 METHOD = """
-from loscar_core.methods import Method
+from loscar.methods import Method
 
 class Still(Method):
     def merge(self, arrival):
@@ -66,7 +66,7 @@ def test_what_is_no_method_is_not_even_imported(text: str, folder: Path) -> None
         ("nowhere:Still", "method nowhere:Still cannot be loaded: ModuleNotFoundError: No module named 'nowhere'"),
         ("packed.nowhere:Still", "No module named 'packed.nowhere'"),
         ("packed.method:Moving", "has no attribute 'Moving'"),
-        ("packed.method:Still.merge", "is not a subclass of loscar_core.methods.Method"),
+        ("packed.method:Still.merge", "is not a subclass of loscar.methods.Method"),
         ("packed.method:Still:speed=1", "method packed.method:Still: 'speed=1' is not one of its options: it has none"),
         ("../packed:Still", "not of the form package.module:name"),
         ("still", "method 'still' is not one of loscar, "),
