@@ -1,11 +1,11 @@
-"""The algorithm and both halves of the protocol, as pure state machines.
+"""The algorithm, and the server's and the worker's sides of the protocol, as state machines without I/O.
 
-This package imports NumPy and nothing else: no sockets, threads, clocks or torch. Everything here takes
-events and the time as arguments and returns effects, so the same code runs under gRPC, under a virtual
-clock, and in tests that enumerate bad schedules.
+This package depends only on NumPy; it uses no sockets, threads, clocks or PyTorch. Its classes take events and the time
+as arguments and return effects. The same code therefore runs behind gRPC, in the simulator, and in tests that enumerate
+schedules of failures.
 """
 
 __all__ = ["PROTOCOL_VERSION"]
 
 PROTOCOL_VERSION = 4
-"""Raised whenever a worker or a server that people run already would misunderstand the new ones."""
+"""Version of the wire protocol. Increase it with every change that a released worker or server would misunderstand."""

@@ -1,7 +1,7 @@
-"""Reuses the memory of large arrays: fresh pages for 100 MB cost more time than a pass over them.
+"""A pool that reuses large arrays, because the page faults of a fresh array cost more than a pass over its values.
 
-It comes straight from the operating system, and goes back there. The C library would keep much of it: its heap had
-gaps of half a model when a worker's rounds and its training took turns.
+The memory is mapped directly from the operating system. With `malloc`, rounds and training steps fragmented the heap by
+about half the size of the model.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from numpy.typing import NDArray
 MAX_FREE_ARRAYS = 2
 
 MAX_SIZE_SLACK = 1
-"""How many values larger an array may be than what is asked for: the parts of a sweep differ by one."""
+"""Number of values by which a reused array may exceed the requested size. The rounds of a sweep differ by one."""
 
 
-def _fresh(size: int) -> mmap.mmap:
-    """Memory from the operating system; in large pages if it has them, which are written six times as fast at first."""
-    private = {"flags": mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS} if hasattr(mmap, "MAP_PRIVATE") else {}
-    memory = mmap.mmap(-1, size, **private)
+def _map_anonymous(size: int) -> mmap.mmap:
+    """Map `size` bytes of memory, with huge pages if available, whose first write is about six times as fast."""
+    flags = {"flags": mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS} if hasattr(mmap, "MAP_PRIVATE") else {}
+    memory = mmap.mmap(-1, size, **flags)
     if hasattr(mmap, "MADV_HUGEPAGE"):
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
@@ -32,43 +32,45 @@ def _fresh(size: int) -> mmap.mmap:
 
 
 class ArrayPool:
-    """Hands out float32 arrays and takes their memory back when the last reference is gone, in any thread.
+    """Allocates float32 arrays, and takes an array's memory back when its last view is dropped. It is thread-safe.
 
-    It keeps spare memory only until a large array of another size is asked for.
+    Free memory is kept only until a large array of a different size is requested.
 
     Args:
-        file_allocator: returns an array of so many float32 that lies in a file, or None if there is no room.
+        file_allocator: Returns a file-backed float32 array with the given number of values, or None if the disk is
+            full.
 
     Attributes:
-        min_pooled_size: the smallest array that is reused, in values. The allocator itself keeps memory for smaller ones.
+        min_pooled_size: Number of values from which arrays are pooled. Smaller arrays come from NumPy's allocator.
     """
 
     min_pooled_size = 1 << 18
 
     def __init__(self, file_allocator: Callable[[int], NDArray[np.float32] | None] = lambda _: None) -> None:
-        self._in_file = file_allocator
-        self._spare: deque[NDArray[np.float32]] = deque(maxlen=MAX_FREE_ARRAYS)
+        self._file_allocator = file_allocator
+        self._free_arrays: deque[NDArray[np.float32]] = deque(maxlen=MAX_FREE_ARRAYS)
 
     def clear(self) -> None:
-        """Release the spare memory."""
-        self._spare.clear()
+        """Return the free memory to the operating system."""
+        self._free_arrays.clear()
 
     def allocate_on_disk(self, size: int) -> NDArray[np.float32]:
-        """As `take`, for many values that wait for long: in a file if that is possible."""
-        found = self._in_file(size)
-        return np.empty(size, np.float32) if found is None else found
+        """Return an uninitialized float32 array of shape (size,) that is backed by a file, or by RAM if that fails."""
+        array = self._file_allocator(size)
+        return np.empty(size, np.float32) if array is None else array
 
     def allocate(self, size: int) -> NDArray[np.float32]:
-        """A 1-D float32 array with arbitrary values. Any thread may call it."""
+        """Return an uninitialized float32 array of shape (size,)."""
         if size < self.min_pooled_size:
             return np.empty(size, np.float32)
         owner = None
-        with contextlib.suppress(IndexError):  # none is left; other threads take some, too
+        with contextlib.suppress(IndexError):  # The pool is empty, possibly because of another thread.
             while owner is None or not size <= owner.size <= size + MAX_SIZE_SLACK:
-                owner = self._spare.pop()
+                owner = self._free_arrays.pop()
         if owner is None or not size <= owner.size <= size + MAX_SIZE_SLACK:
-            owner = np.frombuffer(_fresh(4 * size), np.float32)
-        # Every view refers to this array, and it refers to a memoryview, not to `owner`: it lives as long as its views.
+            owner = np.frombuffer(_map_anonymous(4 * size), np.float32)
+        # Basing the array on a memoryview makes NumPy keep `array`, not `owner`, as the base of its views. The
+        # finalizer therefore runs only after the last view is gone.
         array = np.frombuffer(owner.data, np.float32, size)
-        weakref.finalize(array, self._spare.append, owner).atexit = False
+        weakref.finalize(array, self._free_arrays.append, owner).atexit = False
         return array

@@ -1,41 +1,4 @@
-"""Every error that the project raises on purpose, in one tree.
-
-    LoscarError
-    ├── ConfigError              an option or a configuration value is wrong
-    │   ├── UnknownTaskError     --task names nothing that can be loaded
-    │   ├── DataMissingError     a data file is not where the task looks for it
-    │   └── PortInUseError       the server's address is taken
-    ├── ConnectError             no server answered in time
-    ├── AuthenticationError      missing or wrong token, or certificate
-    │   └── JoinUrlError          a ticket that has expired, was withdrawn, or is for another server
-    │       ├── JoinUrlRevokedError  the ticket was withdrawn, so reconnecting is pointless
-    │       └── StopDeniedError     the ticket is valid, but may not stop the run
-    ├── ProtocolError            a message breaks the protocol's rules
-    │   ├── VersionMismatchError
-    │   ├── RunMismatchError
-    │   │   └── RunFinishedError     the run has ended
-    │   ├── ModelMismatchError      the peer's model differs; names the first tensor that does
-    │   │   └── MetadataMismatchError  equal tensors, but another configuration, tokenizer or label order
-    │   ├── RoundMismatchError
-    │   ├── SelectionMismatchError
-    │   ├── MalformedMessageError       counts, indices, sizes, order
-    │   └── DivergedError        the worker's updates are far too large
-    │       └── NonFiniteError   NaN or infinity among the values
-    ├── RejectedError             the server refuses a member: full, slot taken, too many peers
-    ├── SupersededError          a newer process went on from the same saved state
-    ├── ReplicaDivergedError     the anchor's digest left the server's chain twice in a row
-    ├── ModelChangedError        the model's storage was replaced after joining
-    ├── SessionFailedError       the background task died; raised by the next step()
-    ├── ServerLostError          the server stayed away longer than allowed
-    ├── ModelUnavailableError             the server has no model to give away yet
-    ├── WorkerFailedError        a worker process of a run ended with an error
-    ├── ResourceError       the operating system refused: disk full, no permission, too many open files
-    └── InterruptedRunError      the user forced the end
-
-`summary` says in a few words what happened, `exit_code` is the process's exit status, `grpc_status` the name of the
-gRPC status code under which the error travels, `retriable` whether the same call may succeed later without anybody
-changing anything, and `hint` one line that says what to do, unless `with_hint` gave one error a better one.
-"""
+"""The exceptions that LOSCAR raises deliberately. All of them derive from `LoscarError`."""
 
 from __future__ import annotations
 
@@ -43,7 +6,23 @@ from typing import ClassVar, Self
 
 
 class LoscarError(Exception):
-    """Base of all errors raised on purpose; `str(error)` is one readable line."""
+    """Base class of all LOSCAR errors. `str(error)` is one line that says what happened.
+
+    Attributes:
+        summary: Short description of the error class, for tables of exit codes.
+        exit_code: Exit status of a command that fails with this error.
+        grpc_status: Name of the gRPC status code with which the error is sent to a peer.
+        retriable: Whether the same call may succeed later without any change by the user.
+        hint: Advice on what to do. Python shows it below the traceback.
+
+    Example:
+        >>> import loscar
+        >>> try:
+        ...     raise loscar.ConnectError("no server at host:50051")
+        ... except loscar.LoscarError as error:
+        ...     print(error, error.retriable, error.exit_code)
+        no server at host:50051 True 4
+    """
 
     summary: ClassVar[str] = "an error inside loscar"
     exit_code: ClassVar[int] = 1
@@ -52,7 +31,7 @@ class LoscarError(Exception):
     hint: str = "this is a bug in loscar: please report it with the log"
 
     def with_hint(self, hint: str) -> Self:
-        """This error, with a more specific hint than that of its class."""
+        """Replace this error's hint with a more specific one, and return the error."""
         self.hint = hint
         return self
 
@@ -63,32 +42,42 @@ class LoscarError(Exception):
 
 
 class ConfigError(LoscarError):
-    summary = "an option or a setting is wrong"
+    """An argument, an option or a configuration value is invalid, or conflicts with another one."""
+
+    summary = "an option or a setting is invalid"
     exit_code = 3
     grpc_status = "INVALID_ARGUMENT"
     hint = "correct the option named above; `loscar COMMAND --help` lists the accepted values"
 
 
 class UnknownTaskError(ConfigError):
+    """`--task` names neither a built-in task nor a factory that can be imported."""
+
     summary = "the task cannot be loaded"
     exit_code = 8
     hint = "give a built-in task's name or package.module:factory"
 
 
 class DataMissingError(ConfigError):
+    """A dataset file is not where the task expects it."""
+
     summary = "a data file is missing"
     exit_code = 9
-    hint = "put the file where the message says, name its folder with --data-dir, or try --download"
+    hint = "put the file where the message says, name its directory with --data-dir, or try --download"
 
 
 class PortInUseError(ConfigError):
-    summary = "the port is taken"
+    """The server cannot listen on its address, because another process uses it."""
+
+    summary = "the port is in use"
     exit_code = 10
     hint = "choose another port, or stop the process that holds this one"
 
 
 class ConnectError(LoscarError):
-    summary = "no server answered in time"
+    """No server replied before the connection timeout. Trying again later may succeed."""
+
+    summary = "no server replied in time"
     exit_code = 4
     grpc_status = "UNAVAILABLE"
     retriable = True
@@ -96,6 +85,8 @@ class ConnectError(LoscarError):
 
 
 class AuthenticationError(LoscarError):
+    """The token or the TLS certificate is missing or was not accepted."""
+
     summary = "wrong token or certificate"
     exit_code = 11
     grpc_status = "UNAUTHENTICATED"
@@ -103,64 +94,83 @@ class AuthenticationError(LoscarError):
 
 
 class JoinUrlError(AuthenticationError):
-    hint = "ask for another ticket: on the server's machine `loscar invite` prints one"
+    """A join URL has expired, was revoked, or belongs to another server."""
+
+    hint = "ask for a new join URL: `loscar invite` prints one on the server's machine"
 
 
 class JoinUrlRevokedError(JoinUrlError):
-    pass
+    """A join URL was revoked, so the worker does not try to reconnect."""
 
 
 class StopDeniedError(JoinUrlError):
+    """A join URL is valid, but does not permit stopping the run."""
+
     grpc_status = "PERMISSION_DENIED"
-    hint = "use the server's own ticket, or one that `loscar invite --name NAME --allow-stop` has printed"
+    hint = "use the join URL that the server printed, or one from `loscar invite --name NAME --allow-stop`"
 
 
 class ProtocolError(LoscarError):
-    summary = "a message broke the protocol"
+    """A message violates the protocol. This is also the base class of all mismatches between worker and server."""
+
+    summary = "a message violated the protocol"
     exit_code = 12
     grpc_status = "INVALID_ARGUMENT"
     hint = "worker and server disagree: run the same loscar version on both sides"
 
 
 class VersionMismatchError(ProtocolError):
-    summary = "the two sides speak different protocol versions"
+    """The worker and the server use different protocol versions."""
+
+    summary = "worker and server use different protocol versions"
     exit_code = 6
     grpc_status = "FAILED_PRECONDITION"
     hint = "install the same loscar version on the worker and the server"
 
 
 class RunMismatchError(ProtocolError):
-    summary = "the server holds another run"
+    """The server hosts a different run from the one that the worker asked for or has a checkpoint of."""
+
+    summary = "the server hosts a different run"
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "join the run that this server holds, with its shards in order: leave out --run-name, and the --checkpoint "
-        "of another run. Or start the server with the worker's --run-name"
+        "to join this server's run, omit --run-name and any --checkpoint of another run, and list the shards in order. "
+        "Or start the server with the worker's --run-name"
     )
 
 
 class RunFinishedError(RunMismatchError):
+    """The run has already finished, so the worker cannot join it."""
+
     participated = False
-    """Whether this worker was in the run, and has its end."""
+    """Whether this worker took part in the run and already has its final model."""
 
     hint = (
-        "stop that server and start the new one, or join that at its own address; `loscar fetch` writes the old run's "
-        "model"
+        "stop that server and start one for the new run, or connect to the new run's address; `loscar fetch` saves "
+        "the finished run's model"
     )
 
 
 class ModelMismatchError(ProtocolError):
-    summary = "the worker's model is not the run's"
+    """The worker's model differs from the run's in a tensor's name, shape or dtype, or in its frozen weights.
+
+    The message names the first tensor that differs.
+    """
+
+    summary = "the worker's model differs from the run's"
     exit_code = 5
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "every worker builds the same model, and loads the same pretrained weights before it joins; a frozen tensor "
-        "that training changes, or that each process makes for itself, has to be named in join(extra_buffers=…); if the "
-        "base of adapters is of other types, all workers join with sync_frozen=False"
+        "build the same model on every worker, and load the same pretrained weights before joining. List a frozen "
+        "tensor that changes during training or differs between processes in join(extra_buffers=…). If workers load "
+        "an adapter's base model in different dtypes, all of them must join with sync_frozen=False"
     )
 
 
 class MetadataMismatchError(ModelMismatchError):
+    """The tensors match, but a setting such as the tokenizer or the order of labels differs from the run's."""
+
     hint = (
         "give all workers the same value, or their equal weights would compute different functions. If the difference "
         "is harmless, exclude the key with join(metadata={KEY: None}) or `loscar worker --metadata KEY=`"
@@ -168,18 +178,24 @@ class MetadataMismatchError(ModelMismatchError):
 
 
 class RoundMismatchError(ProtocolError):
+    """A message belongs to a different round from the one that is open."""
+
     grpc_status = "FAILED_PRECONDITION"
 
 
 class SelectionMismatchError(ProtocolError):
+    """The worker and the server selected different coordinates for a round."""
+
     grpc_status = "FAILED_PRECONDITION"
 
 
 class MalformedMessageError(ProtocolError):
-    pass
+    """A message has an invalid count, index, size or order."""
 
 
 class DivergedError(ProtocolError):
+    """A worker's updates are far too large, which indicates that its training has diverged."""
+
     summary = "this worker's training has diverged"
     exit_code = 13
     hint = (
@@ -189,7 +205,9 @@ class DivergedError(ProtocolError):
 
 
 class NonFiniteError(DivergedError):
-    summary = "the model holds NaN or infinity"
+    """Parameters, buffers or an update contain NaN or infinity."""
+
+    summary = "the model contains NaN or infinity"
     hint = (
         "the training diverged: lower the learning rate, or clip gradients. If some weights must stay in a range, "
         "restore it after each merge with join(project=…)"
@@ -197,7 +215,9 @@ class NonFiniteError(DivergedError):
 
 
 class RejectedError(LoscarError):
-    summary = "the server is full, or the name or the slot is taken"
+    """The server did not admit the worker: it is full, or the name or slot is in use. A later attempt may succeed."""
+
+    summary = "the server is full, or the name or the slot is in use"
     exit_code = 14
     grpc_status = "RESOURCE_EXHAUSTED"
     retriable = True
@@ -205,13 +225,17 @@ class RejectedError(LoscarError):
 
 
 class SupersededError(LoscarError):
+    """A newer process resumed from this worker's checkpoint and has replaced this one in the run."""
+
     summary = "a newer worker took over the name"
     exit_code = 15
     grpc_status = "ABORTED"
-    hint = "another process goes on from this worker's saved state: start one of them only"
+    hint = "another process resumed from this worker's checkpoint: run only one process per checkpoint"
 
 
 class ReplicaDivergedError(LoscarError):
+    """The worker's replica of the global model failed the digest check twice in a row, despite a resync."""
+
     summary = "this machine's replica differs from the server's"
     exit_code = 16
     grpc_status = "DATA_LOSS"
@@ -219,57 +243,71 @@ class ReplicaDivergedError(LoscarError):
 
 
 class ModelChangedError(LoscarError):
-    summary = "the model trains other tensors than those that joined"
+    """A trainable parameter was added, removed, moved or replaced after the model joined the run."""
+
+    summary = "the model's trainable tensors changed after joining"
     exit_code = 17
     hint = "move, cast, unfreeze and extend the model before joining, never after"
 
 
 class SessionFailedError(LoscarError):
-    summary = "the background task died"
+    """The session cannot continue, because its background thread failed or a call was made in an invalid state."""
+
+    summary = "the session failed"
     exit_code = 18
     hint = "the cause is shown above"
 
 
 class ServerLostError(LoscarError):
-    summary = "the server stayed away too long"
+    """The connection to the server was lost, and could not be restored within the reconnect timeout."""
+
+    summary = "the server was unreachable for too long"
     exit_code = 19
     grpc_status = "UNAVAILABLE"
     retriable = True
-    hint = "restart the server with the same --run-name; workers hold the state and hand it back"
+    hint = "restart the server with the same --run-name; it recovers the run's state from the workers"
 
 
 class ModelUnavailableError(LoscarError):
+    """A client asked for the global model before the server had one."""
+
     summary = "the server has no model yet"
     exit_code = 22
     grpc_status = "UNAVAILABLE"
     retriable = True
-    hint = "wait until the run has begun: `loscar status` shows its phase"
+    hint = "wait until the run has started: `loscar status` shows its phase"
 
 
 class WorkerFailedError(LoscarError):
+    """A process that was launched for the run exited with an error."""
+
     summary = "a process of the run failed"
     exit_code = 20
-    hint = "the processes' own messages are in the folder `logs` of the run folder"
+    hint = "see the processes' output in `logs` in the run directory"
 
 
 class ResourceError(LoscarError):
-    summary = "the operating system refused something"
+    """An operating system call failed, for example because of a full disk, a missing permission or a limit."""
+
+    summary = "an operating system call failed"
     exit_code = 21
     hint = "check the free space, the permissions and the limits (ulimit -a) of this machine"
 
 
 class InterruptedRunError(LoscarError):
-    summary = "the run was forced to end"
+    """A signal ended the run before it could finish in an orderly way."""
+
+    summary = "the run was interrupted"
     exit_code = 130
-    hint = "a signal asked for it; what was written until then is kept"
+    hint = "a signal ended the run; the files written so far are kept"
 
 
 def all_errors() -> list[type[LoscarError]]:
-    """Every class of the tree, parents first."""
-    found: list[type[LoscarError]] = []
-    todo: list[type[LoscarError]] = [LoscarError]
-    while todo:
-        cls = todo.pop(0)
-        found.append(cls)
-        todo.extend(cls.__subclasses__())
-    return found
+    """Return `LoscarError` and all of its subclasses, each after its base class."""
+    classes: list[type[LoscarError]] = []
+    pending: list[type[LoscarError]] = [LoscarError]
+    while pending:
+        cls = pending.pop(0)
+        classes.append(cls)
+        pending.extend(cls.__subclasses__())
+    return classes

@@ -1,7 +1,7 @@
-"""Options: fields of the configuration's dataclasses, with their help texts and bounds.
+"""Declares command-line options as dataclass fields with help texts and bounds.
 
-The command line, its help and completion, configuration files and docs/cli.md are made from these fields. A field's
-name says its unit: `worker_timeout_s` is a duration, `average_bytes` a size in bytes.
+The command line, its completion, configuration files and docs/cli.md are generated from these fields. The suffix of a
+field's name gives its unit: `_s` is a duration in seconds, and `_bytes` is a size.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ _KEY = "option"
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """The properties of an option, besides its field's type and default.
+    """The properties of an option other than the type and the default of its field.
 
     Attributes:
-        help: one line.
-        metavar: placeholder for the value in the help, such as TIME.
-        name: the option's name, if it is not the field's name without its unit.
-        minimum, maximum: bounds of a number, both allowed.
-        exclusive_minimum: a bound that is not allowed itself.
-        allows_auto: the text "auto" is a value, and means None unless the field takes text.
-        parse: parses the text; raises ConfigError.
+        help: One-line help text.
+        metavar: Placeholder for the value in the help, such as TIME.
+        name: Name of the option. If empty, it is the field's name without the unit suffix.
+        minimum: Inclusive lower bound.
+        exclusive_minimum: Exclusive lower bound.
+        maximum: Inclusive upper bound.
+        allows_auto: Whether "auto" is accepted. It is stored as None, unless the field is a string.
+        parse: Custom parser for the option's text, which raises ConfigError if the text is invalid.
     """
 
     help: str
@@ -40,7 +41,7 @@ class Option:
     parse: Callable[[str], Any] | None = None
 
     def allows(self, number: float) -> bool:
-        """NaN is never allowed."""
+        """Return whether `number` is within the bounds. NaN never is."""
         return (
             number == number
             and (self.minimum is None or number >= self.minimum)
@@ -50,32 +51,34 @@ class Option:
 
     @property
     def bounds(self) -> str:
-        low = (
-            f"({self.exclusive_minimum:g}"
-            if self.exclusive_minimum is not None
-            else "(-∞"
-            if self.minimum is None
-            else f"[{self.minimum:g}"
-        )
+        """The bounds in interval notation, such as `(0, 1]`."""
+        if self.exclusive_minimum is not None:
+            low = f"({self.exclusive_minimum:g}"
+        else:
+            low = "(-∞" if self.minimum is None else f"[{self.minimum:g}"
         return f"{low}, {self.maximum:g}]" if self.maximum is not None else f"{low}, ∞)"
 
 
-def option(default: T, help: str, metavar: str | None = None, **more: Any) -> T:
-    """A dataclass's field that is an option; see `Option` for the arguments."""
-    return field(default=default, metadata={_KEY: Option(help, metavar, **more)})
+def option(default: T, help: str, metavar: str | None = None, **kwargs: Any) -> T:
+    """Return a dataclass field that is also an option. Further keyword arguments are passed to `Option`."""
+    return field(default=default, metadata={_KEY: Option(help, metavar, **kwargs)})
 
 
 def iter_options(cls: Any) -> Iterator[tuple[str, Field[Any], Option]]:
-    """(name, field, option) of a dataclass's options in their order; names are written with underscores."""
-    for each in fields(cls):
-        found = each.metadata.get(_KEY)
-        if found is not None:
-            yield found.name or each.name.removesuffix("_s").removesuffix("_bytes"), each, found
+    """Yield (name, field, option) for each option of a dataclass, in field order. Names have underscores."""
+    for dataclass_field in fields(cls):
+        declared = dataclass_field.metadata.get(_KEY)
+        if declared is not None:
+            yield (
+                declared.name or dataclass_field.name.removesuffix("_s").removesuffix("_bytes"),
+                dataclass_field,
+                declared,
+            )
 
 
 def check_bounds(config: Any) -> None:
-    """Raises ConfigError for a number that is outside its option's bounds."""
-    for name, each, found in iter_options(config):
-        number = getattr(config, each.name)
-        if isinstance(number, int | float) and not found.allows(number):
-            raise ConfigError(f"{name.replace('_', ' ')} {number} is outside {found.bounds}")
+    """Raise ConfigError if a numeric option of the dataclass instance `config` is out of bounds."""
+    for name, dataclass_field, declared in iter_options(config):
+        number = getattr(config, dataclass_field.name)
+        if isinstance(number, int | float) and not declared.allows(number):
+            raise ConfigError(f"{name.replace('_', ' ')} {number} is outside {declared.bounds}")

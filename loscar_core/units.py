@@ -10,7 +10,7 @@ from loscar_core.errors import ConfigError
 
 _NUMBER = re.compile(r"([-+]?(?:\d[\d_]*\.?\d*|\.\d+)(?:e[-+]?\d{1,3})?)\s*([a-z/]*)", re.ASCII | re.IGNORECASE)
 
-# Case does not matter.
+# Units are matched case-insensitively.
 _PREFIXES = {letter: Decimal(1000) ** i for i, letter in enumerate(("", "k", "m", "g", "t"))}
 _MINUTE, _HOUR = Decimal(60), Decimal(3600)
 _DURATIONS = {"": Decimal(1), "s": Decimal(1), "ms": Decimal("1e-3"), "us": Decimal("1e-6")}
@@ -19,70 +19,73 @@ _COUNTS = {**_PREFIXES, "b": Decimal(10**9)}
 _SIZES = {f"{prefix}{unit}": factor for prefix, factor in _PREFIXES.items() for unit in ("", "b")}
 _SIZES |= {f"{prefix}ib": Decimal(1024) ** i for i, prefix in enumerate("kmgt", 1)}
 _RATES = {f"{prefix}bit{per_s}": factor / 8 for prefix, factor in _PREFIXES.items() for per_s in ("", "/s")}
-# Nothing else is accepted: `mb/s` and `mbps` mean bits to some tools and bytes to others.
+# `mb/s` and `mbps` are rejected, because they mean bits in some tools and bytes in others.
 _RATES |= {f"{prefix}B/s": _PREFIXES[prefix.lower()] for prefix in ("", "k", "K", "M", "G")}
 
 
-def _read(what: str, text: str, units: dict[str, Decimal], kind: str) -> Decimal:
-    found = _NUMBER.fullmatch(text.strip())
-    unit = found and units.get(found[2], units.get(found[2].lower()))
-    if not found or not unit:
-        raise ConfigError(f"{what} {text!r} is not {kind}")
-    return Decimal(found[1]) * unit
+def _parse_quantity(what: str, text: str, units: dict[str, Decimal], expected: str) -> Decimal:
+    match = _NUMBER.fullmatch(text.strip())
+    unit = match and units.get(match[2], units.get(match[2].lower()))
+    if not match or not unit:
+        raise ConfigError(f"{what} {text!r} is not {expected}")
+    return Decimal(match[1]) * unit
 
 
 def read_duration(what: str, text: str) -> float:
-    """A duration in seconds; without a unit the number is in seconds. Like all these functions, raises ConfigError
-    naming `what`."""
-    return float(_read(what, text, _DURATIONS, "a duration: write a number and us, ms, s, m, h or d, such as 15ms"))
+    """Parse a duration such as `15ms` into seconds, the default unit. Raise ConfigError, naming `what`, if invalid."""
+    return float(
+        _parse_quantity(what, text, _DURATIONS, "a duration: write a number and us, ms, s, m, h or d, such as 15ms")
+    )
 
 
 def read_count(what: str, text: str) -> Decimal:
-    """A count, also as 1e6, 124M or 7B; may be a fraction."""
-    return _read(what, text, _COUNTS, "an integer")
+    """Parse a count such as `1e6`, `124M` or `7B`. The caller must check that the result is an integer."""
+    return _parse_quantity(what, text, _COUNTS, "an integer")
 
 
 def read_size(what: str, text: str) -> Decimal:
-    """A size in bytes, also as 20GB or 16MiB."""
-    return _read(what, text, _SIZES, "a number of bytes, such as 20GB")
+    """Parse a size such as `20GB` or `16MiB` into bytes. Raise ConfigError, naming `what`, if it is invalid."""
+    return _parse_quantity(what, text, _SIZES, "a number of bytes, such as 20GB")
 
 
 def read_rate(what: str, text: str) -> float:
-    """A rate in bytes per second, from a text such as 20mbit or 2MB/s."""
+    """Parse a rate such as `20mbit` or `2MB/s` into bytes per second. Raise ConfigError, naming `what`, if invalid."""
     units = "bit, kbit, mbit or gbit, or B/s, kB/s, MB/s or GB/s"
-    return float(_read(what, text, _RATES, f"a rate: write a number and {units}, such as 20mbit"))
+    return float(_parse_quantity(what, text, _RATES, f"a rate: write a number and {units}, such as 20mbit"))
 
 
-def _write(amount: float, units: dict[str, Decimal], names: tuple[str, ...]) -> str:
-    """The shortest text that is parsed back to exactly this amount, in the first unit that gives at least 1."""
+def _format_exactly(amount: float, units: dict[str, Decimal], names: tuple[str, ...]) -> str:
+    """Format an amount without rounding, in the first of the units `names` in which it is at least 1."""
     exact = Decimal(repr(abs(float(amount))))
     unit = next((name for name in names if exact >= units[name]), names[-1] if exact else names[0])
     return f"{(exact / units[unit]).normalize():f}{unit}"
 
 
 def write_duration(seconds: float) -> str:
-    return _write(seconds, _DURATIONS, ("s", "ms", "us"))
+    """Format a duration without rounding, so that `read_duration` parses it back."""
+    return _format_exactly(seconds, _DURATIONS, ("s", "ms", "us"))
 
 
 def write_count(number: int) -> str:
-    """A count, with a unit if that is exact: 64G, 4096."""
+    """Format a count without rounding, with a decimal prefix if it is a multiple of one: `64G`, but `4096`."""
     name = next((n for n in "GMk" if number and number % int(_PREFIXES[n.lower()]) == 0), "")
     return f"{number // int(_PREFIXES[name.lower()])}{name}"
 
 
 def write_rate(bytes_per_s: float) -> str:
-    return _write(bytes_per_s, _RATES, ("gbit", "mbit", "kbit", "bit"))
+    """Format a rate in bits per second without rounding, so that `read_rate` parses it back."""
+    return _format_exactly(bytes_per_s, _RATES, ("gbit", "mbit", "kbit", "bit"))
 
 
 def span(seconds: float) -> str:
-    """A duration for people: 1.5 s."""
+    """Format a duration for display, rounded to about three digits: `1.5 s`."""
     scales = ((1.0, "ms", 1e-3), (120.0, "s", 1.0), (7200.0, "min", 60.0), (math.inf, "h", 3600.0))
     unit, value = next((unit, seconds / unit_s) for limit_s, unit, unit_s in scales if seconds < limit_s)
     return f"{value:.3g} {unit}" if value < 100 else f"{value:.0f} {unit}"
 
 
 def size(count: float) -> str:
-    """Bytes for people: 1.2 MB."""
+    """Format a number of bytes for display: `1.2 MB`."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -91,7 +94,7 @@ def size(count: float) -> str:
 
 
 def speed(bytes_per_s: float) -> str:
-    """A rate for people: 40.8 Mbit/s."""
+    """Format a rate for display, in bits per second: `40.8 Mbit/s`."""
     rate = 8 * bytes_per_s
     return f"{rate / 1e6:.3g} Mbit/s" if rate >= 1e5 else f"{rate / 1e3:.3g} kbit/s"
 

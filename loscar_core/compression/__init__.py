@@ -1,1 +1,1 @@
-"""Numbers and coordinates as bytes."""
+"""Encodes values and indices as bytes: quantization, lossless compression and checksums."""

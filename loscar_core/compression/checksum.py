@@ -14,13 +14,13 @@ class Crc32(Protocol):
 
 
 def load_crc32() -> Crc32:
-    """isal's function if it is installed, else zlib's."""
+    """Return the CRC-32 function of `isal` if that package is installed, and otherwise zlib's."""
     try:
         from isal import isal_zlib
     except ImportError:
         return zlib.crc32
-    found: Crc32 = isal_zlib.crc32
-    return found
+    isal_crc32: Crc32 = isal_zlib.crc32
+    return isal_crc32
 
 
 crc32 = load_crc32()

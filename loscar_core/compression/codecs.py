@@ -1,4 +1,4 @@
-"""How the values of each type become little-endian bytes; `loscar_core.compression.dtypes` has the types."""
+"""The codecs that convert float32 values to the little-endian bytes of each wire dtype, and back."""
 
 from __future__ import annotations
 
@@ -8,39 +8,40 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.errors import MalformedMessageError, NonFiniteError
+from loscar_core.units import ceil_div
 
 Floats = NDArray[np.float32]
 Payload = bytes | memoryview
-"""Encoded values; a view if no copy is needed."""
+"""Encoded values, as a memoryview where that avoids a copy."""
 
 QUANTIZATION_BLOCK_SIZE: Final = 512
-"""Values can be cut at multiples of it into messages: no scale is for more."""
+"""Largest number of values that share a scale. Vectors may be split into chunks at multiples of it."""
 
 OUTGOING_VALUES_LABEL: Final = "values to send"
-"""What errors call the values that a sender gives."""
+"""Name for the values to be encoded in error messages."""
 
 _SCALE_SIZE: Final = 4
-_BLOCK: Final = 1 << 15
-"""Values per pass, so that intermediate results stay in the cache."""
-_SHARE: Final = 128
-"""Values that share a scale in int4 and int2."""
-_PACKED_BLOCK: Final = 1 << 14
-"""Bytes of codes per pass there. With more, int4 needs arrays that the system maps anew each time."""
+_VALUES_PER_PASS: Final = 1 << 15
+"""Number of values processed at a time, so that intermediate results stay in the CPU cache."""
+_GROUP_SIZE: Final = 128
+"""Number of values that share a scale in int4 and int2."""
+_PACKED_BYTES_PER_PASS: Final = 1 << 14
+"""Bytes of int4 or int2 codes per pass. Larger passes need scratch arrays that `malloc` maps afresh each time."""
 _FLOAT32_MAX: Final = np.finfo(np.float32).max
-_SMALLEST_PEAK: Final = np.float32(2.0**-120)
-"""Where int4 begins; 7 / max|x| is finite there."""
-_LARGE: Final = np.float32(2.0**120)
-"""Where a scale of int2 ends; 3.5 times it is finite."""
+_INT4_MIN_PEAK: Final = np.float32(2.0**-120)
+"""Lower limit of max|x| in int4, which keeps 7 / max|x| finite."""
+_INT2_MAX_SCALE: Final = np.float32(2.0**120)
+"""Upper limit of the scale in int2, which keeps the largest level, 3.5 times the scale, finite."""
 _FLOAT16_MAX: Final = np.float32(65504.0)
 _BFLOAT16_MAX: Final = np.float32(float.fromhex("0x1.fep+127"))
 _SMALLEST_NORMAL: Final = np.finfo(np.float32).smallest_normal
 
 
 def require_finite(values: NDArray[np.float32], label: str) -> None:
-    """Raise NonFiniteError, naming `what` and the first bad position, if `values` holds NaN or infinity.
+    """Raise NonFiniteError if the 1-D array `values` contains NaN or infinity. The message starts with `label`.
 
-    `values`: 1-D float32. Usually one pass without temporary arrays: a sum that has met NaN or infinity never becomes
-    finite again, so a finite sum proves that all values are finite. If the sum overflows, each value is checked.
+    A finite sum proves that all values are finite, so the usual case takes one pass without temporary arrays. The
+    values are checked individually only if the sum is not finite.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         total = np.add.reduce(values)
@@ -55,31 +56,31 @@ def require_finite(values: NDArray[np.float32], label: str) -> None:
 
 
 class Codec(Protocol):
-    """One type's way to bytes and back.
+    """The encoder and decoder of one wire dtype.
 
     Attributes:
-        itemsize: bytes of one value, without scales.
+        itemsize: Bytes per value, excluding scales.
     """
 
     itemsize: float
 
     def size(self, count: int) -> int:
-        """Size of the encoded values in bytes; grows with their number."""
+        """Return the size in bytes of `count` encoded values. It never decreases as `count` grows."""
 
     def encode(self, values: Floats) -> bytes:
-        """The bytes of 1-D float32 values; zeros come back as zeros. Raises NonFiniteError for NaN or infinity."""
+        """Encode a 1-D float32 array so that zeros decode to zeros. Raise NonFiniteError for NaN or infinity."""
 
     def decode(self, payload: Payload, out: Floats) -> None:
-        """The inverse, for a payload of the right size.
+        """Decode a payload of `size(len(out))` bytes into `out`.
 
         Raises:
-            NonFiniteError: the values are not finite.
-            MalformedMessageError: `encode` never writes this.
+            NonFiniteError: If a value is NaN or infinite.
+            MalformedMessageError: If the payload is not a valid encoding.
         """
 
 
-class _Single:
-    """Every value takes the same number of bytes."""
+class _FixedWidthCodec:
+    """Base class of the codecs without scales, in which every value takes `itemsize` bytes."""
 
     itemsize: float
 
@@ -87,7 +88,7 @@ class _Single:
         return int(count * self.itemsize)
 
 
-class Float32Codec(_Single):
+class Float32Codec(_FixedWidthCodec):
     """IEEE 754 binary32: exact."""
 
     itemsize = 4.0
@@ -101,7 +102,7 @@ class Float32Codec(_Single):
         require_finite(out, "received values")
 
 
-class Float16Codec(_Single):
+class Float16Codec(_FixedWidthCodec):
     """IEEE 754 binary16, rounded to nearest, ties to even."""
 
     itemsize = 2.0
@@ -115,29 +116,29 @@ class Float16Codec(_Single):
         require_finite(out, "received values")
 
 
-class BFloat16Codec(_Single):
+class BFloat16Codec(_FixedWidthCodec):
     """The upper half of a float32, rounded to nearest, ties to even."""
 
     itemsize = 2.0
 
     def encode(self, values: Floats) -> bytes:
-        """Add 0x7FFF, plus 1 if the last kept bit is set, then cut."""
+        """Round to nearest even by adding 0x7FFF plus the lowest kept bit, and keep the upper 16 bits."""
         require_finite(values, OUTGOING_VALUES_LABEL)
         bits = np.ascontiguousarray(values).view(np.uint32)
-        halves = np.empty(bits.size, np.uint16)
-        scratch = np.empty(min(_BLOCK, bits.size), np.uint32)
-        for start in range(0, bits.size, _BLOCK):
-            block = bits[start : start + _BLOCK]
+        upper_bits = np.empty(bits.size, np.uint16)
+        scratch = np.empty(min(_VALUES_PER_PASS, bits.size), np.uint32)
+        for start in range(0, bits.size, _VALUES_PER_PASS):
+            block = bits[start : start + _VALUES_PER_PASS]
             rounded = scratch[: block.size]
             np.right_shift(block, np.uint32(16), out=rounded)
             rounded &= np.uint32(1)
             rounded += block
             rounded += np.uint32(0x7FFF)
-            np.right_shift(rounded, np.uint32(16), out=halves[start : start + _BLOCK], casting="unsafe")
-        # A finite value rounds at most to infinity, which is one step above the largest value: go back by one.
+            np.right_shift(rounded, np.uint32(16), out=upper_bits[start : start + _VALUES_PER_PASS], casting="unsafe")
+        # Clamp values that were rounded up to infinity. The largest finite value's bit pattern is one below it.
         if bits.size and max(values.max(), -values.min()) >= _BFLOAT16_MAX:
-            halves -= (halves & np.uint16(0x7FFF)) == np.uint16(0x7F80)
-        return halves.astype("<u2", copy=False).tobytes()
+            upper_bits -= (upper_bits & np.uint16(0x7FFF)) == np.uint16(0x7F80)
+        return upper_bits.astype("<u2", copy=False).tobytes()
 
     def decode(self, payload: Payload, out: Floats) -> None:
         bits = out.view(np.uint32)
@@ -147,9 +148,10 @@ class BFloat16Codec(_Single):
 
 
 class Int8Codec:
-    """Runs of 512 values, of which the last may be short: a float32 scale, then a signed byte q for each value.
+    """Quantizes blocks of 512 values to int8. The last block may be shorter.
 
-    A value is float32(q) * scale. The scale is the run's max|x| / 127, and q is in [-127, 127].
+    Each block is a float32 scale, max|x| / 127, followed by an integer q in [-127, 127] per value. A value decodes to
+    float32(q) * scale.
     """
 
     itemsize = 1.0
@@ -158,50 +160,55 @@ class Int8Codec:
     """The largest float32 whose product with the limit is finite."""
 
     def size(self, count: int) -> int:
-        return count + _SCALE_SIZE * -(-count // QUANTIZATION_BLOCK_SIZE)
+        return count + _SCALE_SIZE * ceil_div(count, QUANTIZATION_BLOCK_SIZE)
 
     def encode(self, values: Floats) -> bytes:
         require_finite(values, OUTGOING_VALUES_LABEL)
-        full = values.size // QUANTIZATION_BLOCK_SIZE
-        cut = full * QUANTIZATION_BLOCK_SIZE
-        payload = self._quantised(values[:cut].reshape(full, QUANTIZATION_BLOCK_SIZE)).tobytes()
-        if cut < values.size:
-            payload += self._quantised(values[cut:].reshape(1, -1)).tobytes()
+        full_blocks = values.size // QUANTIZATION_BLOCK_SIZE
+        split = full_blocks * QUANTIZATION_BLOCK_SIZE
+        payload = self._quantize(values[:split].reshape(full_blocks, QUANTIZATION_BLOCK_SIZE)).tobytes()
+        if split < values.size:
+            payload += self._quantize(values[split:].reshape(1, -1)).tobytes()
         return payload
 
-    def _quantised(self, runs: Floats) -> NDArray[np.uint8]:
-        """Runs of shape (m, w) as rows: the scale, then the integers."""
-        (count, width), limit = runs.shape, self._LIMIT
+    def _quantize(self, blocks: Floats) -> NDArray[np.uint8]:
+        """Quantize each row of `blocks` into a row of bytes: the scale, followed by the integers."""
+        count, width = blocks.shape
+        limit = self._LIMIT
         rows = np.empty((count, _SCALE_SIZE + width), dtype=np.uint8)
-        step = max(1, _BLOCK // width)
+        step = max(1, _VALUES_PER_PASS // width)
         scratch = np.empty((min(step, count), width), np.float32)
         for start in range(0, count, step):
-            block, into = runs[start : start + step], rows[start : start + step]
+            block, out_rows = blocks[start : start + step], rows[start : start + step]
             quotients = scratch[: len(block)]
             np.abs(block, out=quotients)
             # The cap matters only next to float32's largest value, where limit * scale would overflow.
             scales = np.minimum(quotients.max(axis=1) / limit, self._SCALE_MAX)
-            # A run whose largest magnitude underflows in the division is sent as zeros.
+            # A block whose scale underflows to zero is sent as zeros.
             divisors = np.where(scales > 0.0, scales, np.float32(np.inf))
             np.divide(block, divisors[:, np.newaxis], out=quotients)
             np.rint(quotients, out=quotients)
             if scales.min() < _SMALLEST_NORMAL:
                 # A subnormal scale has few bits, so the largest quotient may exceed the limit.
                 np.clip(quotients, -limit, limit, out=quotients)
-            into[:, :_SCALE_SIZE] = scales.astype("<f4", copy=False)[:, np.newaxis].view(np.uint8)
-            np.copyto(into[:, _SCALE_SIZE:].view(np.int8), quotients, casting="unsafe")
+            out_rows[:, :_SCALE_SIZE] = scales.astype("<f4", copy=False)[:, np.newaxis].view(np.uint8)
+            np.copyto(out_rows[:, _SCALE_SIZE:].view(np.int8), quotients, casting="unsafe")
         return rows
 
     def decode(self, payload: Payload, out: Floats) -> None:
         raw = np.frombuffer(payload, dtype=np.uint8)
-        full, run = out.size // QUANTIZATION_BLOCK_SIZE, _SCALE_SIZE + QUANTIZATION_BLOCK_SIZE
-        cut = full * QUANTIZATION_BLOCK_SIZE
-        self._dequantise(raw[: full * run].reshape(full, run), out[:cut].reshape(full, QUANTIZATION_BLOCK_SIZE))
-        if cut < out.size:
-            self._dequantise(raw[full * run :].reshape(1, -1), out[cut:].reshape(1, -1))
+        full_blocks = out.size // QUANTIZATION_BLOCK_SIZE
+        row_bytes = _SCALE_SIZE + QUANTIZATION_BLOCK_SIZE
+        split = full_blocks * QUANTIZATION_BLOCK_SIZE
+        self._dequantize(
+            raw[: full_blocks * row_bytes].reshape(full_blocks, row_bytes),
+            out[:split].reshape(full_blocks, QUANTIZATION_BLOCK_SIZE),
+        )
+        if split < out.size:
+            self._dequantize(raw[full_blocks * row_bytes :].reshape(1, -1), out[split:].reshape(1, -1))
 
-    def _dequantise(self, rows: NDArray[np.uint8], out: Floats) -> None:
-        """The inverse of `_quantised`, into `out` of shape (m, w)."""
+    def _dequantize(self, rows: NDArray[np.uint8], out: Floats) -> None:
+        """Decode rows of bytes from `_quantize` into `out`, which has one row per block."""
         scales = np.ascontiguousarray(rows[:, :_SCALE_SIZE]).view("<f4").astype(np.float32, copy=False)
         if not np.all(np.isfinite(scales)):
             raise NonFiniteError("received values: a scale is not finite")
@@ -215,11 +222,11 @@ class Int8Codec:
         np.multiply(integers, scales, out=out, dtype=np.float32)
 
 
-class _Packed:
-    """A few bits a value: first a scale for every 128 values, the upper half of a float32, then the values' codes. A
-    byte has several codes, the first in its lowest bits.
+class _BitPackedCodec:
+    """Base class of the codecs with several codes per byte, the first in the lowest bits.
 
-    A value is LEVELS[code] * scale: one float32 product, so it is the same on every machine.
+    A payload has one bfloat16 scale for each group of 128 values, followed by all codes. A value decodes to
+    LEVELS[code] * scale, a single float32 product that is the same on every machine.
     """
 
     LEVELS: tuple[float, ...]
@@ -227,61 +234,70 @@ class _Packed:
     def __init__(self) -> None:
         bits = len(self.LEVELS).bit_length() - 1
         self.itemsize = bits / 8
-        self._per = 8 // bits  # codes in a byte
-        self._block = _PACKED_BLOCK * self._per  # values per pass
+        self._codes_per_byte = 8 // bits
+        self._values_per_pass = _PACKED_BYTES_PER_PASS * self._codes_per_byte
         codes = np.arange(256)[:, np.newaxis] >> np.arange(0, 8, bits) & len(self.LEVELS) - 1
-        # Elements of type void are copied as they are and need no alignment.
-        self._table = np.array(self.LEVELS, np.float32)[codes].view(f"V{4 * self._per}").ravel()
-        # The product with it brings the codes in the bytes of a word side by side into the highest byte.
-        self._gather = np.array(sum(1 << (8 - bits) * (i + 1) for i in range(self._per)), f"<u{self._per}")
-        # The upper half of the largest scale with which all values are finite.
-        self._largest = int((_FLOAT32_MAX / np.float32(max(self.LEVELS))).view(np.uint32)) >> 16
+        # Maps a byte to the levels of its codes. A void dtype is copied as raw bytes and needs no alignment.
+        self._table = np.array(self.LEVELS, np.float32)[codes].view(f"V{4 * self._codes_per_byte}").ravel()
+        # Multiplying a word with one code per byte by this constant packs all the codes into its highest byte.
+        self._packing_multiplier = np.array(
+            sum(1 << (8 - bits) * (i + 1) for i in range(self._codes_per_byte)), f"<u{self._codes_per_byte}"
+        )
+        # The bfloat16 bit pattern of the largest scale for which all levels decode to finite values.
+        self._max_scale_bits = int((_FLOAT32_MAX / np.float32(max(self.LEVELS))).view(np.uint32)) >> 16
 
     def size(self, count: int) -> int:
-        return 2 * -(-count // _SHARE) + -(-count // self._per)
+        return 2 * ceil_div(count, _GROUP_SIZE) + ceil_div(count, self._codes_per_byte)
 
     def encode(self, values: Floats) -> bytes:
         scales, packed = [], []
-        for start in range(0, values.size, self._block):
-            block = values[start : start + self._block]
-            last = block.size % _SHARE or _SHARE
-            if last < _SHARE:
-                block = np.concatenate((block, np.zeros(_SHARE - last, np.float32)))
-            found, codes = self._quantised(block.reshape(-1, _SHARE), last)
-            scales.append(found.astype("<f4", copy=False).view("<u2")[1::2].tobytes())
-            words = codes.reshape(-1).view(self._gather.dtype)
-            words *= self._gather
-            packed.append(words.view(np.uint8)[self._per - 1 :: self._per].tobytes())
+        for start in range(0, values.size, self._values_per_pass):
+            block = values[start : start + self._values_per_pass]
+            last_group_size = block.size % _GROUP_SIZE or _GROUP_SIZE
+            if last_group_size < _GROUP_SIZE:
+                block = np.concatenate((block, np.zeros(_GROUP_SIZE - last_group_size, np.float32)))
+            group_scales, codes = self._quantize(block.reshape(-1, _GROUP_SIZE), last_group_size)
+            scales.append(group_scales.astype("<f4", copy=False).view("<u2")[1::2].tobytes())
+            words = codes.reshape(-1).view(self._packing_multiplier.dtype)
+            words *= self._packing_multiplier
+            packed.append(words.view(np.uint8)[self._codes_per_byte - 1 :: self._codes_per_byte].tobytes())
         return b"".join(scales + packed)[: self.size(values.size)]
 
-    def _quantised(self, shares: Floats, last: int) -> tuple[Floats, NDArray[np.uint8]]:
-        """The scales and the codes of rows of 128 values. The last row has `last` values, then zeros.
+    def _quantize(self, groups: Floats, last_group_size: int) -> tuple[Floats, NDArray[np.uint8]]:
+        """Return the scale of each row of `groups` and the code of each value.
 
-        Raises NonFiniteError for NaN or infinity.
+        Args:
+            groups: Float32 values of shape (number of groups, 128).
+            last_group_size: Number of values in the last row, which is padded with zeros.
+
+        Raises:
+            NonFiniteError: If a value is NaN or infinite.
         """
         raise NotImplementedError
 
     def decode(self, payload: Payload, out: Floats) -> None:
         packed = np.frombuffer(payload, np.uint8)
-        cut = 2 * -(-out.size // _SHARE)
-        scales = self._scales(packed[:cut].view("<u2"))
-        packed = packed[cut:]
-        for start in range(0, out.size, self._block):
-            target = out[start : start + self._block]
-            here = packed[start // self._per : (start + self._block) // self._per]
-            whole = target.size % _SHARE == 0
-            block = target if whole else np.zeros(-(-target.size // _SHARE) * _SHARE, np.float32)
+        split = 2 * ceil_div(out.size, _GROUP_SIZE)
+        scales = self._decode_scales(packed[:split].view("<u2"))
+        packed = packed[split:]
+        for start in range(0, out.size, self._values_per_pass):
+            target = out[start : start + self._values_per_pass]
+            code_bytes = packed[start // self._codes_per_byte : (start + self._values_per_pass) // self._codes_per_byte]
+            is_aligned = target.size % _GROUP_SIZE == 0
+            block = target if is_aligned else np.zeros(ceil_div(target.size, _GROUP_SIZE) * _GROUP_SIZE, np.float32)
             # Every byte is in the table; the default mode would copy the output.
-            self._table.take(here, out=block[: here.size * self._per].view(self._table.dtype), mode="clip")
-            shares = block.reshape(-1, _SHARE)
-            shares *= scales[start // _SHARE :][: len(shares)]
-            if not whole:
+            self._table.take(
+                code_bytes, out=block[: code_bytes.size * self._codes_per_byte].view(self._table.dtype), mode="clip"
+            )
+            groups = block.reshape(-1, _GROUP_SIZE)
+            groups *= scales[start // _GROUP_SIZE :][: len(groups)]
+            if not is_aligned:
                 target[:] = block[: target.size]
 
-    def _scales(self, halves: NDArray[np.uint16]) -> Floats:
-        """A payload's scales as a column of float32."""
-        scales = np.left_shift(halves, 16, dtype=np.uint32).view(np.float32)
-        if halves.size and halves.max() > self._largest:
+    def _decode_scales(self, upper_bits: NDArray[np.uint16]) -> Floats:
+        """Validate bfloat16 scales, and return them as float32 of shape (number of groups, 1)."""
+        scales = np.left_shift(upper_bits, 16, dtype=np.uint32).view(np.float32)
+        if upper_bits.size and upper_bits.max() > self._max_scale_bits:
             if not np.isfinite(scales).all():
                 raise NonFiniteError("received values: a scale is not finite")
             if np.signbit(scales).any():
@@ -290,40 +306,42 @@ class _Packed:
         return scales[:, np.newaxis]
 
 
-class Int4Codec(_Packed):
-    """Integers from -7 to 7, plus 8; the scale is max|x| / 7. The code 0, which no sender writes, is 0 too."""
+class Int4Codec(_BitPackedCodec):
+    """Quantizes to integers in [-7, 7], stored plus 8, with the scale max|x| / 7. The unused code 0 decodes to 0."""
 
     LEVELS = (0, *range(-7, 8))
 
-    def _quantised(self, shares: Floats, last: int) -> tuple[Floats, NDArray[np.uint8]]:
-        scratch = np.abs(shares)
-        # Magnitudes have the order of their bits, whose maximum is found in half the time.
+    def _quantize(self, groups: Floats, last_group_size: int) -> tuple[Floats, NDArray[np.uint8]]:
+        scratch = np.abs(groups)
+        # Non-negative floats sort like their bit patterns, and the integer maximum is twice as fast.
         peaks = np.maximum.reduce(scratch.view(np.int32), axis=1).view(np.float32)
         if not np.maximum.reduce(peaks) < np.inf:
-            require_finite(shares.reshape(-1), OUTGOING_VALUES_LABEL)
-        np.maximum(peaks, _SMALLEST_PEAK, out=peaks)
-        np.multiply(shares, (np.float32(7) / peaks)[:, np.newaxis], out=scratch)
-        scratch += np.float32(8.5)  # cut to integers from 1 to 15
+            require_finite(groups.reshape(-1), OUTGOING_VALUES_LABEL)
+        np.maximum(peaks, _INT4_MIN_PEAK, out=peaks)
+        np.multiply(groups, (np.float32(7) / peaks)[:, np.newaxis], out=scratch)
+        scratch += np.float32(8.5)  # Truncation then rounds to the codes 1 to 15.
         return peaks / np.float32(7), scratch.astype(np.uint8)
 
 
-class Int2Codec(_Packed):
-    """A sign and two magnitudes. The scale and the border between the magnitudes are next to the best ones for
-    bell-shaped values (Lloyd and Max), and whatever the values are, what is left out is smaller than they were.
+class Int2Codec(_BitPackedCodec):
+    """Quantizes to a sign and one of two magnitudes.
+
+    The scale and the threshold between the magnitudes are close to the Lloyd-Max optimum for normally distributed
+    values. For any input, the quantization error is smaller than the input, so error feedback stays bounded.
     """
 
     LEVELS = (1.0, -1.0, 3.5, -3.5)
 
-    def _quantised(self, shares: Floats, last: int) -> tuple[Floats, NDArray[np.uint8]]:
-        magnitudes = np.abs(shares)
+    def _quantize(self, groups: Floats, last_group_size: int) -> tuple[Floats, NDArray[np.uint8]]:
+        magnitudes = np.abs(groups)
         scales = np.einsum("ij->i", magnitudes)
-        scales *= np.float32(0.5625 / _SHARE)  # of the mean
-        scales[-1] *= _SHARE / last
-        if not np.maximum.reduce(scales) < _LARGE:
-            require_finite(shares.reshape(-1), OUTGOING_VALUES_LABEL)
-            np.minimum(scales, _LARGE, out=scales)
+        scales *= np.float32(0.5625 / _GROUP_SIZE)  # The scale is 0.5625 times the mean magnitude.
+        scales[-1] *= _GROUP_SIZE / last_group_size
+        if not np.maximum.reduce(scales) < _INT2_MAX_SCALE:
+            require_finite(groups.reshape(-1), OUTGOING_VALUES_LABEL)
+            np.minimum(scales, _INT2_MAX_SCALE, out=scales)
         large = np.greater(magnitudes, (scales * np.float32(2.25))[:, np.newaxis]).view(np.uint8)
-        codes = np.less(shares, 0).view(np.uint8)
+        codes = np.less(groups, 0).view(np.uint8)
         codes += large
         codes += large
         return scales, codes

@@ -1,10 +1,10 @@
-"""Value types: a float32 vector as little-endian bytes, and back.
+"""Wire dtypes, and the functions that encode a float32 vector in one of them and decode it again.
 
-`decode(encode(x))` depends on x alone, so a worker knows exactly what the server adds. Finite values stay finite: a
-value beyond a type's range becomes its largest value, and the difference stays with the sender. NaN and infinity are
-refused in both directions, since one of them would spoil the whole sum.
+Encoding is deterministic, so a worker knows exactly which values the server adds. A value beyond a dtype's range is
+clamped, and the sender keeps the difference as unsent progress. NaN and infinity are rejected in both directions,
+because one such value would corrupt the aggregate.
 
-Values can be cut at multiples of QUANTIZATION_BLOCK_SIZE: the pieces come back as the whole would.
+A vector may be split at multiples of `QUANTIZATION_BLOCK_SIZE` without changing its decoded values.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from loscar_core.errors import DivergedError, MalformedMessageError
 
 
 class WireDtype(Enum):
-    """What a value is on the wire; named as in `--wire-dtype`. A further type is one more line, and its coding."""
+    """The values of the `--wire-dtype` option. Each has its encoder and decoder as the attribute `codec`."""
 
     FLOAT32 = "float32", Float32Codec()
     BFLOAT16 = "bfloat16", BFloat16Codec()
@@ -44,35 +44,38 @@ class WireDtype(Enum):
     _value_: str
     codec: Codec
 
-    def __new__(cls, name: str, codec: Codec = Float32Codec()) -> WireDtype:  # noqa: B008  (only a look-up leaves it out)
-        kind = object.__new__(cls)
-        kind._value_, kind.codec = name, codec
-        return kind
+    def __new__(cls, name: str, codec: Codec = Float32Codec()) -> WireDtype:  # noqa: B008  (the default is only for lookups by name)
+        dtype = object.__new__(cls)
+        dtype._value_, dtype.codec = name, codec
+        return dtype
 
     @property
     def itemsize(self) -> float:
-        """Bytes of one value, without scales; `payload_size` counts those too."""
+        """Bytes per value, excluding the quantization scales that `payload_size` also counts."""
         return self.codec.itemsize
 
 
 def payload_size(wire_dtype: WireDtype, count: int) -> int:
-    """Bytes of `count` encoded values. Raises MalformedMessageError for a negative count."""
+    """Return the size in bytes of `count` encoded values. Raise MalformedMessageError if `count` is negative."""
     if count < 0:
         raise MalformedMessageError(f"a count of values cannot be {count}")
     return wire_dtype.codec.size(count)
 
 
 def value_count(wire_dtype: WireDtype, size: int, max_count: int) -> int:
-    """How many values a payload of `size` bytes holds, where `most` are expected at most: several numbers of int4 or
-    int2 values take as many bytes, and all but the largest of them are only there at the end.
+    """Return the number of values in a payload of `size` bytes.
 
-    Raises MalformedMessageError where no number of values takes that many bytes.
+    With int4 and int2, several counts have the same size. The result is `max_count`, the number of values still
+    expected, if that fits, and otherwise the largest count that fits.
+
+    Raises:
+        MalformedMessageError: If no number of values has this size.
     """
     if max_count >= 0 and payload_size(wire_dtype, max_count) == size:
         return max_count
-    full, rest = divmod(size, payload_size(wire_dtype, QUANTIZATION_BLOCK_SIZE))
+    full_blocks, rest = divmod(size, payload_size(wire_dtype, QUANTIZATION_BLOCK_SIZE))
     count = (
-        full * QUANTIZATION_BLOCK_SIZE
+        full_blocks * QUANTIZATION_BLOCK_SIZE
         + bisect.bisect_right(range(QUANTIZATION_BLOCK_SIZE), rest, key=wire_dtype.codec.size)
         - 1
     )
@@ -82,16 +85,18 @@ def value_count(wire_dtype: WireDtype, size: int, max_count: int) -> int:
 
 
 def encode(values: NDArray[np.float32], wire_dtype: WireDtype) -> bytes:
-    """The wire bytes of `values` (1-D float32): `payload_size(kind, len(values))` bytes.
+    """Encode a 1-D float32 array in a wire dtype.
 
-    Raises MalformedMessageError unless `values` is 1-D float32, NonFiniteError for NaN or infinity.
+    Raises:
+        MalformedMessageError: If `values` is not a 1-D float32 array.
+        NonFiniteError: If a value is NaN or infinite.
     """
     _check_vector(values)
     return wire_dtype.codec.encode(values)
 
 
 def encode_view(values: NDArray[np.float32], wire_dtype: WireDtype) -> Payload:
-    """As `encode`, but float32 is not copied: `values` must not change while the bytes are needed."""
+    """Encode like `encode`, but return a view for float32. `values` must not change while that view is in use."""
     if wire_dtype is not WireDtype.FLOAT32:
         return encode(values, wire_dtype)
     _check_vector(values)
@@ -104,10 +109,12 @@ def encode_view(values: NDArray[np.float32], wire_dtype: WireDtype) -> Payload:
 def decode(
     payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float | None = None
 ) -> NDArray[np.float32]:
-    """The `count` values of a payload as 1-D float32; for float32 a read-only view of the payload.
+    """Decode `count` values into a 1-D float32 array. For float32, the result is a read-only view of the payload.
 
-    Raises MalformedMessageError for a wrong length, for magnitudes above `largest`, and for what `encode` never writes.
-    Raises NonFiniteError for NaN or infinity.
+    Raises:
+        MalformedMessageError: If the payload has the wrong size or an invalid encoding.
+        DivergedError: If a value's magnitude exceeds `max_magnitude`.
+        NonFiniteError: If a value is NaN or infinite.
     """
     _check_payload(payload, wire_dtype, count)
     if wire_dtype is WireDtype.FLOAT32:
@@ -116,26 +123,22 @@ def decode(
     else:
         out = np.empty(count, dtype=np.float32)
         wire_dtype.codec.decode(payload, out)
-    # A value within the bounds is finite, and NaN is never within them.
-    within = (
-        max_magnitude is not None
-        and count > 0
-        and bool(out.max() <= max_magnitude)
-        and bool(out.min() >= -max_magnitude)
-    )
-    if not within:
-        if wire_dtype is WireDtype.FLOAT32 or max_magnitude is not None:
+    # The bounds check also detects NaN and infinity, which saves a pass over the values.
+    if max_magnitude is not None and count > 0:
+        if not (out.max() <= max_magnitude and out.min() >= -max_magnitude):
             require_finite(out, "received values")
-        if max_magnitude is not None and count > 0:
             raise DivergedError(f"values beyond ±{max_magnitude:g}")
+    elif wire_dtype is WireDtype.FLOAT32:
+        require_finite(out, "received values")  # The other codecs check this while they decode.
     return out
 
 
 def decode_into(payload: Payload, wire_dtype: WireDtype, out: NDArray[np.float32]) -> None:
-    """Decode `len(out)` values into `out` (1-D float32, C-contiguous, writable).
+    """Decode a payload into `out`, a contiguous and writable 1-D float32 array. After an error, `out` is undefined.
 
-    Raises what `decode` raises, and MalformedMessageError for another kind of `out`, whose content is undefined after an
-    error.
+    Raises:
+        MalformedMessageError: If `out` is unsuitable, or the payload has the wrong size or an invalid encoding.
+        NonFiniteError: If a value is NaN or infinite.
     """
     _check_vector(out)
     if not out.flags.c_contiguous or not out.flags.writeable:
@@ -149,8 +152,8 @@ def _check_vector(values: NDArray[np.float32]) -> None:
         raise MalformedMessageError(f"values must be 1-D float32, not {values.ndim}-D {values.dtype.name}")
 
 
-def _check_payload(payload: Payload, kind: WireDtype, count: int) -> None:
-    expected = payload_size(kind, count)
+def _check_payload(payload: Payload, dtype: WireDtype, count: int) -> None:
+    expected = payload_size(dtype, count)
     size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
     if size != expected:
-        raise MalformedMessageError(f"{count} {kind.value} values take {expected} bytes, not {size}")
+        raise MalformedMessageError(f"{count} {dtype.value} values take {expected} bytes, not {size}")

@@ -1,7 +1,7 @@
-"""Whole numbers as float32 values, exactly, so that they travel and are averaged as other values are.
+"""Represents integers exactly as float32 values, so that integer buffers are sent and averaged like other buffers.
 
-A wide number becomes several digits of 16 bits, the lowest first; the highest one has the sign. The value is their sum,
-each times its power of 2^16, also for digits that are means.
+A wide integer is split into 16-bit digits, least significant first; only the last digit is signed. The integer is the
+sum of digit i times 2^(16 i). Because this is linear, averaging the digits averages the integers.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 DIGITS_PER_DTYPE = {"int64": 4, "uint64": 4, "int32": 2, "uint32": 2, "int16": 1, "uint16": 1, "int8": 1, "uint8": 1}
-"""Digits of each type; any other type takes one value."""
+"""Number of digits of each integer dtype. Any other dtype takes one float32 value."""
 
 DIGIT_BASE = 1 << 16
 
 
 def split_digits(numbers: Any, num_digits: int) -> list[Any]:
-    """The digits of signed numbers, as arrays like the given one (of NumPy or torch)."""
+    """Split a NumPy array or a tensor of signed integers into `num_digits` arrays, least significant first."""
     return [
-        *((numbers >> 16 * at) & (DIGIT_BASE - 1) for at in range(num_digits - 1)),
+        *((numbers >> 16 * index) & (DIGIT_BASE - 1) for index in range(num_digits - 1)),
         numbers >> 16 * (num_digits - 1),
     ]
 
 
 def join_digits(values: NDArray[np.float32], num_digits: int) -> NDArray[np.int64]:
-    """The numbers whose digits these are, each number's side by side; rounded where the digits are means."""
+    """Reassemble int64 numbers from groups of `num_digits` consecutive digits. Averaged digits give a rounded mean."""
     digits = values.reshape(-1, num_digits).astype(np.float64)
-    numbers, rest = np.zeros(len(digits), np.int64), np.zeros(len(digits))
-    for at in reversed(range(num_digits)):
-        here = digits[:, at] + rest * DIGIT_BASE
-        whole = np.floor(here) if at else np.rint(here)
-        numbers += whole.astype(np.int64) << (16 * at)
-        rest = here - whole
+    numbers, fraction = np.zeros(len(digits), np.int64), np.zeros(len(digits))
+    for index in reversed(range(num_digits)):
+        digit = digits[:, index] + fraction * DIGIT_BASE
+        integer_part = np.floor(digit) if index else np.rint(digit)
+        numbers += integer_part.astype(np.int64) << (16 * index)
+        fraction = digit - integer_part
     return numbers

@@ -1,9 +1,9 @@
-"""Explicit indices as bytes: the coordinates of one part in a top-k selection.
+"""Rice coding of the indices in a top-k chunk.
 
-Indices are relative to a base, lie in [0, span) with span <= 2^32, and are strictly increasing. Their code is Rice
-coding (R. F. Rice, "Some practical universal noiseless coding techniques", JPL 1979) of g = index - previous - 1
-(previous = -1 for the first), laid out so that both ways are a few passes over arrays. With r = the parameter,
-q = g >> r:
+The indices are strictly increasing and lie in [0, span), with span <= 2^32. Their gaps g = index - previous - 1, where
+previous = -1 for the first index, are Rice-coded (R. F. Rice, "Some practical universal noiseless coding techniques",
+JPL 1979). The bits are arranged in planes, so that encoding and decoding take a few vectorized passes. With the Rice
+parameter r and the quotients q = g >> r, a payload consists of:
 
     1 byte                          r, in [0, 31]
     r // 8 times count bytes        the lowest r - r % 8 bits of every g, as byte planes, lowest byte first
@@ -15,7 +15,8 @@ q = g >> r:
 Without indices there are no bytes. For random coordinates the code takes at most 3 % more than log2 C(span, count)
 bits, at densities of 1e-4 to 0.1.
 
-A payload is checked before memory is allocated for it: garbage costs at most eight times its own length.
+A payload's size is validated first, so a malformed one cannot make the decoder allocate more than eight indices per
+byte.
 """
 
 from __future__ import annotations
@@ -26,19 +27,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.errors import MalformedMessageError
+from loscar_core.units import ceil_div
 
 MAX_SPAN: Final = 1 << 32
 _MAX_PARAMETER: Final = 31
-# Indices per pass, so that the next pass finds them in the cache. A multiple of 8: blocks begin with whole bytes of a
-# bit plane.
-_BLOCK: Final = 1 << 13
-_STEPS: Final = np.arange(_BLOCK + 8, dtype=np.int64)
+# Number of indices per pass, chosen to fit in the CPU cache. It is a multiple of 8, so that each block starts at a byte
+# boundary of the bit planes.
+_BLOCK_SIZE: Final = 1 << 13
+_ARANGE: Final = np.arange(_BLOCK_SIZE + 8, dtype=np.int64)
 
 
 def encode_indices(indices: NDArray[np.int64], span: int) -> bytes:
-    """The wire bytes of 1-D int64 `indices`, strictly increasing in [0, span).
+    """Encode a 1-D int64 array of indices that are strictly increasing and in [0, span).
 
-    Raises MalformedMessageError for other indices, or a span outside [1, 2^32].
+    Raises:
+        MalformedMessageError: If the indices violate these conditions, or `span` is not in [1, 2^32].
     """
     _check_span(span)
     if indices.ndim != 1 or indices.dtype != np.int64:
@@ -47,11 +50,11 @@ def encode_indices(indices: NDArray[np.int64], span: int) -> bytes:
         return b""
     if int(indices[0]) < 0 or int(indices[-1]) >= span:
         raise MalformedMessageError(f"an index lies outside [0, {span})")
-    # Both ends are inside, so all others are, if the order increases.
+    # The first and last index are in range, so it remains to check that the indices increase.
     gaps = np.empty(indices.size, dtype=np.uint32)
     gaps[0] = indices[0]
-    for start in range(1, indices.size, _BLOCK):
-        stop = min(start + _BLOCK, indices.size)
+    for start in range(1, indices.size, _BLOCK_SIZE):
+        stop = min(start + _BLOCK_SIZE, indices.size)
         differences = indices[start:stop] - indices[start - 1 : stop - 1]
         if int(differences.min()) < 1:
             raise MalformedMessageError("indices are not strictly increasing")
@@ -60,11 +63,11 @@ def encode_indices(indices: NDArray[np.int64], span: int) -> bytes:
 
 
 def decode_indices(payload: bytes | memoryview, count: int, span: int) -> NDArray[np.int64]:
-    """The `count` indices of a payload: 1-D int64, strictly increasing in [0, span).
+    """Decode `count` indices into a 1-D int64 array that is strictly increasing and in [0, span).
 
-    Raises MalformedMessageError for a payload that `encode_indices` cannot have written: a wrong length, an index out of
-    range or order, a parameter above 31, padding bits that are set; also for a negative count or a span outside
-    [1, 2^32].
+    Raises:
+        MalformedMessageError: If the payload is not a valid encoding of `count` such indices, or `span` is not in [1,
+            2^32].
     """
     _check_span(span)
     raw = np.frombuffer(payload, dtype=np.uint8)
@@ -80,11 +83,11 @@ def decode_indices(payload: bytes | memoryview, count: int, span: int) -> NDArra
 def _encode_gaps(gaps: NDArray[np.uint32]) -> bytes:
     parameter = _best_parameter(gaps)
     fields = [bytes((parameter,))]
-    whole = parameter // 8
+    byte_planes = parameter // 8
     octets = gaps.astype("<u4", copy=False).view(np.uint8).reshape(-1, 4)
-    fields.extend(octets[:, plane].tobytes() for plane in range(whole))
+    fields.extend(octets[:, plane].tobytes() for plane in range(byte_planes))
     if parameter % 8:
-        top = np.ascontiguousarray(octets[:, whole])
+        top = np.ascontiguousarray(octets[:, byte_planes])
         # A byte that is not zero is packed as a one bit.
         masks = (np.uint8(1 << bit) for bit in range(parameter % 8))
         fields.extend(np.packbits(top & mask, bitorder="little").tobytes() for mask in masks)
@@ -93,49 +96,49 @@ def _encode_gaps(gaps: NDArray[np.uint32]) -> bytes:
 
 
 def _encode_quotients(gaps: NDArray[np.uint32], parameter: int) -> bytes:
-    """The last field: for each gap, its quotient in zero bits and then a one bit."""
+    """Encode each gap's quotient q in unary, as q zero bits followed by a one bit."""
     packed: list[bytes] = []
-    begun, bits = 0, 0  # the unfinished last byte of the block before, and its number of bits
-    for start in range(0, gaps.size, _BLOCK):
-        ends = np.cumsum(gaps[start : start + _BLOCK] >> np.uint32(parameter), dtype=np.int64)
-        ends += _STEPS[bits : bits + ends.size]
+    partial_byte, bits = 0, 0  # The previous block's incomplete last byte, and its number of used bits.
+    for start in range(0, gaps.size, _BLOCK_SIZE):
+        ends = np.cumsum(gaps[start : start + _BLOCK_SIZE] >> np.uint32(parameter), dtype=np.int64)
+        ends += _ARANGE[bits : bits + ends.size]
         unary = np.zeros(int(ends[-1]) + 1, dtype=np.uint8)
         unary[ends] = 1
         octets = np.packbits(unary, bitorder="little")
-        octets[0] |= begun
+        octets[0] |= partial_byte
         bits = unary.size % 8
-        begun = int(octets[-1]) if bits else 0
+        partial_byte = int(octets[-1]) if bits else 0
         packed.append(octets[: unary.size // 8].tobytes())
     if bits:
-        packed.append(bytes((begun,)))
+        packed.append(bytes((partial_byte,)))
     return b"".join(packed)
 
 
 def _best_parameter(gaps: NDArray[np.uint32]) -> int:
-    """The Rice parameter with the fewest bits, n * (r + 1) + sum(g >> r) in all; the smaller one of equals.
+    """Return the Rice parameter r that minimizes the encoded size, n * (r + 1) + sum(g >> r) bits.
 
-    For geometric gaps of mean m it is about log2(m * ln 2). Clustered indices need a smaller one, so the search goes
-    down from the mean.
+    For geometric gaps with mean m, the optimum is about log2(m * ln 2). Clustered indices need a smaller parameter, so
+    the search moves down from log2(m). Ties go to the smaller parameter.
     """
     mean = int(gaps.sum(dtype=np.int64)) // gaps.size
     middle = max(0, mean.bit_length() - 1)
 
     def bits(parameter: int) -> int:
         quotients = sum(
-            int((gaps[start : start + _BLOCK] >> np.uint32(parameter)).sum(dtype=np.int64))
-            for start in range(0, gaps.size, _BLOCK)
+            int((gaps[start : start + _BLOCK_SIZE] >> np.uint32(parameter)).sum(dtype=np.int64))
+            for start in range(0, gaps.size, _BLOCK_SIZE)
         )
         return gaps.size * (parameter + 1) + quotients
 
-    best, fewest = middle, bits(middle)
+    best, best_bits = middle, bits(middle)
     # Exact, as the size is convex in r: going from r to r + 1 saves sum(ceil(q / 2)) - n bits, and q only
     # shrinks. At middle + 1 the quotients sum to less than n, so no larger parameter can be better.
-    if middle < _MAX_PARAMETER and bits(middle + 1) < fewest:
+    if middle < _MAX_PARAMETER and bits(middle + 1) < best_bits:
         return middle + 1
     for parameter in range(middle - 1, -1, -1):
-        if (size := bits(parameter)) > fewest:
+        if (size := bits(parameter)) > best_bits:
             break
-        best, fewest = parameter, size
+        best, best_bits = parameter, size
     return best
 
 
@@ -143,27 +146,28 @@ def _decode_gaps(raw: NDArray[np.uint8], count: int, span: int) -> NDArray[np.in
     parameter = int(raw[0]) if raw.size else -1
     if not 0 <= parameter <= _MAX_PARAMETER:
         raise MalformedMessageError("coded indices lack a valid parameter")
-    whole, planes, plane_size = parameter // 8, parameter % 8, -(-count // 8)
-    unary_start = 1 + whole * count + planes * plane_size
-    # The one bits, and a zero for each 2^r that the indices advance.
-    most = -(-(count + ((span - 1) >> parameter)) // 8)
-    fewest = plane_size
-    if not unary_start + fewest <= raw.size <= unary_start + most:
+    byte_planes, bit_planes = divmod(parameter, 8)
+    plane_size = ceil_div(count, 8)
+    unary_start = 1 + byte_planes * count + bit_planes * plane_size
+    # The unary field has a one bit per index, and a zero bit for each 2^r by which the indices advance.
+    max_unary_bytes = ceil_div(count + ((span - 1) >> parameter), 8)
+    min_unary_bytes = plane_size
+    if not unary_start + min_unary_bytes <= raw.size <= unary_start + max_unary_bytes:
         raise MalformedMessageError(f"{raw.size} bytes cannot hold {count} indices in [0, {span})")
     if raw[-1] == 0:
         raise MalformedMessageError("coded indices end in an empty byte")
     indices = _decode_ends(raw[unary_start:], count)
-    _check_padding(raw, count, 1 + whole * count, planes)
-    # With ends[i] = q_0 + .. + q_i + i, the indices are the running sum of the gaps plus i: the quotients'
-    # share of it is (ends[i] - i) << r, and only the remainders are left to be summed up.
+    _check_padding(raw, count, 1 + byte_planes * count, bit_planes)
+    # Index i is the running sum of the gaps plus i. Since ends[i] = q_0 + ... + q_i + i, the quotients contribute
+    # (ends[i] - i) << r to that sum, and only the remainders still have to be summed.
     total = 0
-    for start in range(0, count, _BLOCK):
-        block = indices[start : start + _BLOCK]
-        steps = _STEPS[: block.size]
+    for start in range(0, count, _BLOCK_SIZE):
+        block = indices[start : start + _BLOCK_SIZE]
+        arange = _ARANGE[: block.size]
         block -= start
-        block -= steps
+        block -= arange
         block <<= parameter
-        block += steps
+        block += arange
         if parameter:
             sums = np.cumsum(_remainders(raw, count, start, block.size, parameter), dtype=np.int64)
             block += sums
@@ -176,48 +180,48 @@ def _decode_gaps(raw: NDArray[np.uint8], count: int, span: int) -> NDArray[np.in
     return indices
 
 
-def _check_padding(raw: NDArray[np.uint8], count: int, start: int, planes: int) -> None:
-    """Raises MalformedMessageError where one of the bit planes from `start` on has a bit set beyond the last element."""
-    size = -(-count // 8)
-    for plane in range(1, planes + 1):
+def _check_padding(raw: NDArray[np.uint8], count: int, start: int, bit_planes: int) -> None:
+    """Raise MalformedMessageError if a padding bit is set in one of the bit planes that begin at byte `start`."""
+    size = ceil_div(count, 8)
+    for plane in range(1, bit_planes + 1):
         if int(raw[start + plane * size - 1]) >> (8 - (8 * size - count)):
             raise MalformedMessageError("padding bits of coded indices are set")
 
 
 def _decode_ends(field: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
-    """Where the `count` one bits of the last field are. Raises MalformedMessageError for another number of them."""
+    """Return the positions of the one bits in the unary field. Raise MalformedMessageError unless there are `count`."""
     ends = np.empty(count, dtype=np.int64)
-    found = 0
-    for start in range(0, field.size, _BLOCK // 4):
-        unary = np.unpackbits(field[start : start + _BLOCK // 4], bitorder="little").view(np.bool_)
-        here = np.flatnonzero(unary)
-        if found + here.size <= count:
-            np.add(here, 8 * start, out=ends[found : found + here.size])
-        found += here.size
-    if found != count:
-        raise MalformedMessageError(f"coded indices hold {found} of {count} indices")
+    num_found = 0
+    for start in range(0, field.size, _BLOCK_SIZE // 4):
+        unary = np.unpackbits(field[start : start + _BLOCK_SIZE // 4], bitorder="little").view(np.bool_)
+        positions = np.flatnonzero(unary)
+        if num_found + positions.size <= count:
+            np.add(positions, 8 * start, out=ends[num_found : num_found + positions.size])
+        num_found += positions.size
+    if num_found != count:
+        raise MalformedMessageError(f"coded indices hold {num_found} of {count} indices")
     return ends
 
 
 def _remainders(raw: NDArray[np.uint8], count: int, start: int, size: int, parameter: int) -> NDArray[np.uint32]:
-    """The lowest `parameter` bits, at least one, of `size` gaps from the gap `start` on, a multiple of 8."""
-    whole, planes = parameter // 8, parameter % 8
+    """Return the lowest `parameter` (at least 1) bits of `size` gaps, starting at gap `start`, a multiple of 8."""
+    byte_planes, bit_planes = divmod(parameter, 8)
     remainders: NDArray[np.uint32] | None = None
-    for plane in range(whole):
-        at = 1 + plane * count + start
-        octets = raw[at : at + size].astype(np.uint32)
+    for plane in range(byte_planes):
+        offset = 1 + plane * count + start
+        octets = raw[offset : offset + size].astype(np.uint32)
         octets <<= np.uint32(8 * plane)
         remainders = octets if remainders is None else np.bitwise_or(remainders, octets, out=remainders)
-    if planes:
+    if bit_planes:
         top: NDArray[np.uint8] | None = None
-        for plane in range(planes):
-            at = 1 + whole * count + plane * -(-count // 8) + start // 8
-            bits = np.unpackbits(raw[at : at + -(-size // 8)], count=size, bitorder="little")
+        for plane in range(bit_planes):
+            offset = 1 + byte_planes * count + plane * ceil_div(count, 8) + start // 8
+            bits = np.unpackbits(raw[offset : offset + ceil_div(size, 8)], count=size, bitorder="little")
             bits <<= np.uint8(plane)
             top = bits if top is None else np.bitwise_or(top, bits, out=top)
         assert top is not None
         shifted = top.astype(np.uint32)
-        shifted <<= np.uint32(8 * whole)
+        shifted <<= np.uint32(8 * byte_planes)
         remainders = shifted if remainders is None else np.bitwise_or(remainders, shifted, out=remainders)
     assert remainders is not None
     return remainders

@@ -142,7 +142,7 @@ class Method:
         return False
 
     def with_merge(self, kind: MergeKind) -> Method:
-        """Return the method configured with the run's `--merge` option. Methods that do not use it return themselves."""
+        """Return the method configured with the run's `--merge` option. Other methods return themselves."""
         return self
 
     def required_config(self) -> Mapping[str, Any]:

@@ -71,8 +71,9 @@ class MixVr(Method):
             raise ConfigError(f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_BUDGET:g}")
         if self.local_steps < 1:
             raise ConfigError(
-                f"method mixvr: budget={self.budget} and sync_fraction={self.sync_fraction:g} leave {self.local_steps} local steps and "
-                f"{self.averaging_batches} minibatches for the synchronization: both need at least 1"
+                f"method mixvr: budget={self.budget} and sync_fraction={self.sync_fraction:g} leave "
+                f"{self.local_steps} local steps and {self.averaging_batches} minibatches for the synchronization: "
+                "both must be at least 1"
             )
         for name, value in (("gamma", self.gamma), ("beta", self.beta)):
             if not 0 < value <= 1:

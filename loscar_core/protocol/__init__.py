@@ -1,1 +1,1 @@
-"""What both halves of the protocol share: configuration, messages, plans, and the state of a run."""
+"""Definitions that the server and the workers share: configuration, messages, round plans and replicated state."""

@@ -39,7 +39,7 @@ class AllReduceChunk:
 
     @property
     def total_bytes(self) -> int:
-        """Size of the whole tensor in bytes."""
+        """Size of the complete tensor in bytes."""
         return self.size * ITEM_BYTES[self.dtype]
 
     def header(self) -> AllReduceChunk:

@@ -15,12 +15,20 @@ from dataclasses import dataclass
 
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.protocol.sizes import Sizes
+from loscar_core.units import ceil_div
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """Positions [start, stop) of a round's selection, or of the statistics vector. Its messages start at multiples of
-    `unit`, see `Sizes`."""
+    """A range of a round's values that is aggregated as a unit.
+
+    Attributes:
+        index: Index of the bucket in its round.
+        start: First position of the bucket in the round's selection, or in the buffer vector if `is_buffer`.
+        stop: Position after the bucket's last one.
+        is_buffer: Whether the bucket holds buffers, not parameters.
+        alignment: The bucket's chunks start at multiples of this value.
+    """
 
     index: int
     start: int
@@ -36,31 +44,30 @@ class Bucket:
 def make_buckets(
     num_selected: int, buffer_size: int = 0, sizes: Sizes = Sizes(), bucket_size: int | None = None
 ) -> tuple[Bucket, ...]:
-    """Cut a round of `selected` coordinates, and the statistics.
+    """Return the buckets of a round: first those of the selected parameters, then those of the buffers.
 
     Args:
-        bucket_size: size of a part of coordinates; None for a quarter of them, in whole units, within the limits that `sizes`
-            has.
-
-    Returns:
-        The parts by index: those of the selection first, then those of the statistics.
+        num_selected: Number of coordinates that the round selects.
+        buffer_size: Number of values in the model's buffer vector.
+        sizes: Limits and alignment of the buckets.
+        bucket_size: Size of the parameter buckets. By default it is a quarter of `num_selected`, within the limits.
     """
-    parts: list[Bucket] = []
-    unit = sizes.alignment
-    quarter = -(-num_selected // (4 * unit)) * unit
+    buckets: list[Bucket] = []
+    alignment = sizes.alignment
+    quarter = ceil_div(num_selected, 4 * alignment) * alignment
     bucket_size = bucket_size or min(sizes.max_bucket_size, max(sizes.min_bucket_size, quarter))
     for start in range(0, num_selected, bucket_size):
-        parts.append(Bucket(len(parts), start, min(start + bucket_size, num_selected), alignment=unit))
+        buckets.append(Bucket(len(buckets), start, min(start + bucket_size, num_selected), alignment=alignment))
     start = 0
     while start < buffer_size:
         stop = min(start + min(max(sizes.min_buffer_bucket_size, start), sizes.max_bucket_size), buffer_size)
-        parts.append(Bucket(len(parts), start, stop, is_buffer=True, alignment=unit))
+        buckets.append(Bucket(len(buckets), start, stop, is_buffer=True, alignment=alignment))
         start = stop
-    return tuple(parts)
+    return tuple(buckets)
 
 
 def chunk_ranges(bucket: Bucket, max_positions: int) -> Iterator[tuple[int, int]]:
-    """Cut a part into messages: (offset, length) in positions within the part, in order."""
+    """Yield (offset, length) of each chunk of a bucket. The length is `max_positions`, rounded to the alignment."""
     step = max(bucket.alignment, max_positions // bucket.alignment * bucket.alignment)
     for offset in range(0, bucket.size, step):
         yield offset, min(step, bucket.size - offset)

@@ -1,9 +1,9 @@
-"""What a worker says of its model's statistics, and what the run makes of it.
+"""Encodes and averages a model's buffers.
 
-Statistics are tensors that no optimizer moves: running means, codebooks, tables of positions, masks. They are averaged
-as they are. Most of them never change, and those cost nothing: a part that is as it was travels without values, and
-within other parts NaN stands for each value that is as it was. So what nobody changes stays as it is to the last bit,
-whatever it is, infinity included.
+Buffers are tensors that no optimizer updates, such as running means, codebooks, position tables and masks. Their values
+are averaged directly, not as differences. Most buffers never change: an unchanged bucket is sent without values, and in
+other buckets NaN marks each unchanged value. A value that no worker changes is thus preserved exactly, even if
+infinite.
 """
 
 from __future__ import annotations
@@ -18,56 +18,56 @@ from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteEr
 Floats = NDArray[np.float32]
 
 MAX_MAGNITUDE = 1e30
-"""Largest value of a contribution, so that sums of thousands stay far below float32's maximum."""
+"""Largest accepted magnitude of a contributed value. A sum of thousands of them still fits in float32."""
 
 UNCHANGED = np.float32(np.nan)
 
 
 def diff_buffers(values: Floats, previous: Floats) -> Floats | None:
-    """What a worker has to say.
+    """Return the buffer values that a worker has changed, with NaN in place of the others; None if none changed.
+
+    A value that is too large to average, such as infinity, counts as unchanged.
 
     Args:
-        values: its model's, float32.
-        previous: those of its anchor.
-
-    Returns:
-        The values that have changed, NaN in place of the others; None if there are none. A value that cannot be
-        averaged, such as infinity, counts as unchanged.
+        values: The buffers of the worker's model, as a flat float32 vector.
+        previous: The buffers of the global model, with the same shape.
 
     Raises:
-        NonFiniteError: training has made NaN of a value.
+        NonFiniteError: If a value has become NaN.
     """
     if not values.size:
         return None
     changed = values.view(np.int32) != previous.view(np.int32)
     if not changed.any():
         return None
-    lost = np.flatnonzero(changed & np.isnan(values) & ~np.isnan(previous))
-    if lost.size:
-        raise NonFiniteError(f"the model's statistics: {lost.size} of {values.size} are NaN, the first at {lost[0]}")
+    new_nans = np.flatnonzero(changed & np.isnan(values) & ~np.isnan(previous))
+    if new_nans.size:
+        raise NonFiniteError(
+            f"the model's buffers: {new_nans.size} of {values.size} are NaN, the first at {new_nans[0]}"
+        )
     changed &= np.abs(values) <= MAX_MAGNITUDE
     return np.where(changed, values, UNCHANGED) if changed.any() else None
 
 
 def to_bytes(values: Floats) -> bytes:
-    """Little-endian float32; NaN and infinity are allowed."""
+    """Encode values as little-endian float32. NaN and infinity are allowed."""
     return values.astype("<f4", copy=False).tobytes()
 
 
 def from_bytes(payload: bytes | memoryview) -> Floats:
-    """The inverse; read-only. Raises MalformedMessageError for a fraction of a value."""
+    """Return a read-only float32 view of a payload. Raise MalformedMessageError if its size is no multiple of 4."""
     if len(payload) % 4:
-        raise MalformedMessageError(f"statistics of {len(payload)} bytes")
+        raise MalformedMessageError(f"buffer values must take a multiple of 4 bytes, got {len(payload)}")
     return np.frombuffer(payload, "<f4").astype(np.float32, copy=False)
 
 
 def validate_buffer_changes(values: Floats) -> None:
-    """Check what a worker says. Raises DivergedError if a value is too large."""
+    """Raise DivergedError if a received buffer value is infinite or exceeds `MAX_MAGNITUDE`. NaN is allowed."""
     largest = np.nanmax(np.abs(values), initial=0.0)
     if not np.isfinite(largest):
-        raise NonFiniteError("received statistics hold infinity")
+        raise NonFiniteError("received buffers contain infinity")
     if largest > MAX_MAGNITUDE:
-        raise DivergedError(f"statistics beyond ±{MAX_MAGNITUDE:g}")
+        raise DivergedError(f"buffer values beyond ±{MAX_MAGNITUDE:g}")
 
 
 def average_buffers(
@@ -87,7 +87,7 @@ def average_buffers(
         np.add(total, np.float32(weight) * values, out=total, where=is_new)
         np.add(changed_weight, np.float32(weight), out=changed_weight, where=is_new)
     is_finite = np.abs(previous) <= MAX_MAGNITUDE
-    rest = np.where(is_finite, np.maximum(np.float32(total_weight) - changed_weight, 0), np.float32(0))
-    total += rest * np.where(is_finite, previous, np.float32(0))
+    unchanged_weight = np.where(is_finite, np.maximum(np.float32(total_weight) - changed_weight, 0), np.float32(0))
+    total += unchanged_weight * np.where(is_finite, previous, np.float32(0))
     mean: Floats = previous.copy()
-    return np.divide(total, changed_weight + rest, out=mean, where=changed_weight > 0)
+    return np.divide(total, changed_weight + unchanged_weight, out=mean, where=changed_weight > 0)

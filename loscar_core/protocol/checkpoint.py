@@ -1,7 +1,4 @@
-"""A run's state as it is saved and restored: everything that a new server process needs to go on.
-
-What it is as bytes is the affair of `loscar_proto.formats.checkpoint`.
-"""
+"""The contents of a server checkpoint. `loscar_proto.formats.checkpoint` defines the file format."""
 
 from __future__ import annotations
 
@@ -16,24 +13,24 @@ from loscar_core.protocol.replica import Floats, Replica
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """One state of one run.
+    """Everything that a new server process needs to resume a run.
 
     Attributes:
-        run_id: 16 bytes.
-        term: of the process that saved it.
-        config: the run's.
-        layout: the model's.
-        replica: consensus, position, digest, lineage, inclusion, history.
-        residual: the server's, see `SyncAggregator`; d float32, or None with float32 answers.
-        elapsed_s: run time so far.
-        finish_reason: why the run has ended; empty if it has not.
-        residual_lost_round: see `CatchUp`.
-        data: what is left of each data set.
-        pending_stop_reason: why the run was asked to stop, if it has not ended yet; otherwise empty.
-        lost_progress: see `Server`.
+        run_id: ID of the run, 16 bytes.
+        term: Term of the server that saved the state.
+        config: Configuration of the run.
+        layout: Layout of the model.
+        replica: The global model with its position, digest, histories and inclusion table.
+        residual: The error-feedback residual, float32 of shape (num_parameters,); None if the server had none.
+        elapsed_s: Run time in seconds.
+        finish_reason: Reason why the run finished; empty if it has not.
+        residual_lost_round: Last round whose residual was lost in a recovery from a worker's replica; 0 if none was.
+        data: The samples of each split dataset that remain to be processed.
+        pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
+        lost_progress: Reason, by worker name, why a worker's last progress is missing from the final model.
 
     Raises:
-        MalformedMessageError: the arrays do not fit the layout.
+        MalformedMessageError: If the sizes of the arrays do not match the layout.
     """
 
     run_id: bytes
@@ -50,18 +47,18 @@ class SavedState:
     lost_progress: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        vector, statistics, layout = self.replica.vector, self.replica.buffers, self.layout
-        if vector.size != layout.num_parameters or statistics.size != layout.buffer_size:
+        vector, buffers, layout = self.replica.vector, self.replica.buffers, self.layout
+        if vector.size != layout.num_parameters or buffers.size != layout.buffer_size:
             raise MalformedMessageError(
-                f"a saved state of {vector.size} values and {statistics.size} statistics for a model of "
+                f"a saved state of {vector.size} parameters and {buffers.size} buffer values for a model of "
                 f"{layout.num_parameters} and {layout.buffer_size}"
             )
         if self.residual is not None and self.residual.size != vector.size:
-            raise MalformedMessageError(f"a remainder of {self.residual.size} values for a model of {vector.size}")
+            raise MalformedMessageError(f"a residual of {self.residual.size} values for a model of {vector.size}")
 
     @property
     def run_name(self) -> str:
-        """For people."""
+        """Name of the run, or its ID in hexadecimal if it has no name."""
         return self.config.name or self.run_id.hex()
 
     def is_extended_by(self, config: RunConfig) -> bool:

@@ -1,7 +1,7 @@
-"""The configuration of a run: what every member must agree on, and the pace that it is offered.
+"""The configuration that the server and all workers of a run share.
 
-`RunConfig` belongs to the state: the server announces it in its welcome, workers keep it and hand it back to a
-server that lost its memory.
+`RunConfig` is part of the replicated state. The server announces it in `Welcome`, and the workers keep it so that a
+restarted server can recover it from them.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ MAX_METHOD_LENGTH = 500
 MAX_RUN_NAME_LENGTH = 200
 
 DEFAULT_DENSITY, DEFAULT_SYNC_INTERVAL_S = 0.05, 0.25
-"""Where they are automatic, but the server cannot choose them."""
+"""Values that replace `auto` when the other settings rule out auto-tuning."""
 
 
 def estimate_remaining_s(elapsed_s: float, progress: float | None) -> float | None:
-    """Seconds until the run's end if it goes on as before; None when nothing tells."""
+    """Extrapolate the seconds until the run ends from its completed fraction; None if that is unknown or 0."""
     return elapsed_s * (1 - progress) / progress if progress else None
 
 
 def run_id_from_name(text: str) -> bytes:
-    """16 bytes for a run's name: 32 hexadecimal digits as they are, other text hashed."""
+    """Return the 16-byte run ID for a run name. A name of 32 hexadecimal digits is decoded; others are hashed."""
     if re.fullmatch(r"[0-9a-fA-F]{32}", text):
         return bytes.fromhex(text)
     return hashlib.sha256(text.encode()).digest()[:16]
 
 
 class FinalRound(StrEnum):
-    """What ends a run: one dense float32 round that brings every worker's last progress in, or nothing."""
+    """How a run ends: `DENSE` collects every worker's unsent progress on all coordinates, and `NONE` just stops."""
 
     DENSE = "dense"
     NONE = "none"
@@ -61,41 +61,47 @@ class Aggregation(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RunConfig:
-    """The configuration that all members of a run share. Beside the options, which describe themselves:
+    """The settings that all members of a run share. The options' help texts describe the fields not listed here.
+
+    `density`, `wire_dtype` and `sync_interval_s` may be None, in which case the server tunes them. Tuning needs rounds
+    whose duration depends only on the network. With fixed local or overlap steps they therefore default to
+    `DEFAULT_DENSITY`, float32 and `DEFAULT_SYNC_INTERVAL_S`. Top-k selection also uses `DEFAULT_DENSITY`.
 
     Attributes:
-        density, wire_dtype, sync_interval_s: None lets the server choose, and change its choice. That needs rounds
-            whose length depends on the links alone. So with a fixed N or Q they are DENSITY, float32 and INTERVAL_S
-            instead, and the density also if workers select for themselves.
-        aggregation: None is ADAPTIVE with LOSCAR-SGD, and MEAN with other methods, which are defined by the mean.
-        local_steps: N; None contributes as soon as the round's pause is over.
-        overlap_steps: Q; 0 blocks; None merges when the answer is there.
-        name: the run's, as it was given; empty when it has only a number.
-        generation: grows with each rollback or extension. A state of an earlier generation never replaces this one,
-            however far it has come.
-        generation_round: the round from whose state this generation continued.
+        aggregation: None means `ADAPTIVE` for LOSCAR-SGD, and `MEAN` for the other methods, whose papers use the mean.
+        local_steps: N in the paper. With None, a worker contributes as soon as the round's pause is over.
+        overlap_steps: Q in the paper. With 0, rounds block. With None, a worker merges when the aggregate arrives.
+        name: Name of the run as the user gave it; empty if the run has only an ID.
+        generation: Increases with each rollback or extension of the run. A state of an earlier generation never
+            replaces one of a later generation, even if it has more rounds.
+        generation_round: Round of the state from which this generation started.
     """
 
     density: float | None = option(
         None,
-        "share of the coordinates that a round carries, or auto",
+        "fraction of the coordinates that each round sends, or auto",
         "P",
         exclusive_minimum=0,
         maximum=1,
         allows_auto=True,
     )
-    coordinates: int | None = option(None, "an exact number of coordinates instead of --density", "K", minimum=1)
+    coordinates: int | None = option(None, "number of coordinates per round, instead of --density", "K", minimum=1)
     selection: SelectionKind | None = option(
-        None, f"which ones: auto, {', '.join(kind.value for kind in SelectionKind)}", "KIND", allows_auto=True
+        None,
+        f"how coordinates are selected: auto, {', '.join(kind.value for kind in SelectionKind)}",
+        "KIND",
+        allows_auto=True,
     )
     wire_dtype: WireDtype | None = option(
         None,
-        f"what a value is on the wire: auto, {', '.join(kind.value for kind in WireDtype)}",
+        f"dtype of values on the wire: auto, {', '.join(kind.value for kind in WireDtype)}",
         "TYPE",
         name="wire_dtype",
         allows_auto=True,
     )
-    merge: MergeKind = option(MergeKind.DELAY_CORRECTED, "delay-corrected or overwrite", "KIND")
+    merge: MergeKind = option(
+        MergeKind.DELAY_CORRECTED, "how a late average is merged: delay-corrected or overwrite", "KIND"
+    )
     aggregation: Aggregation | None = option(
         None,
         "how updates are combined: adaptive (weighted by work), equal (for different data), mean, or auto",
@@ -106,7 +112,7 @@ class RunConfig:
         "loscar", "the training method, built-in or package.module:Class; :KEY=VALUE,… sets its options", "NAME"
     )
     local_steps: int | None = option(
-        None, "steps from a merge to the next snapshot, or auto", "N", minimum=0, allows_auto=True
+        None, "steps from a merge to the next contribution, or auto", "N", minimum=0, allows_auto=True
     )
     sync_interval_s: float | None = option(
         None,
@@ -117,7 +123,7 @@ class RunConfig:
         allows_auto=True,
     )
     overlap_steps: int | None = option(
-        None, "steps from a snapshot to its merge; 0 blocks; or auto", "Q", minimum=0, allows_auto=True
+        None, "steps from a contribution to its merge (0 blocks), or auto", "Q", minimum=0, allows_auto=True
     )
     rounds: int | None = option(None, "end after this many rounds", "N", minimum=1)
     duration_s: float | None = option(
@@ -125,11 +131,11 @@ class RunConfig:
     )
     max_steps: int | None = option(None, "end when one worker has taken this many steps", "N", minimum=1)
     eval_every: int = option(
-        0, "test the live models' average every N rounds; 0 for never", "N", name="eval_every", minimum=0
+        0, "evaluate the workers' average every N rounds; 0 disables this", "N", name="eval_every", minimum=0
     )
     final_round: FinalRound = option(FinalRound.DENSE, "how the run ends: dense or none", "KIND")
-    seed: int = option(0, "seeds selections, models and data order", "N", minimum=0, maximum=MAX_SEED)
-    shard: Shard = option(Shard(), "average only one of N ranges of the model, K from 0 on", "K/N", parse=parse_shard)
+    seed: int = option(0, "seed for selections, model initialization and data order", "N", minimum=0, maximum=MAX_SEED)
+    shard: Shard = option(Shard(), "serve range K of N ranges of the model, counted from 0", "K/N", parse=parse_shard)
     name: str = ""
     generation: int = 0
     generation_round: int = 0
@@ -137,18 +143,19 @@ class RunConfig:
     def __post_init__(self) -> None:
         check_bounds(self)
         if self.shard.index and (self.rounds, self.duration_s, self.max_steps) != (None, None, None):
-            raise ConfigError("only shard 0 says when a run ends: give rounds, duration and max steps to that one")
+            raise ConfigError("only shard 0 ends a run: give --rounds, --duration and --max-steps to its server")
         if self.local_steps == 0 and self.overlap_steps == 0:
             raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
         if len(self.method) > MAX_METHOD_LENGTH:
-            raise ConfigError(f"a method of {len(self.method)} characters: {MAX_METHOD_LENGTH} at most")
+            raise ConfigError(f"method must have at most {MAX_METHOD_LENGTH} characters, got {len(self.method)}")
         if len(self.name) > MAX_RUN_NAME_LENGTH or not self.name.isprintable():
             raise ConfigError(f"a run's name must have at most {MAX_RUN_NAME_LENGTH} printable characters")
-        for name, value in self._instead_of_auto():
+        for name, value in self._defaults_without_tuning():
             if getattr(self, name) is None:
                 object.__setattr__(self, name, value)
 
-    def _instead_of_auto(self) -> Iterator[tuple[str, object]]:
+    def _defaults_without_tuning(self) -> Iterator[tuple[str, object]]:
+        """Yield (field name, default) for each setting that the other settings prevent the server from tuning."""
         if self.selection is SelectionKind.ALL:
             yield "density", 1.0
         if self.has_fixed_schedule or self.coordinates is not None or self.selection in TOP_K_SELECTIONS:
@@ -158,7 +165,7 @@ class RunConfig:
 
     @property
     def has_fixed_schedule(self) -> bool:
-        """Whether workers count steps, so that the length of a round depends on them."""
+        """Whether the local or overlap steps are fixed, so that a round's duration depends on the workers' speed."""
         return (self.local_steps, self.overlap_steps) != (None, None)
 
     @property
@@ -170,38 +177,42 @@ class RunConfig:
 
     @property
     def length_limits(self) -> dict[str, float | None]:
-        """The limits that end the run, by their options. Each server of a run sets them anew."""
+        """The limits that end the run, by option name. A server that resumes the run replaces them with its own."""
         return {"--rounds": self.rounds, "--duration": self.duration_s, "--max-steps": self.max_steps}
 
     def end_marker(self, run_id: bytes) -> bytes:
-        """Return bytes that identify the run's end. They begin with its id, and grow with each generation."""
+        """Return bytes that identify the run's end: the run ID, followed by the generation unless that is 0."""
         return run_id + self.generation.to_bytes(8, "big") if self.generation else run_id
 
     def with_server_overrides(self, server: RunConfig) -> RunConfig:
-        """The same run on a server process, which has a shard, a name and limits for the run's length of its own."""
-        own = {name: getattr(server, name) for name in ("shard", "name", "rounds", "duration_s", "max_steps")}
-        return replace(self, **own)
+        """Return this configuration with the shard, the name and the length limits taken from `server`."""
+        overrides = {name: getattr(server, name) for name in ("shard", "name", "rounds", "duration_s", "max_steps")}
+        return replace(self, **overrides)
 
     def progress(self, rounds: int, elapsed_s: float, steps: int) -> float | None:
-        """The share of the run that is over, by the limit that it is nearest to; None without a limit.
+        """Return the completed fraction of the run, measured by the nearest limit; None if the run has no limit.
 
         Args:
-            rounds: committed.
-            elapsed_s: run time.
-            steps: the most that any worker has taken.
+            rounds: Number of committed rounds.
+            elapsed_s: Run time in seconds.
+            steps: Highest number of optimizer steps of any worker.
         """
         limits = ((rounds, self.rounds), (elapsed_s, self.duration_s), (steps, self.max_steps))
-        shares = [done / whole for done, whole in limits if whole is not None]
-        return min(1.0, max(0.0, *shares)) if shares else None
+        fractions = [done / limit for done, limit in limits if limit is not None]
+        return min(1.0, max(0.0, *fractions)) if fractions else None
 
     def requested_count(self, num_parameters: int) -> int | None:
-        """How many of `dimension` coordinates a round shall carry; None if the server chooses. See `plan.resolve_count`.
+        """Return the number of coordinates per round that the options ask for, or None if the server tunes it.
+
+        `round_plan.resolve_count` adjusts this number to what the selection can provide.
 
         Raises:
-            ConfigError: when `coordinates` asks for more than the model has.
+            ConfigError: If `coordinates` exceeds `num_parameters`.
         """
         if self.coordinates is None:
             return None if self.density is None else count_for_density(self.density, num_parameters)
         if self.coordinates > num_parameters:
-            raise ConfigError(f"{self.coordinates} coordinates a round: the model has only {num_parameters}")
+            raise ConfigError(
+                f"{self.coordinates} coordinates per round were requested, but the model has only {num_parameters}"
+            )
         return self.coordinates

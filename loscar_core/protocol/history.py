@@ -14,9 +14,9 @@ from loscar_core.errors import ConfigError, MalformedMessageError
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """How far a state has come: `round` rounds are committed, the last of them by server term `term`.
+    """The position of a replica: it has committed `round` rounds, the last of them in server term `term`.
 
-    Ordered by term first. (0, 0) is a worker that has never joined.
+    Positions are ordered by term first. A worker that has never joined is at (0, 0).
     """
 
     term: int = 0
@@ -27,7 +27,7 @@ class Position:
 
 
 def parse_position(text: str) -> Position:
-    """`TERM:ROUND`. Raises ConfigError for anything else."""
+    """Parse a position written as `TERM:ROUND`. Raise ConfigError for any other text."""
     term, _, round_ = text.partition(":")
     if not (term.isdecimal() and round_.isdecimal()):
         raise ConfigError(f"{text!r} is not a position: write it as the server's log does, such as 2:1543")
@@ -36,41 +36,45 @@ def parse_position(text: str) -> Position:
 
 @dataclass(frozen=True, slots=True)
 class TermHistory:
-    """Which term closed which rounds: pairs (term, first round that it closed), both strictly growing.
+    """Records which term committed which rounds.
 
-    Terms that closed no round leave no entry.
+    Attributes:
+        term_starts: (term, first round of that term) pairs, strictly increasing in both. A term that committed no round
+            has no entry.
     """
 
     term_starts: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
-        for (e0, r0), (e1, r1) in zip(self.term_starts, self.term_starts[1:], strict=False):
-            if e1 <= e0 or r1 <= r0:
-                raise MalformedMessageError(f"lineage {self.term_starts} does not grow")
+        for (term, first_round), (next_term, next_first_round) in zip(
+            self.term_starts, self.term_starts[1:], strict=False
+        ):
+            if next_term <= term or next_first_round <= first_round:
+                raise MalformedMessageError(f"term history {self.term_starts} is not strictly increasing")
 
     def with_commit(self, position: Position) -> TermHistory:
-        """The lineage after a round was committed at `position`."""
+        """Return the term history after a round was committed at `position`."""
         if self.term_starts and self.term_starts[-1][0] == position.term:
             return self
         return TermHistory((*self.term_starts, (position.term, position.round)))
 
     def term_of(self, round_: int) -> int:
-        """The term that closed a round; 0 for rounds before the first."""
+        """Return the term that committed a round, or 0 if the round precedes the first entry."""
         term = 0
-        for e, first in self.term_starts:
+        for candidate, first in self.term_starts:
             if first > round_:
                 break
-            term = e
+            term = candidate
         return term
 
     def truncated(self, round_: int) -> TermHistory:
-        """The lineage of the same history at an earlier round."""
-        return TermHistory(tuple(span for span in self.term_starts if span[1] <= round_))
+        """Return the term history as it was after round `round_`."""
+        return TermHistory(tuple(start for start in self.term_starts if start[1] <= round_))
 
     def last_common_round(self, round_: int, other: TermHistory, other_round: int) -> int:
-        """The last round that is in both histories, which are at `round_` and `other_round`."""
+        """Return the last round that this history, at `round_`, has in common with `other`, at `other_round`."""
         limit = min(round_, other_round)
-        for first in sorted({f for _, f in (*self.term_starts, *other.term_starts)}):
+        for first in sorted({start_round for _, start_round in (*self.term_starts, *other.term_starts)}):
             if first > limit:
                 break
             if self.term_of(first) != other.term_of(first):
@@ -79,5 +83,8 @@ class TermHistory:
 
 
 TERM_CONFIRMATION_S = 120.0
-"""Run time after which a term is final. Before, all its rounds may be given up for another state of the run, and
-workers can undo them."""
+"""Seconds of run time after which a term is confirmed.
+
+Until then, the term's rounds may be abandoned in favor of a conflicting replica, and workers keep what they need to
+undo them.
+"""

@@ -12,34 +12,35 @@ from loscar_core.errors import MalformedMessageError
 
 INCARNATION_BYTES = 16
 OWNED_INCARNATION_PREFIX = b"\xf0OWN"
-"""Prefix of incarnations that only the worker with the right secret can use (R10)."""
+"""Prefix of the incarnations that are derived from a secret. Only a worker with that secret may use them (R10)."""
 
 
 def make_incarnation(secret: bytes, nonce: bytes) -> bytes:
-    """A new incarnation of the worker with this secret.
+    """Return a new incarnation for a worker process.
 
-    All members know all incarnations. Only the secret proves who owns one, also to a server that lost its state. All
-    incarnations from one saved state belong to the same worker, see `worker_of`.
+    Incarnations are public within a run, so only the secret proves ownership. The proof needs no stored state, and thus
+    also works on a restarted server.
 
     Args:
-        nonce: 4 random bytes, or 16 without a secret.
+        secret: The worker's secret, which is saved in its checkpoint; may be empty.
+        nonce: Random bytes. With a secret the first 4 are used; without one, all 16 become the incarnation.
     """
     return OWNED_INCARNATION_PREFIX + hashlib.sha256(secret).digest()[:8] + nonce[:4] if secret else nonce
 
 
 def worker_id_of(incarnation: bytes) -> bytes:
-    """The part that all incarnations of one worker share."""
+    """Return the worker ID, the prefix that all incarnations of one worker share."""
     return incarnation[:-4] if incarnation.startswith(OWNED_INCARNATION_PREFIX) else incarnation
 
 
 def owns_incarnation(secret: bytes, incarnation: bytes) -> bool:
-    """Whether the incarnation was made with this secret."""
+    """Return whether `incarnation` was derived from `secret`."""
     return incarnation.startswith(OWNED_INCARNATION_PREFIX) and incarnation == make_incarnation(
         secret, incarnation[-4:]
     )
 
 
 def require_owner(secret: bytes, incarnation: bytes) -> None:
-    """Raises MalformedMessageError if an incarnation needs a secret and this is not it."""
+    """Raise MalformedMessageError if `incarnation` was derived from a secret other than `secret`."""
     if incarnation.startswith(OWNED_INCARNATION_PREFIX) and not owns_incarnation(secret, incarnation):
-        raise MalformedMessageError("an incarnation that is another worker's")
+        raise MalformedMessageError("the incarnation belongs to another worker")

@@ -12,22 +12,21 @@ from dataclasses import dataclass
 from loscar_core.protocol.identity import INCARNATION_BYTES, worker_id_of
 
 MAX_SLOTS = 1 << 20
-"""Largest roster that is accepted."""
+"""Maximum number of slots in a roster."""
 MIN_INCLUSION_TABLE_CAPACITY = 1024
-"""Smallest limit of the inclusion table; the limit is twice the number of slots if that is more. Members that have been
-absent longest are forgotten first."""
+"""The table holds this many entries, or twice the number of slots if that is more. The oldest are evicted first."""
 EVICTED_INCARNATION = bytes(INCARNATION_BYTES)
-"""Not a member: its entry has the last round of all forgotten members."""
+"""Key of a special entry that holds the latest round of any evicted entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class InclusionEntry:
-    """A member's entry in the inclusion table: its last contribution that is in.
+    """A member's last contribution that is part of the global model.
 
     Attributes:
-        round: the round that it was made to; if it was made aside, the last one before the run took it in.
-        buckets: bitmap of its parts.
-        async_round: if it was made aside, its round there; otherwise 0.
+        round: Round of the contribution. For a straggler's update, the last round committed before it was applied.
+        buckets: Bitmap of the contribution's buckets that were included.
+        async_round: For a straggler's update, the number of its asynchronous round; otherwise 0.
     """
 
     round: int = 0
@@ -36,15 +35,15 @@ class InclusionEntry:
 
     @property
     def sort_key(self) -> tuple[int, int]:
-        """Larger for later contributions of the same worker."""
+        """Key that orders the entries of one worker from its earliest to its latest contribution."""
         return self.round, self.async_round
 
 
 class InclusionTable:
-    """For each incarnation: the last round that it was included in, and which parts.
+    """Maps each incarnation to the last round, and the buckets of it, that included its contribution.
 
-    Rounds are recorded as the bitmaps of their answers and folded into entries when the table is read. So recording a
-    round costs the same for 4 and for 400 members.
+    Rounds are recorded as bitmaps and converted to entries lazily, so recording a round takes the same time for any
+    number of members.
     """
 
     def __init__(self, entries: Mapping[bytes, InclusionEntry] | None = None) -> None:
@@ -52,88 +51,91 @@ class InclusionTable:
         self._pending: list[tuple[int, tuple[bytes, ...], Sequence[bytes | None]]] = []
 
     def record_round(self, round_: int, bitmaps: Sequence[bytes], roster: Sequence[bytes | None]) -> None:
-        """Note a committed round.
+        """Record which members a committed round included.
 
         Args:
-            round_: the round's number.
-            bitmaps: for each part the members in its sum; bit s (least significant first) stands for slot s.
-            roster: the incarnation in each slot in that round (R8). Kept by reference: replace the list, do not change
-                it, when a slot changes hands.
+            round_: Number of the round.
+            bitmaps: For each bucket, the slots that it included. Bit s, counted from the least significant, is slot s.
+            roster: The incarnation in each slot during that round (R8). It is not copied, so the caller must replace
+                the list, not modify it, when a slot is reassigned.
         """
-        same = tuple(bitmaps)
-        if self._pending and self._pending[-1][1] == same and self._pending[-1][2] is roster:
-            self._pending.pop()  # the same members: their entries would be replaced
-        self._pending.append((round_, same, roster))
+        frozen_bitmaps = tuple(bitmaps)
+        if self._pending and self._pending[-1][1] == frozen_bitmaps and self._pending[-1][2] is roster:
+            self._pending.pop()  # This round overwrites all entries of the previous one.
+        self._pending.append((round_, frozen_bitmaps, roster))
         if len(self._pending) >= 32:
-            self._fold()
+            self._apply_pending()
 
-    def _fold(self) -> None:
+    def _apply_pending(self) -> None:
+        """Convert the recorded bitmaps into entries, and evict the oldest entries if the table is over capacity."""
         for round_, bitmaps, roster in self._pending:
             masks: dict[int, int] = {}
-            for part, bitmap in enumerate(bitmaps):
+            for bucket, bitmap in enumerate(bitmaps):
                 for slot in decode_bitmap(bitmap):
-                    masks[slot] = masks.get(slot, 0) | (1 << part)
-            shared = {mask: InclusionEntry(round_, mask) for mask in set(masks.values())}
+                    masks[slot] = masks.get(slot, 0) | (1 << bucket)
+            entry_by_mask = {mask: InclusionEntry(round_, mask) for mask in set(masks.values())}
             for slot, mask in masks.items():
                 incarnation = roster[slot] if slot < len(roster) else None
                 if incarnation is not None:
-                    # Re-inserted at the end, so that the first entries are the longest absent.
+                    # Reinsert the entry, so that the dict stays ordered from oldest to newest.
                     self._entries.pop(incarnation, None)
-                    self._entries[incarnation] = shared[mask]
-        most = max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1][2])) if self._pending else len(self._entries)
+                    self._entries[incarnation] = entry_by_mask[mask]
+        capacity = (
+            max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1][2])) if self._pending else len(self._entries)
+        )
         self._pending.clear()
-        if len(self._entries) > most:
-            last = self._entries.pop(EVICTED_INCARNATION, InclusionEntry()).round
-            while len(self._entries) >= most:
-                last = max(last, self._entries.pop(next(iter(self._entries))).round)
-            self._entries = {EVICTED_INCARNATION: InclusionEntry(last), **self._entries}
+        if len(self._entries) > capacity:
+            evicted_round = self._entries.pop(EVICTED_INCARNATION, InclusionEntry()).round
+            while len(self._entries) >= capacity:
+                evicted_round = max(evicted_round, self._entries.pop(next(iter(self._entries))).round)
+            self._entries = {EVICTED_INCARNATION: InclusionEntry(evicted_round), **self._entries}
 
     def record_async(self, entries: Mapping[bytes, InclusionEntry]) -> None:
-        """Note contributions that were made aside, and are in although no bitmap says so."""
+        """Record the entries of stragglers' updates, which appear in no round's bitmaps."""
         if entries:
-            self._fold()
+            self._apply_pending()
         for incarnation, entry in entries.items():
             self._entries.pop(incarnation, None)
             self._entries[incarnation] = entry
 
     def entry_for(self, incarnation: bytes) -> InclusionEntry:
-        """A member's entry; round 0 when it was never included."""
-        self._fold()
+        """Return the entry of an incarnation, or an entry with round 0 if the table has none."""
+        self._apply_pending()
         return self._entries.get(incarnation, InclusionEntry())
 
     def entries_for_worker(self, incarnation: bytes) -> dict[bytes, InclusionEntry]:
-        """The entries of a member's worker, by whichever of its incarnations."""
-        self._fold()
-        worker = worker_id_of(incarnation)
-        return {i: entry for i, entry in self._entries.items() if worker_id_of(i) == worker}
+        """Return the entries of all incarnations of the worker that `incarnation` belongs to."""
+        self._apply_pending()
+        worker_id = worker_id_of(incarnation)
+        return {i: entry for i, entry in self._entries.items() if worker_id_of(i) == worker_id}
 
     def latest_for_worker(self, incarnation: bytes) -> InclusionEntry:
-        """The latest of these."""
+        """Return the latest entry of the worker that `incarnation` belongs to, or an entry with round 0."""
         return max(
             self.entries_for_worker(incarnation).values(), key=lambda entry: entry.sort_key, default=InclusionEntry()
         )
 
     def knows_outcome(self, incarnation: bytes, round_: int) -> bool:
-        """Whether the table can say if a member's contribution to a round is in: not if the member may be forgotten."""
-        self._fold()
+        """Return whether the table shows if a contribution to `round_` was included, which an eviction can prevent."""
+        self._apply_pending()
         return incarnation in self._entries or round_ > self.entry_for(EVICTED_INCARNATION).round
 
     def workers_last_included_in(self, round_: int) -> dict[bytes, bytes]:
-        """The workers (see `worker_of`) whose last contribution was made to this round, and their incarnations."""
-        self._fold()
+        """Return the incarnation, by worker ID, of each entry that records a synchronous contribution to `round_`."""
+        self._apply_pending()
         return {
             worker_id_of(i): i for i, entry in self._entries.items() if entry.round == round_ and not entry.async_round
         }
 
     def latest_by_worker(self) -> dict[bytes, InclusionEntry]:
-        """Return the latest entry of each worker (see `worker_of`), whichever of its processes made it."""
-        self._fold()
+        """Return each worker's latest entry among all of its incarnations, by worker ID."""
+        self._apply_pending()
         by_age = sorted(self._entries.items(), key=lambda item: item[1].sort_key)
         return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_INCARNATION}
 
     def entries(self) -> dict[bytes, InclusionEntry]:
-        """A copy of the whole table."""
-        self._fold()
+        """Return a copy of all entries, by incarnation."""
+        self._apply_pending()
         return dict(self._entries)
 
     def copy(self) -> InclusionTable:
@@ -141,13 +143,13 @@ class InclusionTable:
 
 
 def decode_bitmap(bitmap: bytes) -> list[int]:
-    """Positions of the set bits; bit 0 is the least significant bit of the first byte."""
+    """Return the positions of the set bits, ascending. Bit 0 is the least significant bit of the first byte."""
     digits = f"{int.from_bytes(bitmap, 'little'):b}"
     return [position for position, digit in enumerate(reversed(digits)) if digit == "1"]
 
 
 def encode_bitmap(positions: Iterable[int], size: int) -> bytes:
-    """⌈size/8⌉ bytes with the given bits set; the inverse of `bits`."""
+    """Return a bitmap of ⌈size/8⌉ bytes in which the given bits are set. This is the inverse of `decode_bitmap`."""
     number = 0
     for position in positions:
         number |= 1 << position

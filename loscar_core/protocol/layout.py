@@ -1,11 +1,11 @@
-"""A model as the protocol sees it: named segments of one logical vector.
+"""The layout of a model: the names, shapes and dtypes of the tensors that form its flat vectors.
 
-Two groups of tensors are exchanged. *Parameters* are the trainable tensors in registration order: the coordinates that
-rounds select from. *Statistics* are the buffers, such as running means and tables of positions: they go with every
-whole state, and what training changes of them is averaged as it is. *Frozen* weights never travel. Only sketches of
-them do, since workers with other frozen weights would train another model.
+A model has three groups of tensors. Parameters are the trainable tensors in registration order; their values are the
+coordinates that rounds select from. Buffers, such as running means, are part of every full snapshot and are averaged
+when they change. Frozen tensors are never sent. Only their fingerprints are compared, because workers with different
+frozen weights would train different models.
 
-This module does not use torch: the worker makes a `Layout` from a module, the server compares layouts.
+This module does not use PyTorch. The worker builds a `Layout` from its module, and the server compares layouts.
 """
 
 from __future__ import annotations
@@ -21,39 +21,42 @@ from loscar_core.compression.integers import DIGITS_PER_DTYPE
 from loscar_core.errors import ConfigError, MalformedMessageError, MetadataMismatchError, ModelMismatchError
 
 MAX_NUM_PARAMETERS = 1 << 40
-"""Largest supported number of coordinates; the selections are specified up to here."""
+"""Largest supported number of parameters. The selection algorithms are specified up to this size."""
 
 
 MAX_SHARDS = 1024
 
 MAX_METADATA_ENTRIES = 4096
 MAX_METADATA_LENGTH = 200
-"""Characters in a key or a value of a layout's metadata."""
+"""Maximum number of characters in a key or a value of a layout's metadata."""
 
 FINGERPRINT_SAMPLES = 8
-"""Values of a frozen tensor in its sketch, evenly spaced from the first to the last."""
+"""Number of evenly spaced values of a frozen tensor that its fingerprint contains."""
 
 DTYPE_EPSILON = {"float64": 0.0, "float32": 2.0**-23, "float16": 2.0**-10, "bfloat16": 2.0**-7}
-"""The largest share of a value that its last bit makes up."""
+"""Machine epsilon of each floating-point dtype; 0 for float64, which is more precise than any comparison here."""
 
 FROZEN_FLOAT_TOLERANCE = 1e-3
-"""Difference of frozen tensors, relative to their size, that processors may make: in a table of sines the last bit of a
-frequency is multiplied by the position."""
+"""Accepted difference between two copies of a frozen float tensor, relative to its norm.
+
+Different hardware computes slightly different tables: in a sinusoidal embedding, the rounding error of a frequency is
+multiplied by the position.
+"""
 
 FROZEN_INTEGER_TOLERANCE = 2e-2
-"""The same for whole numbers, of which processors may round a few another way: quantised weights."""
+"""Accepted relative difference for frozen integer tensors. Different hardware quantizes a few weights differently."""
 
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One tensor of the logical vector.
+    """The description of one tensor of a model.
 
     Attributes:
-        name: dotted name, as in `module.named_parameters()`.
-        shape: the tensor's shape; () for a scalar.
-        dtype: the storage type's name, for example "float32" or "bfloat16".
-        persistent: whether a saved model has it.
-        fingerprint: of a frozen tensor: its length (the root of the sum of squares), its projection, and samples.
+        name: Dotted name, as in `module.named_parameters()`.
+        shape: Shape of the tensor; () for a scalar.
+        dtype: Name of its dtype, such as "float32" or "bfloat16".
+        persistent: Whether the tensor is part of the model's `state_dict`.
+        fingerprint: For a frozen tensor, its Euclidean norm, a fixed projection of it, and some of its values.
     """
 
     name: str
@@ -68,22 +71,23 @@ class TensorSpec:
 
     @property
     def size(self) -> int:
-        """Number of values in a vector."""
+        """Number of float32 values that the tensor takes in a flat vector. A wide integer takes several."""
         return prod(self.shape) * DIGITS_PER_DTYPE.get(self.dtype, 1)
 
     def describe(self) -> str:
+        """Return the name, dtype and shape as printable text, such as `fc.weight float32[10x64]`."""
         text = f"{self.name} {self.dtype}[{'x'.join(map(str, self.shape)) or 'scalar'}]"
         return "".join(c if c.isprintable() else "?" for c in text)
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The segments of a model.
+    """The tensors of a model, in the order in which they are flattened.
 
     Attributes:
-        parameters: trainable tensors in registration order, at consecutive offsets from 0.
-        buffers: tensors that are averaged as they are, at consecutive offsets of a vector of their own.
-        frozen: tensors that are compared.
+        parameters: Trainable tensors in registration order. They are concatenated into the parameter vector.
+        buffers: Tensors whose values are averaged directly. They are concatenated into the buffer vector.
+        frozen: Tensors that are only compared between workers.
         metadata: (key, value) of the settings that determine what the weights mean, such as `lora_alpha`. Only keys
             that both layouts have are compared, since libraries and their versions differ in what they expose.
     """
@@ -100,41 +104,41 @@ class Layout:
             raise ConfigError(
                 f"the model has {self.num_parameters} coordinates; at most {MAX_NUM_PARAMETERS} are supported"
             )
-        names = [s.name for s in (*self.parameters, *self.buffers)]
+        names = [tensor.name for tensor in (*self.parameters, *self.buffers)]
         if len(set(names)) != len(names):
             raise ConfigError("two tensors of the model have the same name")
 
     @cached_property
     def num_parameters(self) -> int:
-        """Number of coordinates d that rounds select from."""
-        return sum(s.size for s in self.parameters)
+        """Number of values in the parameter vector."""
+        return sum(tensor.size for tensor in self.parameters)
 
     @cached_property
     def buffer_size(self) -> int:
-        """Number of values in the statistics vector."""
-        return sum(s.size for s in self.buffers)
+        """Number of values in the buffer vector."""
+        return sum(tensor.size for tensor in self.buffers)
 
     @cached_property
     def structure_hash(self) -> bytes:
-        """32 bytes; equal for equal names, shapes and dtypes only."""
+        """SHA-256 of the names, dtypes and shapes of all tensors."""
         digest = hashlib.sha256(b"loscar layout 2\n")
-        for group, segments in (("p", self.parameters), ("s", self.buffers), ("f", self.frozen)):
-            for s in segments:
+        for group, specs in (("p", self.parameters), ("s", self.buffers), ("f", self.frozen)):
+            for tensor in specs:
                 # Quoted, so that no name can look like two tensors.
-                digest.update(f"{group} {s.name!r} {s.dtype!r} {s.shape}\n".encode())
+                digest.update(f"{group} {tensor.name!r} {tensor.dtype!r} {tensor.shape}\n".encode())
         return digest.digest()
 
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """One of several servers that share a model's coordinates; each has its own rounds.
+    """One of several servers that each own a range of the model's coordinates and run their own rounds.
 
     Attributes:
-        index: from 0; shard 0 has the statistics, assigns slots and ends the run.
-        count: the number of shards.
+        index: Index of the shard, from 0. Shard 0 also owns the buffers, assigns slots and ends the run.
+        count: Number of shards.
 
     Raises:
-        ConfigError: the index or the count is out of range.
+        ConfigError: If the index or the count is out of range.
     """
 
     index: int = 0
@@ -150,33 +154,35 @@ class Shard:
         return f"{self.index}/{self.count}"
 
     def coordinate_range(self, num_parameters: int) -> tuple[int, int]:
-        """This shard's coordinates: first, and the one after the last."""
+        """Return (start, stop) of the coordinates that this shard owns."""
         return num_parameters * self.index // self.count, num_parameters * (self.index + 1) // self.count
 
     def derive_seed(self, seed: int) -> int:
-        """The seed of this shard's selections: the run's for shard 0, else from a SHA-256 of index and seed."""
+        """Return the seed of this shard's selections: the run's seed for shard 0, and a hash of it for the others."""
         if self.index == 0:
             return seed
         digest = hashlib.sha256(f"loscar shard {self.index} {seed}".encode()).digest()
         return int.from_bytes(digest[:8], "little") >> 1
 
     def slice_layout(self, full_layout: Layout) -> Layout:
-        """The layout of this shard's part of a model. A tensor that is cut becomes a flat piece, named after its place.
+        """Return the layout of this shard's range of the model.
+
+        A tensor that crosses the range's boundary becomes a flat slice with a name like `weight[0:100 of 20x10]`.
 
         Raises:
-            ConfigError: the model has fewer coordinates than there are shards.
+            ConfigError: If the model is so small that this shard gets no coordinates.
         """
         if self.count == 1:
             return full_layout
         first, end = self.coordinate_range(full_layout.num_parameters)
         starts = tensor_offsets(full_layout.parameters)
         pieces = []
-        for segment, start in zip(full_layout.parameters, starts, strict=False):
-            low, high = max(first - start, 0), min(end - start, segment.size)
-            empty_here = segment.size == 0 and first <= start and (start < end or self.index == self.count - 1)
-            if low >= high and not empty_here:
+        for spec, start in zip(full_layout.parameters, starts, strict=False):
+            low, high = max(first - start, 0), min(end - start, spec.size)
+            owns_empty_tensor = spec.size == 0 and first <= start and (start < end or self.index == self.count - 1)
+            if low >= high and not owns_empty_tensor:
                 continue
-            pieces.append(segment if high - low == segment.size else _piece(segment, low, high))
+            pieces.append(spec if high - low == spec.size else _slice_spec(spec, low, high))
         if first == end:
             raise ConfigError(
                 f"a model of {full_layout.num_parameters} coordinates cannot be spread over {self.count} shards"
@@ -187,20 +193,20 @@ class Shard:
 
 
 def parse_shard(text: str) -> Shard:
-    """`K/N`. Raises ConfigError for anything else."""
-    found = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
-    if found is None:
+    """Parse a shard written as `K/N`. Raise ConfigError for any other text."""
+    match = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
+    if match is None:
         raise ConfigError(f"shard {text!r} is not of the form K/N, such as 0/2")
-    return Shard(int(found[1]), int(found[2]))
+    return Shard(int(match[1]), int(match[2]))
 
 
-def _piece(segment: TensorSpec, low: int, high: int) -> TensorSpec:
-    shape = "x".join(map(str, segment.shape))
-    return TensorSpec(f"{segment.name}[{low}:{high} of {shape}]", (high - low,), segment.dtype)
+def _slice_spec(spec: TensorSpec, low: int, high: int) -> TensorSpec:
+    shape = "x".join(map(str, spec.shape))
+    return TensorSpec(f"{spec.name}[{low}:{high} of {shape}]", (high - low,), spec.dtype)
 
 
 def unsharded_tensor(spec: TensorSpec) -> tuple[TensorSpec, int, int]:
-    """Return the tensor that a shard's segment was cut from, or the segment itself, and its range of values there."""
+    """Return (original tensor, start, stop) for a shard's slice of a tensor, or (spec, 0, size) for an uncut one."""
     match = re.fullmatch(r"(.*)\[(\d+):(\d+) of ([\dx]+)\]", spec.name, re.DOTALL)
     if match is None:
         return spec, 0, spec.size
@@ -209,59 +215,60 @@ def unsharded_tensor(spec: TensorSpec) -> tuple[TensorSpec, int, int]:
 
 
 def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
-    """The layout of the whole model, from those of all shards in order.
+    """Reassemble the layout of the complete model from the layouts of all shards, given in order.
 
     Raises:
-        MalformedMessageError: they do not belong to one model.
+        MalformedMessageError: If the layouts do not belong to the same model.
     """
     if len(layouts) == 1:
         return layouts[0]
-    segments: list[TensorSpec] = []
-    filled = 0  # of the tensor whose pieces are being put together
-    for segment in (s for part in layouts for s in part.parameters):
-        whole, low, high = unsharded_tensor(segment)
-        if whole is segment:
+    specs: list[TensorSpec] = []
+    filled = 0  # Number of values seen so far of the tensor that is being reassembled.
+    for piece in (spec for layout in layouts for spec in layout.parameters):
+        tensor, low, high = unsharded_tensor(piece)
+        if tensor is piece:
             if filled:
                 raise MalformedMessageError(
-                    f"the shards do not fit together: {segments[-1].name} ends after {filled} values"
+                    f"the shards do not fit together: {specs[-1].name} ends after {filled} values"
                 )
-            segments.append(segment)
+            specs.append(piece)
             continue
         if low == 0 and not filled:
-            segments.append(whole)
-        if low != filled or high - low != segment.size or not segments or segments[-1] != whole or high > whole.size:
+            specs.append(tensor)
+        if low != filled or high - low != piece.size or not specs or specs[-1] != tensor or high > tensor.size:
             raise MalformedMessageError(
-                f"the shards do not fit together: {segment.name} comes after {filled} of its values"
+                f"the shards do not fit together: {piece.name} comes after {filled} of its values"
             )
-        filled = high if high < whole.size else 0
+        filled = high if high < tensor.size else 0
     if filled:
-        raise MalformedMessageError(f"the shards do not fit together: {segments[-1].name} ends after {filled} values")
-    if len({part.frozen for part in layouts}) != 1:
+        raise MalformedMessageError(f"the shards do not fit together: {specs[-1].name} ends after {filled} values")
+    if len({layout.frozen for layout in layouts}) != 1:
         raise MalformedMessageError("the shards do not fit together: their frozen parameters differ")
-    return Layout(tuple(segments), layouts[0].buffers, layouts[0].frozen, layouts[0].metadata)
+    return Layout(tuple(specs), layouts[0].buffers, layouts[0].frozen, layouts[0].metadata)
 
 
 def tensor_offsets(specs: Iterable[TensorSpec]) -> list[int]:
-    """The start of each segment, and the length of the vector."""
+    """Return the offset of each tensor in the flat vector, followed by the vector's length."""
     starts = [0]
-    for s in specs:
-        starts.append(starts[-1] + s.size)
+    for tensor in specs:
+        starts.append(starts[-1] + tensor.size)
     return starts
 
 
 def require_same_layout(ours: Layout, theirs: Layout) -> None:
-    """Check that a worker's model is the run's.
+    """Check that a worker's layout, `theirs`, matches the run's layout, `ours`.
 
     Raises:
-        ModelMismatchError: naming the first tensor or setting that differs.
+        ModelMismatchError: If a tensor or a metadata value differs. The message names the first difference.
     """
     if ours.structure_hash != theirs.structure_hash:
-        _require_same_segments(ours, theirs)
-    for expected, found in zip(ours.frozen, theirs.frozen, strict=True):
-        if not fingerprints_match(expected, found):
+        _require_same_tensors(ours, theirs)
+    for expected, actual in zip(ours.frozen, theirs.frozen, strict=True):
+        if not fingerprints_match(expected, actual):
             raise ModelMismatchError(
-                f"wrong model: the frozen {found.describe()} has other values: {_shown(found)} in this worker, "
-                f"{_shown(expected)} in the run"
+                f"wrong model: the frozen {actual.describe()} has other values: "
+                f"{_describe_fingerprint(actual)} in this worker, "
+                f"{_describe_fingerprint(expected)} in the run"
             )
     require_same_metadata(ours, theirs)
 
@@ -276,40 +283,44 @@ def require_same_metadata(ours: Layout, theirs: Layout) -> None:
             raise MetadataMismatchError(f"wrong model: {key} is {value} in this worker, but {expected[key]} in the run")
 
 
-def _require_same_segments(ours: Layout, theirs: Layout) -> None:
-    for group, what in (("parameters", "parameters"), ("buffers", "buffers"), ("frozen", "frozen parameters")):
-        mine: tuple[TensorSpec, ...] = getattr(ours, group)
-        yours: tuple[TensorSpec, ...] = getattr(theirs, group)
-        names = {s.name for s in mine}, {s.name for s in yours}
-        for segment, whose in ((s, "this worker has") for s in yours if s.name not in names[0]):
-            raise ModelMismatchError(f"wrong model: only {whose} {segment.describe()} among its {what}")
-        for segment, whose in ((s, "the run has") for s in mine if s.name not in names[1]):
-            raise ModelMismatchError(f"wrong model: only {whose} {segment.describe()} among its {what}")
-        for expected, found in zip(mine, yours, strict=False):
-            if expected != found:
+def _require_same_tensors(ours: Layout, theirs: Layout) -> None:
+    for group, label in (("parameters", "parameters"), ("buffers", "buffers"), ("frozen", "frozen parameters")):
+        run_specs: tuple[TensorSpec, ...] = getattr(ours, group)
+        worker_specs: tuple[TensorSpec, ...] = getattr(theirs, group)
+        for owner, specs, other_specs in (
+            ("this worker", worker_specs, run_specs),
+            ("the run", run_specs, worker_specs),
+        ):
+            other_names = {tensor.name for tensor in other_specs}
+            for spec in specs:
+                if spec.name not in other_names:
+                    raise ModelMismatchError(f"wrong model: only {owner} has {spec.describe()} among its {label}")
+        for expected, actual in zip(run_specs, worker_specs, strict=False):
+            if expected != actual:
                 raise ModelMismatchError(
-                    f"wrong model: the run's {what} have {expected.describe()} where this worker's have "
-                    f"{found.describe()}"
+                    f"wrong model: the run's {label} have {expected.describe()} where this worker's have "
+                    f"{actual.describe()}"
                 )
 
 
 def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
-    """Whether two frozen tensors are the same but for their last bits, as far as their sketches tell."""
+    """Return whether the fingerprints of two frozen tensors are equal up to rounding errors."""
     if not first.fingerprint or not second.fingerprint:
-        return True  # a worker need not make them
-    length, bit = max(first.fingerprint[0], second.fingerprint[0]), DTYPE_EPSILON.get(first.dtype)
-    within = length * (FROZEN_INTEGER_TOLERANCE if bit is None else FROZEN_FLOAT_TOLERANCE + 4 * bit)
-    if any(abs(a - b) > within for a, b in zip(first.fingerprint[:2], second.fingerprint[:2], strict=True)):
+        return True  # Fingerprints are optional.
+    norm = max(first.fingerprint[0], second.fingerprint[0])
+    epsilon = DTYPE_EPSILON.get(first.dtype)
+    tolerance = norm * (FROZEN_INTEGER_TOLERANCE if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
+    if any(abs(a - b) > tolerance for a, b in zip(first.fingerprint[:2], second.fingerprint[:2], strict=True)):
         return False
-    if bit is None:
+    if epsilon is None:
         return True
-    # Training moves all weights by about as much; rounding moves small ones less. So samples tell a fine-tuned model
-    # from its base where all that differs lies within the last bits of larger weights.
-    usual = length / max(1, first.size) ** 0.5
+    # Fine-tuning changes all weights by similar amounts, while rounding errors are proportional to the weight. The
+    # samples therefore reveal a fine-tuned model even if its norm is within the tolerance of its base model's.
+    rms = norm / max(1, first.size) ** 0.5
     samples = zip(first.fingerprint[2:], second.fingerprint[2:], strict=True)
-    return all(abs(a - b) <= FROZEN_FLOAT_TOLERANCE * usual + 2 * bit * max(abs(a), abs(b)) for a, b in samples)
+    return all(abs(a - b) <= FROZEN_FLOAT_TOLERANCE * rms + 2 * epsilon * max(abs(a), abs(b)) for a, b in samples)
 
 
-def _shown(segment: TensorSpec) -> str:
-    length, _, *samples = (*segment.fingerprint, 0.0, 0.0)
-    return f"length {length:.6g}, first value {samples[0]:.6g}"
+def _describe_fingerprint(spec: TensorSpec) -> str:
+    norm, _, *samples = (*spec.fingerprint, 0.0, 0.0)
+    return f"length {norm:.6g}, first value {samples[0]:.6g}"

@@ -1,7 +1,7 @@
 """The messages between worker and server, as plain dataclasses.
 
-`loscar_proto` maps them to protobuf and back. Values are bytes, as encoded by `loscar_core.compression.dtypes`: an answer is
-encoded once for all members. `docs/protocol.md` explains the fields.
+`loscar_proto` converts them to and from protobuf, and docs/protocol.md specifies them. Values stay encoded as bytes, so
+that the server encodes an aggregate only once for all members.
 """
 
 from __future__ import annotations
@@ -27,55 +27,54 @@ from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 
 
 class Reason(StrEnum):
-    """Why a member left or was sent away; also in logs, status and metrics."""
+    """Why a member left or was disconnected. The values also appear in logs, in the status and in metrics."""
 
     FINISHED = "finished"
-    """The run is over."""
+    """The run has finished."""
     LEFT = "left"
-    """The worker said goodbye."""
+    """The worker left deliberately."""
     SUPERSEDED = "superseded"
-    """A newer process went on from the same saved state."""
+    """A newer process resumed from the same worker checkpoint."""
     LEASE_EXPIRED = "lease-expired"
-    """No message came for the length of a lease."""
+    """No message arrived within the worker timeout."""
     STREAM_CLOSED = "stream-closed"
-    """The connection broke; the member may come back."""
+    """The connection broke. The worker may reconnect."""
     REJECTED = "rejected"
-    """It broke a rule; the status says which."""
+    """The worker violated the protocol. The gRPC status has the details."""
     DIVERGED = "diverged"
-    """Its replica left the digest chain twice in a row."""
+    """The worker's replica failed the digest check twice in a row."""
     FAILED = "failed"
-    """The worker reported an error of its own."""
+    """The worker reported a local error."""
     SERVER_STOPPED = "server-stopped"
     """The server is shutting down before the run's end."""
     STEPPED_DOWN = "stepped-down"
-    """The server met a later term than its own, or another state of its run."""
+    """The server learned of a later term, or of a conflicting replica of its run."""
     NO_QUORUM = "no-quorum"
-    """Most members are missing: the worker looks for the run at its other addresses (R9)."""
+    """The server lost its quorum, so the worker should try its other server addresses (R9)."""
 
 
 RECONNECT_REASONS = frozenset(
     (Reason.SERVER_STOPPED, Reason.STEPPED_DOWN, Reason.NO_QUORUM, Reason.LEASE_EXPIRED, Reason.STREAM_CLOSED)
 )
-"""After one of these a worker comes back, here or at another server."""
+"""The reasons after which a worker reconnects, to the same server or to another one."""
 
 
 class SnapshotKind(IntEnum):
-    """Which vector a chunk belongs to; the numbers are those on the wire."""
+    """What a snapshot contains. The numbers are the values on the wire."""
 
     INITIAL_MODEL = 0
-    """Worker to server: the vector that the run starts from."""
+    """Worker to server: the model that the run starts from."""
     CATCH_UP = 1
-    """Server to worker: consensus values on the coordinates that were missed."""
+    """Server to worker: the global model, or the coordinates of it that changed while the worker was away."""
     ANCHOR = 2
-    """Worker to server: its anchor, for a server that lost its state."""
+    """Worker to server: the worker's replica of the global model, from which a restarted server recovers."""
 
 
 MAX_CHUNK_VALUES = 1 << 20
-"""In one message of a vector."""
+"""Maximum number of values in one compressed snapshot chunk."""
 
 NUM_RECENT_ROUNDS = MAX_FULL_SYNC_ROUNDS
-"""Committed rounds that a hello, a state offer and a catch-up name with their digests: enough to know which ranges of
-the model were sent last."""
+"""Number of history entries in a `Hello`, `SnapshotHeader` or `CatchUp`; enough to cover one complete full sync."""
 
 
 # --- worker to server ---------------------------------------------------------------------------------------
@@ -83,11 +82,12 @@ the model were sent last."""
 
 @dataclass(frozen=True, slots=True)
 class PartialSnapshot:
-    """The part of a whole state that a worker received before its stream broke.
+    """Describes the prefix of a full snapshot that a worker received before its stream broke.
 
     Attributes:
-        position, digest: of that state, with the rounds that were committed meanwhile.
-        filled: number of parameters, from the first on.
+        position: Position of the snapshot, advanced by the rounds that were committed during the transfer.
+        digest: Digest at that position.
+        filled: Number of parameters received, counted from the first.
     """
 
     position: Position
@@ -97,34 +97,35 @@ class PartialSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First message of every stream.
+    """The worker's first message on every stream. It identifies the worker and describes its replica, the anchor.
 
     Attributes:
-        protocol_version: `config.PROTOCOL_VERSION` of the worker.
-        run_id: 16 bytes, or empty to join any run.
-        name: the worker's name.
-        incarnation: 16 bytes, new with every process.
-        slot: the wanted slot, or None for the smallest free one.
-        layout: the worker's model.
-        vector_checksum: CRC-32 of the anchor: the parameters' float32 bytes, then the statistics'.
-        previous_checksum: of the anchor before its last round, or None if unknown.
-        term: the highest term that it has ever met; 0 for a fresh worker.
-        members: n of the last round that it committed.
-        position: of the anchor; (0, 0) for a fresh worker.
-        digest: the anchor's digest.
-        term_history: which terms closed the rounds below `position`.
-        recent_rounds: the last rounds that it committed, oldest first.
+        protocol_version: The worker's `PROTOCOL_VERSION`.
+        run_id: 16-byte ID of the run to join, or empty to join any run.
+        name: Name of the worker.
+        incarnation: 16-byte ID of this worker process.
+        slot: The requested slot, or None for the lowest free one.
+        layout: Layout of the worker's model.
+        vector_checksum: CRC-32 of the anchor's parameters followed by its buffers.
+        term: Highest term that the worker has seen; 0 for a new worker.
+        members: Number of members of the last round that the worker committed.
+        position: Position of the anchor; (0, 0) for a new worker.
+        digest: Digest of the anchor.
+        term_history: Which term committed which of the anchor's rounds.
+        recent_rounds: The last rounds that the worker committed, oldest first.
         other_servers: Whether the worker knows several addresses, so that the run may continue elsewhere (R9).
         further_address: Whether this server is not the worker's first address. No run starts on such a server.
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
-        partial_snapshot: of a state that was being sent to it when the last stream broke.
-        shard: the shard that it expects here.
-        secret: for `history.make_incarnation`. Without one, any process can take over its incarnation and name.
-        config: the run's configuration, as the worker knows it; None without a state.
-        elapsed_s: run time, as it knows it.
-        inclusion: its own entries of the inclusion table, under all its incarnations.
-        probed_position: where the run is at the worker's other addresses, (0, 0) if it is at none of them; None if some did not
-            answer, or if the worker has not looked since its process began (R18).
+        partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
+        shard: The shard that the worker expects this server to be.
+        secret: Proves that the worker owns its incarnation. Without one, any process can claim the incarnation and
+            name.
+        previous_checksum: `vector_checksum` before the anchor's last round, or None if unknown.
+        config: The run's configuration as the worker knows it; None if it has no replica.
+        elapsed_s: Run time in seconds as the worker knows it.
+        inclusion: The inclusion table's entries for all incarnations of this worker.
+        probed_position: Position of the run at the worker's other addresses, or (0, 0) if none of them hosts it. None
+            if an address did not reply, or if this process has not probed them yet (R18).
     """
 
     protocol_version: int
@@ -154,7 +155,7 @@ class Hello:
 
     @property
     def has_state(self) -> bool:
-        """Whether the worker has a state of the run, if only its initial model."""
+        """Whether the worker has a replica of the run, even if that is only the initial model."""
         return self.position.term > 0 and self.digest != 0
 
     def predates(self, config: RunConfig) -> bool:
@@ -162,7 +163,7 @@ class Hello:
         return self.config is not None and self.config.generation < config.generation
 
     def without_state(self) -> Hello:
-        """The same worker if it had met the run, but held no state of it."""
+        """Return this hello as if the worker had no replica, but still knew the run's term."""
         return replace(
             self,
             position=Position(self.position.term),
@@ -173,26 +174,31 @@ class Hello:
         )
 
     def as_new_worker(self) -> Hello:
-        """The same worker if it had never met the run."""
+        """Return this hello as if the worker had never joined the run."""
         return replace(self.without_state(), position=Position(), term=0)
 
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """A slice of one part of a worker's δ̂ (or of its statistics).
+    """One chunk of a worker's update for a round.
+
+    The four step counts are set only in the first chunk of bucket 0. `indices`, `base` and `total` are set only in
+    top-k rounds.
 
     Attributes:
-        term: of the server that it is sent to; an earlier one is ignored.
-        round: the round that it belongs to.
-        bucket: the part's index.
-        offset: first position of the slice within the part.
-        values: encoded values; float32 for statistics.
-        checksum: of the selection, see `RoundPlan.checksum`.
-        local_steps: optimizer steps taken since the last snapshot; with the first slice of part 0 only.
-        overlap_steps: steps between the previous snapshot and its merge; likewise.
-        indices, base, total: see `loscar_core.protocol.topk_chunks`; not used with a seeded selection.
-        total_steps: the worker's step count when the values were copied; with the first slice of part 0 only.
-        update_steps: steps that the values contain, that is, since a round last included these coordinates; likewise.
+        term: Term of the server that the chunk is meant for. A server ignores chunks of earlier terms.
+        round: Number of the round.
+        bucket: Index of the bucket.
+        offset: Position of the chunk's first value in the bucket.
+        values: Values in the round's wire dtype, or float32 for buffers.
+        checksum: `RoundPlan.checksum` as the worker computed it.
+        local_steps: Optimizer steps since the worker's previous contribution.
+        overlap_steps: Optimizer steps between the previous contribution and its merge.
+        indices: Rice-coded coordinates of the values.
+        base: Coordinate to which `indices` are relative.
+        total: Number of values in all chunks of the bucket.
+        total_steps: The worker's step count when it copied the values.
+        update_steps: Steps that the update contains, that is, since a round last included these coordinates.
     """
 
     term: int
@@ -212,18 +218,21 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class WorkerReport:
-    """A worker's figures, in heartbeats; all counted from its start.
+    """The metrics that a worker sends with each heartbeat. Counters are cumulative.
 
     Attributes:
-        steps: optimizer steps.
-        loss: smoothed training loss, or None before the first.
-        idle_s: seconds in which the training thread waited for the service.
-        elapsed_s: seconds since t = 0 as the worker saw it.
-        sent, included, deferred: contributions by outcome.
-        bytes_up, bytes_down: payload bytes (values, and indices that travel with them) sent and received.
-        rtt_s: of the last heartbeat, or None before the first answer.
-        done: it takes no more steps and waits for the run's end.
-        overhead_s: seconds that the training thread spent on the service, without waits.
+        steps: Number of optimizer steps.
+        loss: Smoothed training loss, or None if none was reported yet.
+        idle_s: Seconds that the training thread has waited for rounds.
+        elapsed_s: Run time in seconds on the worker's clock.
+        sent: Number of contributions sent.
+        included: Number of contributions that their rounds included.
+        deferred: Number of contributions that missed their rounds, so that their progress is sent later.
+        bytes_up: Bytes of values and indices sent.
+        bytes_down: Bytes of values and indices received.
+        rtt_s: Round-trip time of the last heartbeat, or None before the first reply.
+        done: Whether the worker has stopped training and is waiting for the run to end.
+        overhead_s: Seconds that the training thread has spent on synchronization, excluding waits.
     """
 
     steps: int = 0
@@ -242,13 +251,13 @@ class WorkerReport:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """Renews the lease and measures the round trip.
+    """Renews the worker's lease, and measures the round-trip time.
 
     Attributes:
-        timestamp_ns: the sender's monotonic clock, returned as it is.
-        round: the last round whose averages the worker has merged.
-        report: the worker's figures.
-        data: its shares of the data sets.
+        timestamp_ns: Time on the worker's monotonic clock, which the reply echoes.
+        round: Last round that the worker has merged into its model.
+        report: The worker's metrics.
+        data: The worker's assignment in each split dataset.
     """
 
     timestamp_ns: int
@@ -259,14 +268,14 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """A slice of a vector by value, float32; either way.
+    """One chunk of a snapshot, sent in either direction. A snapshot consists of parameters followed by buffers.
 
     Attributes:
-        kind: which vector.
-        offset: first value of the slice: parameters (or the missed coordinates), then statistics.
-        total: length of the whole vector.
-        values: float32 little endian; see `codec.planes` for packed ones.
-        deflated_size: length of their deflated part if they are packed, else 0. Only who said that it reads them gets such.
+        kind: What the snapshot contains.
+        offset: Position of the chunk's first value in the snapshot.
+        total: Number of values in the snapshot.
+        values: Little-endian float32 values, or their compressed form from `lossless.pack`.
+        deflated_size: Size of the deflated prefix of compressed values; 0 if the values are not compressed.
     """
 
     kind: SnapshotKind
@@ -277,40 +286,42 @@ class SnapshotChunk:
 
     @property
     def decoded_values(self) -> NDArray[np.float32]:
-        """The values, at least one. Raises MalformedMessageError."""
+        """The values as a read-only float32 array. Raises MalformedMessageError if they are empty or invalid."""
         values = unpack(self.values, self.deflated_size, MAX_CHUNK_VALUES) if self.deflated_size else self.values
         if not values or len(values) % 4:
-            raise MalformedMessageError(f"a vector chunk of {len(values)} bytes")
+            raise MalformedMessageError(f"a snapshot chunk must have a positive multiple of 4 bytes, got {len(values)}")
         return np.frombuffer(values, "<f4")
 
     def compressed(self) -> SnapshotChunk:
-        """The same with packed values."""
+        """Return this chunk with losslessly compressed values."""
         values, deflated = pack(self.values)
         return replace(self, values=values, deflated_size=deflated)
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The worker has the consensus at `position`. Rounds may count it from now on."""
+    """Reports that the worker has the global model at `position`, so that it can take part in rounds."""
 
     position: Position
 
 
 @dataclass(frozen=True, slots=True)
 class ResyncRequest:
-    """The worker's anchor has another digest: send the whole consensus again."""
+    """Asks for a full snapshot, because the worker's digest after `round` differs from the server's."""
 
     round: int
 
 
 @dataclass(frozen=True, slots=True)
 class StopRun:
-    """Ask the server to end the run after the open round (R16). A server that was asked tells its members, which repeat
-    it to this one and to the next ones.
+    """Asks the server to end the run after the open round.
+
+    The server forwards an accepted request to its members. They repeat it to every server that they connect to, so that
+    it survives a server crash (R16).
 
     Attributes:
-        reason: the reason, for logs and status.
-        relayed: whether a server has accepted the request already, so that the worker only passes it on.
+        reason: Reason for stopping, shown in logs and in the status.
+        relayed: Whether a server has already accepted the request, so that the worker only passes it on.
     """
 
     reason: str
@@ -319,7 +330,7 @@ class StopRun:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """The worker leaves."""
+    """Announces that the worker is leaving the run, with a reason code and a line for the server's log."""
 
     reason: Reason
     detail: str = ""
@@ -327,15 +338,17 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """A worker's copy of the run's state, without the vector. Sent on request, before the anchor.
+    """The metadata of a worker's replica. The worker sends it before the snapshot that a recovering server requested.
 
     Attributes:
-        position, digest, term_history: of the anchor that follows.
-        inclusion: the inclusion table as of `position`.
-        recent_rounds: the last committed rounds, oldest first.
-        members: n of the last of them.
-        config: the run's configuration.
-        elapsed_s: run time so far.
+        position: Position of the replica.
+        digest: Digest of the replica.
+        term_history: Which term committed which rounds.
+        inclusion: The inclusion table at `position`.
+        recent_rounds: The last committed rounds, oldest first.
+        members: Number of members of the last committed round.
+        config: Configuration of the run.
+        elapsed_s: Run time in seconds.
     """
 
     position: Position
@@ -367,20 +380,21 @@ WorkerMessage = (
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Answer to a hello that was accepted.
+    """The server's reply to a `Hello` that it accepts.
 
     Attributes:
-        run_id: 16 bytes.
-        term: of this server process.
-        slot: the worker's.
-        config: the run's.
-        heartbeat_s, lease_s: interval of heartbeats, and longest silence.
-        roster: for each slot the incarnation that holds it, or empty.
-        elapsed_s: run time so far; negative before t = 0.
-        pending_workers: members that the start still waits for; 0 once the run is on.
-        recovering: the server has no state yet and collects claims; another welcome follows.
-        steps: as in `HeartbeatReply`.
-        stop_denied: whether the worker's ticket may not stop the run.
+        run_id: ID of the run, 16 bytes.
+        term: Term of this server process.
+        slot: Slot assigned to the worker.
+        config: Configuration of the run.
+        heartbeat_s: Seconds between two heartbeats.
+        lease_s: Seconds without a message after which the server drops the worker.
+        roster: The incarnation in each slot, or empty bytes for a free slot.
+        elapsed_s: Run time in seconds; negative before round 1 opens.
+        pending_workers: Number of workers that the start of the run still waits for; 0 once it has started.
+        recovering: Whether the server is still recovering its state from the workers. If so, another welcome follows.
+        steps: Highest number of optimizer steps of any worker.
+        stop_denied: Whether the worker's join URL lacks the permission to stop the run.
     """
 
     run_id: bytes
@@ -399,29 +413,33 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """Ask a worker for a vector: the initial model, or (with its state) the anchor."""
+    """Asks a worker to upload its initial model, or its anchor preceded by a `SnapshotHeader`."""
 
     kind: SnapshotKind
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Brings a worker to the server's state; values follow.
+    """Announces the snapshot that brings a worker's replica up to the server's. `SnapshotChunk` messages follow.
+
+    Rounds that are committed during the transfer are sent as usual.
 
     Attributes:
-        position, digest, term_history: of that state. Rounds that are committed meanwhile come as ordinary answers.
-        base_round: the last round that both sides share.
-        plans: of the missed rounds, whose selections follow. Empty without `full`: nothing is missing.
-        full: the whole vector follows.
-        inclusion: the whole inclusion table as of `position`.
-        recent_rounds: the server's last committed rounds, oldest first.
-        members: n of the last of them.
-        resume_offset: with `full`: the worker keeps so many values of an interrupted transfer. Those of them that `plans`
-            selected follow first, then the rest.
-        buffers: without `full`: how many of the statistics follow; the others are as the worker has them.
-        residual_lost_round: the last round whose remainder e is lost, since a server went on from a worker's anchor; 0 if
-            none is. What was taken in from aside until then is in the consensus only where a round up to this one
-            carried it.
+        position: Position of the server's replica.
+        digest: Digest of the server's replica.
+        term_history: Term history of the server's replica.
+        base_round: Last round that the two replicas have in common.
+        plans: Plans of the missed rounds, whose coordinates follow. If empty and not `full`, the worker is up to date.
+        full: Whether the complete model follows.
+        inclusion: The complete inclusion table at `position`.
+        recent_rounds: The server's last committed rounds, oldest first.
+        members: Number of members of the last committed round.
+        resume_offset: With `full`, the number of parameters that the worker keeps from an interrupted transfer. Those
+            of them that `plans` changed are sent first, and then the rest of the model.
+        buffers: Without `full`, the number of leading buffer values that follow. The others are unchanged.
+        residual_lost_round: Last round whose error-feedback residual was lost because a server recovered from a
+            worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
+            coordinates that a round up to this one covered.
     """
 
     position: Position
@@ -440,7 +458,13 @@ class CatchUp:
 
 @dataclass(frozen=True, slots=True)
 class OpenRound:
-    """The plan of the open round, for members that did not get it with a commit; `pause_ms` as there."""
+    """Announces the open round to a member that did not receive the previous `Commit`.
+
+    Attributes:
+        plan: Plan of the open round.
+        elapsed_s: Run time in seconds.
+        pause_ms: Milliseconds from the opening of a round until the workers contribute.
+    """
 
     plan: RoundPlan
     elapsed_s: float
@@ -449,7 +473,7 @@ class OpenRound:
 
 @dataclass(frozen=True, slots=True)
 class SlotAssignment:
-    """A slot changed hands: its bit in later rounds belongs to this incarnation (empty: to none)."""
+    """Assigns a slot, and thus its bit in later rounds' bitmaps, to an incarnation. Empty bytes free the slot."""
 
     slot: int
     incarnation: bytes
@@ -457,20 +481,24 @@ class SlotAssignment:
 
 @dataclass(frozen=True, slots=True)
 class RosterChange:
-    """All slots that changed hands since the round before; comes before the answers of the next one (R8)."""
+    """The slots that were reassigned since the previous round. It precedes the next round's aggregates (R8)."""
 
     slots: tuple[SlotAssignment, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class AggregateChunk:
-    """A slice of one part's average Δ̂ (or of the statistics' mean).
+    """One chunk of a round's aggregate: the update of the global model, or the new values of the buffers.
 
     Attributes:
-        round, bucket, offset: as in `Contribution`.
-        values: encoded values; none for unchanged statistics, and for a part that a snapshot will cover.
-        included: with the first slice: the slots in the sum, one bit each.
-        indices, base, total: see `loscar_core.protocol.topk_chunks`; not used with a seeded selection.
+        round: Number of the round.
+        bucket: Index of the bucket.
+        offset: Position of the chunk's first value in the bucket.
+        values: Encoded values. They are empty for unchanged buffers, and for a bucket that a snapshot will cover.
+        included: Bitmap of the slots whose contributions the bucket includes. Only its first chunk has it.
+        indices: In a top-k round, the Rice-coded coordinates of the values.
+        base: In a top-k round, the coordinate to which `indices` are relative.
+        total: In a top-k round, the number of values in all chunks of the bucket.
     """
 
     round: int
@@ -485,17 +513,16 @@ class AggregateChunk:
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """All parts of a round are answered: the worker takes them over (R1).
+    """Commits a round after all of its aggregates were sent, and opens the next one (R1).
 
     Attributes:
-        round: the committed round.
-        members: the number of members that the round was opened for.
-        digest: of the consensus after the round.
-        plan: the next round's.
-        elapsed_ms: run time so far in ms.
-        pause_ms: with automatic pace: time from the next round's opening to the contributions.
-        async_applied: entries of the inclusion table that no answer tells: of contributions made aside that the run has
-            taken in.
+        round: Number of the committed round.
+        members: Number of members that the round was opened for.
+        digest: Digest of the global model after the round.
+        plan: Plan of the next round.
+        elapsed_ms: Run time in milliseconds.
+        pause_ms: Milliseconds until workers without fixed local steps contribute to the next round.
+        async_applied: Inclusion entries, by incarnation, of the stragglers' updates applied since the last commit.
     """
 
     round: int
@@ -509,15 +536,15 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """Returns a heartbeat's stamp.
+    """The server's reply to a `Heartbeat`.
 
     Attributes:
-        timestamp_ns: as it came.
-        pending_workers: number of workers that the start or the final round still waits for; for a worker that is `done`, that
-            still train.
-        steps: the most optimizer steps that a worker has taken so far.
-        round: for a worker aside, the last round of the run; otherwise 0.
-        data: an answer to each share in the heartbeat.
+        timestamp_ns: The heartbeat's timestamp, unchanged.
+        pending_workers: Number of workers that the start or the final round still waits for. For a worker that has
+            stopped training, the number of workers that still train.
+        steps: Highest number of optimizer steps of any worker.
+        round: For a straggler, the last committed synchronous round; otherwise 0.
+        data: The updated assignment for each dataset in the heartbeat.
     """
 
     timestamp_ns: int
@@ -536,11 +563,11 @@ class LogMessage:
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """The server ends the stream.
+    """The server's last message on a stream.
 
     Attributes:
-        reason: code.
-        detail: one line for the user.
+        reason: Reason code, which determines whether the worker reconnects.
+        detail: One line of explanation for the user.
     """
 
     reason: Reason

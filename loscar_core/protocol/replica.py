@@ -1,8 +1,8 @@
-"""One copy of the run's state: the consensus on the server, the anchor in every worker.
+"""A replica of the run's state: the global model on the server, and the anchor on each worker.
 
-Both sides commit rounds with the same float32 operations in the same order, so the copies are equal bit for bit. A
-chain of digests proves it in O(K) per round: digest_r continues digest_{r−1} with the bytes of c[S_r] after the round
-and of the statistics. If S_r does not follow from a seed, its bytes come first.
+All replicas commit rounds with the same float32 operations in the same order, so they are bitwise equal. A chained
+CRC-32, the digest, verifies this at a cost proportional to the round's size. Each round extends the previous digest
+with its indices (only in top-k rounds), the new values of its coordinates, and the buffers if they changed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Floats = NDArray[np.float32]
 
 
 def slice_indexer(indexer: Indexer, positions: slice) -> Indexer:
-    """The coordinates at these positions."""
+    """Return the coordinates at the given positions of a selection, like `indexer[positions]` for an array."""
     return (
         slice(indexer.start + positions.start, indexer.start + positions.stop)
         if isinstance(indexer, slice)
@@ -35,45 +35,45 @@ def slice_indexer(indexer: Indexer, positions: slice) -> Indexer:
 
 
 def positions_within(indexer: Indexer, start: int, stop: int) -> slice:
-    """The positions of a selection whose coordinates lie in [start, stop)."""
+    """Return the positions in a selection of the coordinates that lie in [start, stop)."""
     if isinstance(indexer, slice):
-        first, end = (min(max(at, indexer.start), indexer.stop) - indexer.start for at in (start, stop))
+        first, end = (min(max(bound, indexer.start), indexer.stop) - indexer.start for bound in (start, stop))
         return slice(first, end)
     return slice(*np.searchsorted(indexer, (start, stop)).tolist())
 
 
 def state_checksum(vector: Floats, buffers: Floats) -> int:
-    """CRC-32 of a whole state's bytes: the digest before the first round."""
+    """Return the CRC-32 of the parameters followed by the buffers. This is the digest before the first round."""
     return crc32(as_bytes(buffers), crc32(as_bytes(vector)))
 
 
 def read_only_view(values: Floats) -> Floats:
-    """A view that cannot be written to, for others: the owner will read the array again."""
+    """Return a read-only view of `values`."""
     view = values.view()
     view.flags.writeable = False
     return view
 
 
 def as_bytes(values: NDArray[Any]) -> memoryview:
-    """An array's memory; of a copy where it is not contiguous."""
-    # A view of no elements cannot be cast.
+    """Return the bytes of an array. They are copied only if the array is not contiguous."""
+    # An empty memoryview cannot be cast.
     return np.ascontiguousarray(values).data.cast("B") if values.size else memoryview(b"")
 
 
 @dataclass
 class Replica:
-    """The state (position, lineage, c, inclusion table) with its digest.
+    """The global model at one position, with the metadata that is replicated along with it.
 
     Attributes:
-        vector: the parameters, d float32.
-        buffers: the statistics, float32; empty when the model has none.
-        position: rounds committed, and the term that closed the last of them.
-        digest: see the module.
-        term_history: which terms closed which rounds.
-        inclusion: who is in.
-        history: the last committed rounds.
-        members: n of the last committed round.
-        mutable_buffer_size: only the first so many statistics have ever changed; None if that is not known.
+        vector: The parameters, float32 of shape (num_parameters,).
+        buffers: The buffers as a flat float32 vector; empty if the model has none.
+        position: Number of committed rounds, and the term of the last one.
+        digest: Chained checksum of the initial model and all committed rounds.
+        term_history: Which term committed which rounds.
+        inclusion: Each member's last included contribution.
+        history: Plans and digests of the latest rounds.
+        members: Number of members that the last committed round was opened for.
+        mutable_buffer_size: Length of the prefix of `buffers` outside of which no value ever changed; None if unknown.
     """
 
     vector: Floats
@@ -88,28 +88,30 @@ class Replica:
 
     @classmethod
     def initial(cls, vector: Floats, buffers: Floats) -> Self:
-        """The state before round 1; the arrays are kept, not copied."""
+        """Create the replica before round 1. The arrays are not copied."""
         return cls(vector, buffers, digest=state_checksum(vector, buffers), mutable_buffer_size=0)
 
     @classmethod
     def from_snapshot(cls, header: SnapshotHeader, vector: Floats, buffers: Floats) -> Self:
-        """The state that an offer describes; the arrays are kept, not copied."""
+        """Create a replica from a snapshot's header and arrays. The arrays are not copied."""
         table = InclusionTable(header.inclusion)
-        state = cls(vector, buffers, header.position, header.digest, header.term_history, table, members=header.members)
+        replica = cls(
+            vector, buffers, header.position, header.digest, header.term_history, table, members=header.members
+        )
         for entry in header.recent_rounds:
-            state.history.append(entry)
-        return state
+            replica.history.append(entry)
+        return replica
 
     def snapshot_header(self, config: RunConfig, elapsed_s: float, num_recent_rounds: int) -> SnapshotHeader:
-        """The state without its arrays, with the `recent` last rounds."""
+        """Return the replica's metadata for a snapshot, with the latest `num_recent_rounds` history entries."""
         inclusion, history = self.inclusion.entries(), self.history.last(num_recent_rounds)
         return SnapshotHeader(
             self.position, self.digest, self.term_history, inclusion, history, self.members, config, max(0.0, elapsed_s)
         )
 
     def copy(self, vector: Floats | None = None) -> Replica:
-        """A copy that shares nothing. `vector` is a copy of the parameters, if the caller has one already."""
-        other = Replica(
+        """Return a deep copy. If the caller has already copied the parameters, it passes that array as `vector`."""
+        duplicate = Replica(
             self.vector.copy() if vector is None else vector,
             self.buffers.copy(),
             self.position,
@@ -120,11 +122,11 @@ class Replica:
             mutable_buffer_size=self.mutable_buffer_size,
         )
         for entry in self.history.last(HISTORY_ROUNDS):
-            other.history.append(entry)
-        return other
+            duplicate.history.append(entry)
+        return duplicate
 
     def gather(self, plan: RoundPlan, indices: Indexer, start: int, stop: int) -> Floats:
-        """The vector's values at positions [start, stop) of a selection."""
+        """Return the parameters at positions [start, stop) of the selection `indices`. The result may be a view."""
         if isinstance(indices, slice):
             return self.vector[indices][start:stop]
         if plan.selection is SelectionKind.ALL:
@@ -143,18 +145,18 @@ class Replica:
         roster: Sequence[bytes | None],
         members: int,
     ) -> None:
-        """Take over a whole round (R1).
+        """Apply a complete round to the replica (R1).
 
         Args:
-            term: of the server that closed it.
-            plan: its plan; `plan.round` must follow `position.round`.
-            indices: its selection, K int64 or a range of coordinates (ignored for a dense round).
-            values: the vector's new values on the selection, K float32.
-            buffers: the new statistics, or None to keep them.
-            digest: from `next_digest`.
-            bitmaps: per part, the slots in its sum.
-            roster: the incarnation in each slot.
-            members: n.
+            term: Term of the server that committed the round.
+            plan: Plan of the round, which must directly follow `position.round`.
+            indices: The round's coordinates. They are ignored for a dense round.
+            values: New float32 values of those coordinates.
+            buffers: New buffer vector, which is not copied, or None if the buffers are unchanged.
+            digest: Result of `next_digest` for this round.
+            bitmaps: For each bucket, the slots that it included.
+            roster: The incarnation in each slot, or None for a free slot.
+            members: Number of members that the round was opened for.
         """
         if plan.round != self.position.round + 1:
             raise AssertionError(f"round {plan.round} committed on top of {self.position}")
@@ -172,32 +174,35 @@ class Replica:
         self.members = members
 
     def digest_at(self, position: Position) -> int | None:
-        """The digest at a position of this state's history, or None if that is not known."""
+        """Return the digest that this replica had at `position`, or None if its history does not contain it."""
         return self.digest if position == self.position else self.history.digest_at(position)
 
     def has_reached(self, position: Position) -> bool:
-        """Whether this state has been at a position, as far as numbers tell."""
+        """Return whether this replica is at `position` or has passed through it, judging by term and round alone."""
         if position.round == 0:
             return self.position.round > 0 or self.position == position
         return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
 
     def descends_from(self, position: Position, digest: int) -> bool:
-        """Whether this state is a point, or was at it. Where that is no longer remembered, only the term counts."""
-        known = self.digest_at(position)
-        if known is not None:
-            return known == digest
+        """Return whether this replica is, or once was, at `position` with `digest`.
+
+        If the history no longer has the digest of that position, only the term of its round is compared.
+        """
+        known_digest = self.digest_at(position)
+        if known_digest is not None:
+            return known_digest == digest
         return position.round < self.position.round and self.term_history.term_of(position.round) == position.term
 
     def next_digest(self, plan: RoundPlan, indexer: Indexer, values: Floats, buffers: Floats | None) -> int:
-        """The digest after a round that writes `values` to `where`."""
+        """Return the digest after a round that writes `values` to `indexer` and, unless None, replaces the buffers."""
         digest = self.digest
-        if plan.is_top_k:  # else the checksum of the selection covers them
+        if plan.is_top_k:  # In other rounds, the selection's checksum already covers the indices.
             digest = crc32(as_bytes(as_indices(indexer).astype("<i8", copy=False)), digest)
         digest = crc32(as_bytes(values), digest)
         return digest if buffers is None else crc32(as_bytes(buffers), digest)
 
     def snapshot_values(self, indices: Indices | None, start: int, stop: int) -> Floats:
-        """Values [start, stop) of (the vector on `indices`, or all of it) followed by the statistics."""
+        """Return values [start, stop) of a snapshot: the parameters at `indices` (all if None), then the buffers."""
         size = self.vector.size if indices is None else indices.size
         pieces = []
         if start < size:

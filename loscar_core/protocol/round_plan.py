@@ -1,13 +1,7 @@
-"""The plan of a round: its purpose and its coordinates, and how it is cut into parts and messages.
+"""Round plans, which say what a round is for and which coordinates it covers, and the history of committed rounds.
 
-The server announces a plan with the commit of the round before. Seeded selections follow from (seed, round, plan) and
-cost no bytes.
-
-A *part* is summed and answered as a unit, so that a round is a pipeline: while its last parts are on their way up, the
-answers to the first ones come down. It is a quarter of the selected positions, from 2^14 to 2^18. If each worker
-selects for itself (an *explicit* selection), a part is a range of 2^22 coordinates, however many of them are sent. A
-*message* is a slice of one part. Statistics are further parts of every round, as float32. Their first part is small,
-and the others grow: those that change come first, and a part that does not change costs nothing.
+The server announces each plan with the commit of the previous round. Except in top-k rounds, the selected coordinates
+follow from the plan and the run's seed, so no indices are sent.
 """
 
 from __future__ import annotations
@@ -42,57 +36,58 @@ from loscar_core.selection.selectors import (
 )
 
 HISTORY_ROUNDS = 256
-"""Committed rounds whose plans and digests are kept, so that a worker catches up cheaply after a short absence."""
+"""Number of committed rounds whose plans and digests are kept, so that a short absence needs no full snapshot."""
 
 MAX_COPY_FRACTION_PER_STEP = 1 / 8
-"""Largest share of a large model that a worker copies between two steps, for the rounds during the next one."""
+"""Maximum fraction of a large model that a worker prefetches between two steps, for the rounds of the next step."""
 
 MIN_SWEEPS_FOR_INT4_FINAL = 8
-"""After so many averages of each coordinate, little of what was learned is left for the end: four bits will do."""
+"""Number of sweeps after which so little unsent progress remains, relative to the total, that int4 can end the run."""
 
 
 class RoundKind(IntEnum):
-    """The purpose of a round; the numbers are those on the wire."""
+    """The purpose of a round. The numbers are the values on the wire."""
 
     TRAIN = 0
     FULL_SYNC = 2
-    """One of the rounds that carry everything together, so that the consensus becomes a model for a checkpoint."""
+    """One of the rounds that together cover all coordinates, so that the global model is up to date for a checkpoint.
+    """
     FINAL = 3
-    """One of the last rounds, which carry everything together. Workers take no more steps after the first snapshot, and
-    take over the consensus."""
+    """One of the last rounds, which together cover all coordinates. Workers stop training and adopt the global model.
+    """
     END = 4
-    """No round: the run is over."""
+    """Not a round, but the announcement that the run has finished."""
     ASYNC = 5
-    """An ordinary round of one worker alone, whose link the others do not wait for."""
+    """A regular round of a single straggler, which the other workers do not wait for."""
     ASYNC_FINAL = 6
-    """One of its last rounds, which carry everything together. It takes no more steps after the first snapshot."""
+    """One of a straggler's last rounds, which together cover all coordinates. The straggler stops training."""
 
     @property
     def is_regular(self) -> bool:
-        """Whether it carries what the configuration says, and not everything."""
+        """Whether this is a training round with the configured or tuned density, not a full sync or a final round."""
         return self in (RoundKind.TRAIN, RoundKind.ASYNC)
 
     @property
     def ends_training(self) -> bool:
-        """Whether training ends with it."""
+        """Whether workers stop training when a round of this kind opens."""
         return self in (RoundKind.FINAL, RoundKind.END, RoundKind.ASYNC_FINAL)
 
     @property
     def is_async(self) -> bool:
-        """Whether it is of one worker alone."""
+        """Whether the round belongs to a single straggler."""
         return self in (RoundKind.ASYNC, RoundKind.ASYNC_FINAL)
 
 
 @dataclass(frozen=True, slots=True)
 class RoundPlan:
-    """What one round carries, and why.
+    """The purpose, the coordinates and the wire dtype of one round.
 
     Attributes:
-        round: its number, from 1.
-        kind: its purpose.
-        selection: how its coordinates are chosen.
-        count: K, the number of coordinates (0 for END); with an explicit selection, of each worker.
-        wire_dtype: what a value is on the wire.
+        round: Number of the round, starting at 1.
+        kind: Purpose of the round.
+        selection: How its coordinates are selected.
+        count: Number of selected coordinates, per worker in a top-k round. It is 0 for `RoundKind.END`.
+        wire_dtype: Dtype in which its values are sent.
     """
 
     round: int
@@ -102,78 +97,81 @@ class RoundPlan:
     wire_dtype: WireDtype
 
     def __hash__(self) -> int:
-        return hash((self.round, self.count))  # the others hardly differ, and enums have a slow hash
+        return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
 
     def equals_except_round(self, other: RoundPlan) -> bool:
-        """Whether the plans differ in the round's number at most."""
-        same = self.kind is other.kind and self.selection is other.selection
-        return same and self.count == other.count and self.wire_dtype is other.wire_dtype
+        """Return whether the two plans are equal apart from their round numbers."""
+        same_kind = self.kind is other.kind and self.selection is other.selection
+        return same_kind and self.count == other.count and self.wire_dtype is other.wire_dtype
 
     @property
     def is_top_k(self) -> bool:
-        """Whether each worker selects for itself. Then indices travel, and the answer has the union."""
+        """Whether each worker selects its own coordinates and sends their indices. The aggregate covers their union."""
         return self.selection.selector.is_top_k
 
     def indexer(self, seed: int, num_parameters: int) -> Indexer:
-        """The selected coordinates, ascending; with an explicit selection all.
+        """Return the selected coordinates in ascending order, or all coordinates for a top-k round.
 
-        An array is cached and shared: do not change it.
+        A returned array is cached and must not be modified.
         """
-        return _last_selection(self.selection, seed, self.round, num_parameters, self.count)
+        return _cached_indexer(self.selection, seed, self.round, num_parameters, self.count)
 
     def indices(self, seed: int, num_parameters: int) -> Indices:
-        """The same as an array, K int64."""
+        """Return the coordinates of `indexer` as an int64 array."""
         return as_indices(self.indexer(seed, num_parameters))
 
     def size(self, seed: int, num_parameters: int) -> int:
-        """Exactly how many coordinates `indices` returns (a sweep's rounds differ a little)."""
+        """Return the exact number of selected coordinates, which may be slightly below `count` in a sweep."""
         return selection_size(self.selection, seed, self.round, num_parameters, self.count)
 
     def buckets(
         self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: Sizes = Sizes()
     ) -> tuple[Bucket, ...]:
-        """How the round is cut, with a statistics vector of that size: see `make_buckets`. The parts of an explicit
-        selection are ranges of coordinates."""
-        return _last_parts(self, seed, num_parameters, buffer_size, sizes)
+        """Return the round's buckets for a model with `buffer_size` buffer values."""
+        return _cached_buckets(self, seed, num_parameters, buffer_size, sizes)
 
     def checksum(self, seed: int, num_parameters: int, sizes: Sizes = Sizes()) -> int:
-        """A checksum that is equal if both sides select the same coordinates, and cut them into the same parts."""
-        return _last_checksum(self, seed, num_parameters, sizes)
+        """Return a checksum with which two peers verify that they use the same coordinates and buckets."""
+        return _cached_checksum(self, seed, num_parameters, sizes)
 
 
-_KEPT = 2
-"""The open round, and the one before it, which a process's other workers may still have open."""
+_CACHED_ROUNDS = 2
+"""The caches hold the open round and the previous one, which another worker in this process may still have open."""
 
-_last_selection = lru_cache(maxsize=_KEPT)(select_indexer)
-
-
-@lru_cache(maxsize=_KEPT)
-def _last_checksum(plan: RoundPlan, seed: int, dimension: int, sizes: Sizes) -> int:
-    return selection_checksum(plan.selection, seed, plan.round, dimension, plan.count) ^ sizes.checksum_salt
+_cached_indexer = lru_cache(maxsize=_CACHED_ROUNDS)(select_indexer)
 
 
-@lru_cache(maxsize=_KEPT)
-def _last_parts(plan: RoundPlan, seed: int, dimension: int, statistics: int, sizes: Sizes) -> tuple[Bucket, ...]:
+@lru_cache(maxsize=_CACHED_ROUNDS)
+def _cached_checksum(plan: RoundPlan, seed: int, num_parameters: int, sizes: Sizes) -> int:
+    return selection_checksum(plan.selection, seed, plan.round, num_parameters, plan.count) ^ sizes.checksum_salt
+
+
+@lru_cache(maxsize=_CACHED_ROUNDS)
+def _cached_buckets(
+    plan: RoundPlan, seed: int, num_parameters: int, buffer_size: int, sizes: Sizes
+) -> tuple[Bucket, ...]:
     if plan.is_top_k:
-        return make_buckets(dimension, statistics, sizes, sizes.top_k_bucket_size)
-    return make_buckets(plan.size(seed, dimension), statistics, sizes)
+        return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
+    return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes)
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: Sizes) -> SelectionKind:
-    """How the coordinates of ordinary rounds are chosen."""
+    """Return the selection of regular rounds: the configured one, or else the memory policy's default."""
     if config.selection is not None:
         return config.selection
     return SelectionKind.RANGE if MemoryPolicy.for_model(num_parameters, sizes).selects_ranges else SelectionKind.SWEEP
 
 
 def resolve_count(config: RunConfig, num_parameters: int, sizes: Sizes) -> int | None:
-    """K of ordinary rounds; None if the server chooses it. Raises ConfigError as `RunConfig.requested_count`."""
-    asked = config.requested_count(num_parameters)
-    return (
-        None
-        if asked is None
-        else resolve_selection(config, num_parameters, sizes).selector.effective_count(num_parameters, asked)
-    )
+    """Return the number of coordinates in a regular round, or None if the server tunes it.
+
+    Raises:
+        ConfigError: If the configuration asks for more coordinates than the model has.
+    """
+    requested = config.requested_count(num_parameters)
+    if requested is None:
+        return None
+    return resolve_selection(config, num_parameters, sizes).selector.effective_count(num_parameters, requested)
 
 
 def plan_round(
@@ -186,21 +184,25 @@ def plan_round(
     *,
     stopping: bool,
 ) -> RoundPlan:
-    """The plan of a round, from the run's configuration and whether the run is to end.
+    """Return the plan of round `round_`: a training round, or a final round or the end if training is over.
 
     Args:
-        count, wire_dtype: of an ordinary round.
-        stopping: training ends with the round before: the result is a FINAL or END plan.
+        config: Configuration of the run.
+        num_parameters: Number of parameters of the model.
+        sizes: Sizes that determine the memory policy.
+        round_: Number of the round.
+        count: Number of coordinates in a regular round.
+        wire_dtype: Wire dtype of a regular round.
+        stopping: Whether the run must end, even if it has not reached `config.rounds`.
     """
     if stopping or (config.rounds is not None and round_ > config.rounds):
         if config.final_round is FinalRound.DENSE:
-            # What this rounds off is lost, as no round follows.
-            narrowest = (
-                WireDtype.INT4 if (round_ - 1) * count > MIN_SWEEPS_FOR_INT4_FINAL * num_parameters else WireDtype.INT8
-            )
-            exact = max(wire_dtype, narrowest, key=lambda kind: kind.itemsize)
-            final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, num_parameters, exact)
-            return _of_everything(final, num_parameters, sizes)
+            # No later round can send the quantization error of a final round, so it uses at least int4 or int8.
+            is_long_run = (round_ - 1) * count > MIN_SWEEPS_FOR_INT4_FINAL * num_parameters
+            narrowest = WireDtype.INT4 if is_long_run else WireDtype.INT8
+            final_dtype = max(wire_dtype, narrowest, key=lambda dtype: dtype.itemsize)
+            final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, num_parameters, final_dtype)
+            return _covering_all_coordinates(final, num_parameters, sizes)
         return make_end_plan(round_)
     return make_regular_plan(config, num_parameters, sizes, round_, RoundKind.TRAIN, count, wire_dtype)
 
@@ -214,47 +216,47 @@ def make_regular_plan(
     count: int,
     wire_dtype: WireDtype,
 ) -> RoundPlan:
-    """The plan of a round that carries `count` coordinates, chosen as the configuration says."""
+    """Return the plan of a round with `count` coordinates and the run's selection."""
     selection = resolve_selection(config, num_parameters, sizes)
     if selection is SelectionKind.ALL or count == num_parameters:
-        selection, count = SelectionKind.ALL, num_parameters  # without indices
+        selection, count = SelectionKind.ALL, num_parameters  # A dense round needs no index array.
     return RoundPlan(round_, kind, selection, count, wire_dtype)
 
 
 def make_full_sync_plan(plan: RoundPlan, num_parameters: int, sizes: Sizes) -> RoundPlan:
-    """The same round with all coordinates, or a range of them. After all ranges the consensus is worth saving."""
-    return _of_everything(replace(plan, kind=RoundKind.FULL_SYNC), num_parameters, sizes)
+    """Return `plan` changed into a round of a full sync, which covers all coordinates in one or several rounds."""
+    return _covering_all_coordinates(replace(plan, kind=RoundKind.FULL_SYNC), num_parameters, sizes)
 
 
-def _of_everything(plan: RoundPlan, dimension: int, sizes: Sizes) -> RoundPlan:
-    """The same round with all coordinates, or one of the rounds that carry them together."""
-    count = MemoryPolicy.for_model(dimension, sizes).full_sync_count
-    if count >= dimension:
-        return replace(plan, selection=SelectionKind.ALL, count=dimension)
+def _covering_all_coordinates(plan: RoundPlan, num_parameters: int, sizes: Sizes) -> RoundPlan:
+    """Return `plan` with all coordinates selected, or with one range of them if the model is large."""
+    count = MemoryPolicy.for_model(num_parameters, sizes).full_sync_count
+    if count >= num_parameters:
+        return replace(plan, selection=SelectionKind.ALL, count=num_parameters)
     return replace(plan, selection=SelectionKind.RANGE, count=count)
 
 
 def num_final_rounds(config: RunConfig, num_parameters: int, sizes: Sizes) -> int:
-    """The number of rounds that end a run, after those in which workers train."""
+    """Return the number of final rounds that follow the last training round."""
     plan = plan_round(config, num_parameters, sizes, 1, 1, WireDtype.FLOAT32, stopping=True)
     return sweep_length(num_parameters, plan.count) if plan.kind is RoundKind.FINAL else 0
 
 
 def completes_sweep(plans: Sequence[RoundPlan], num_parameters: int) -> bool:
-    """Whether the last of these rounds completes those that carry all coordinates together."""
+    """Return whether the run of equal plans at the end of `plans` consists of complete sweeps over the model."""
     last = plans[-1]
-    alike = sum(1 for _ in takewhile(last.equals_except_round, reversed(plans)))
-    return alike % sweep_length(num_parameters, last.count) == 0
+    num_equal = sum(1 for _ in takewhile(last.equals_except_round, reversed(plans)))
+    return num_equal % sweep_length(num_parameters, last.count) == 0
 
 
 def make_end_plan(round_: int) -> RoundPlan:
-    """The plan that announces the run's end in place of a round."""
+    """Return the plan that announces the end of the run in place of round `round_`."""
     return RoundPlan(round_, RoundKind.END, SelectionKind.ALL, 0, WireDtype.FLOAT32)
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """One committed round: position, plan, and the digest after it."""
+    """A committed round: the replica's position and digest after it, and its plan."""
 
     position: Position
     plan: RoundPlan
@@ -262,12 +264,12 @@ class HistoryEntry:
 
 
 def ends_with_async_round(recent_rounds: Sequence[HistoryEntry]) -> bool:
-    """Whether a state's last round was of one worker alone, so that no other has this state."""
+    """Return whether the last round was a straggler's, in which case no other worker has the same replica."""
     return bool(recent_rounds) and recent_rounds[-1].plan.kind.is_async
 
 
 class RoundHistory:
-    """The last committed rounds of one state, oldest first; bounded."""
+    """The last `HISTORY_ROUNDS` committed rounds of a replica, oldest first."""
 
     def __init__(self) -> None:
         self._entries: deque[HistoryEntry] = deque(maxlen=HISTORY_ROUNDS)
@@ -279,34 +281,36 @@ class RoundHistory:
         self._entries.clear()
 
     def last(self, count: int) -> tuple[HistoryEntry, ...]:
+        """Return the latest `count` entries, oldest first."""
         return tuple(self._entries)[-count:]
 
     def last_regular_plan(self) -> RoundPlan | None:
-        """The plan of the last ordinary round."""
-        return next((e.plan for e in reversed(self._entries) if e.plan.kind.is_regular), None)
+        """Return the plan of the latest regular round, or None if the history has none."""
+        return next((entry.plan for entry in reversed(self._entries) if entry.plan.kind.is_regular), None)
 
     def plans_since(self, round_: int, until: int) -> tuple[RoundPlan, ...] | None:
-        """The plans of the rounds from `round_` + 1 to `until`, or None if some are forgotten."""
-        plans = tuple(e.plan for e in self._entries if round_ < e.position.round <= until)
+        """Return the plans of rounds `round_ + 1` to `until`, or None if the history no longer has all of them."""
+        plans = tuple(entry.plan for entry in self._entries if round_ < entry.position.round <= until)
         return plans if len(plans) == max(0, until - round_) else None
 
     def digest_at(self, position: Position) -> int | None:
-        for e in reversed(self._entries):
-            if e.position == position:
-                return e.digest
+        """Return the digest at `position`, or None if the history does not contain that position."""
+        for entry in reversed(self._entries):
+            if entry.position == position:
+                return entry.digest
         return None
 
 
 def missed_coordinates(
     seed: int, num_parameters: int, plans: tuple[RoundPlan, ...] | None, sizes: Sizes
 ) -> NDArray[np.int64] | None:
-    """The union of the selections of missed rounds, or None for all coordinates.
+    """Return the sorted union of the coordinates of the missed rounds, or None if a full snapshot is needed.
 
-    None also if the union would not be much smaller, if it is too large to be sent before the next commit, or if a
-    round had an explicit selection, which cannot be computed afterwards.
+    A full snapshot is needed if `plans` is None, if a round was dense or top-k, or if the rounds together selected more
+    than half of the model or more than `sizes.max_partial_catch_up` coordinates.
 
     Raises:
-        MalformedMessageError: a plan asks for more coordinates than there are.
+        MalformedMessageError: If a plan selects more coordinates than the model has.
     """
     if plans is None:
         return None
@@ -315,7 +319,7 @@ def missed_coordinates(
         if plan.count > num_parameters:
             raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {num_parameters} coordinates")
         total += plan.count
-        everything = plan.is_top_k or plan.selection is SelectionKind.ALL
-        if everything or total * 2 > num_parameters or total > sizes.max_partial_catch_up:
+        covers_all = plan.is_top_k or plan.selection is SelectionKind.ALL
+        if covers_all or total * 2 > num_parameters or total > sizes.max_partial_catch_up:
             return None
     return union([plan.indices(seed, num_parameters) for plan in plans])

@@ -1,10 +1,8 @@
-"""One part of a round in which the sender chose the coordinates: coordinates and values in messages.
+"""Encodes and decodes the buckets of top-k rounds, whose chunks contain indices as well as values.
 
-With a seeded selection only values travel. With an explicit one (a worker's own choice, or the union of all choices in
-an answer) a part is a range of coordinates, and any number of them may be sent. Each message has the next values in the
-order of their coordinates, and these as Rice-coded gaps (`loscar_core.compression.rice_coding`) from its *base*: the coordinate
-after the last one of the message before, or the first of the part. So the coordinates of a part always increase. An
-empty part is one message without values.
+A top-k bucket is a range of coordinates, of which the sender may send any subset. Each chunk holds the next values in
+coordinate order, with Rice-coded indices relative to its base. The base is the coordinate after the previous chunk's
+last one, or the start of the bucket, so the coordinates always increase. An empty bucket is one chunk without values.
 """
 
 from __future__ import annotations
@@ -26,14 +24,15 @@ from loscar_core.selection.selectors import Indices
 
 @dataclass(frozen=True, slots=True)
 class SparseChunk:
-    """The content of one message.
+    """The encoded contents of one message of a top-k bucket.
 
     Attributes:
-        offset: number of values in the part's earlier messages.
-        count: number of values in this one.
-        base: the indices are relative to it.
-        total: number of values in all messages of the part.
-        values, indices: encoded.
+        offset: Number of values in the bucket's earlier chunks.
+        count: Number of values in this chunk.
+        base: Coordinate to which the indices are relative.
+        total: Number of values in all chunks of the bucket.
+        values: The values in the round's wire dtype.
+        indices: The Rice-coded indices.
     """
 
     offset: int
@@ -47,15 +46,17 @@ class SparseChunk:
 def encode_sparse_chunks(
     bucket: Bucket, indices: Indices, values: Floats, wire_dtype: WireDtype, message_bytes: int
 ) -> Iterator[SparseChunk]:
-    """Cut a part into messages, in order.
+    """Yield the encoded chunks of a top-k bucket in order.
 
     Args:
-        indices: coordinates in [part.start, part.stop), strictly increasing, int64.
-        values: of these, float32, finite; float32 payloads are views of them.
-        message_bytes: approximate size of a message, values and indices together.
+        bucket: The bucket's range of coordinates.
+        indices: Strictly increasing int64 coordinates in [bucket.start, bucket.stop).
+        values: Finite float32 value of each coordinate. A float32 payload is a view of this array.
+        wire_dtype: Dtype in which the values are sent.
+        message_bytes: Approximate size of a chunk, including its indices.
 
     Raises:
-        MalformedMessageError: the coordinates are out of range or order.
+        MalformedMessageError: If the coordinates are out of range or not increasing.
     """
     total = int(indices.size)
     if not total:
@@ -64,89 +65,97 @@ def encode_sparse_chunks(
     # Rice coding needs at most three bits more than the logarithm of the mean gap.
     index_bytes = (math.log2(bucket.size / total) + 3) / 8
     base = bucket.start
-    sent = Bucket(bucket.index, 0, total, alignment=bucket.alignment)
-    for offset, count in chunk_ranges(sent, int(message_bytes / (wire_dtype.itemsize + index_bytes))):
-        here = slice(offset, offset + count)
-        coded = encode_indices(indices[here] - base, bucket.stop - base)
-        yield SparseChunk(offset, count, base, total, encode_view(values[here], wire_dtype), coded)
+    sent_values = Bucket(bucket.index, 0, total, alignment=bucket.alignment)
+    for offset, count in chunk_ranges(sent_values, int(message_bytes / (wire_dtype.itemsize + index_bytes))):
+        positions = slice(offset, offset + count)
+        coded = encode_indices(indices[positions] - base, bucket.stop - base)
+        yield SparseChunk(offset, count, base, total, encode_view(values[positions], wire_dtype), coded)
         base = int(indices[offset + count - 1]) + 1
 
 
 class SparseBucket:
-    """A part while its messages arrive. It allocates memory only for what has arrived.
+    """Reassembles a top-k bucket from its chunks. It allocates memory only for values that have arrived.
 
     Args:
-        bucket: a range of coordinates.
-        wire_dtype: what a value is on the wire.
-        total: announced number of values.
-        max_magnitude: largest magnitude of a value, or None.
+        bucket: The bucket's range of coordinates.
+        wire_dtype: Dtype in which the values are sent.
+        total: Number of values that the sender announced.
+        max_magnitude: Largest accepted magnitude of a value, or None for no limit.
 
     Raises:
-        MalformedMessageError: more values than the part has coordinates.
+        MalformedMessageError: If `total` exceeds the number of coordinates in the bucket.
     """
 
     def __init__(self, bucket: Bucket, wire_dtype: WireDtype, total: int, max_magnitude: float | None = None) -> None:
         if not 0 <= total <= bucket.size:
-            raise MalformedMessageError(f"part {bucket.index}: {total} values of {bucket.size} coordinates")
+            raise MalformedMessageError(f"bucket {bucket.index}: {total} values of {bucket.size} coordinates")
         self.total = total
         self.filled = 0
-        self._part = bucket
-        self._kind = wire_dtype
-        self._largest = max_magnitude
-        self._begun = False
-        self._next = bucket.start
+        self._bucket = bucket
+        self._wire_dtype = wire_dtype
+        self._max_magnitude = max_magnitude
+        self._has_chunks = False
+        self._next_base = bucket.start
         self._indices: list[Indices] = []
         self._values: list[Floats] = []
 
     @property
     def is_complete(self) -> bool:
-        """Whether everything has arrived."""
-        return self._begun and self.filled == self.total
+        """Whether all announced values have arrived."""
+        return self._has_chunks and self.filled == self.total
 
     def add(self, message: Contribution | AggregateChunk) -> None:
-        """Add the next message.
+        """Decode and append the next chunk. An error leaves the bucket unchanged.
 
         Raises:
-            MalformedMessageError, NonFiniteError: `encode_sparse_chunks` would not have written it next; nothing was changed.
+            MalformedMessageError: If the chunk is inconsistent or does not continue the previous one.
+            DivergedError: If a value is not finite or exceeds `max_magnitude`.
         """
-        number, left = self._part.index, self.total - self.filled
+        bucket_index = self._bucket.index
+        missing = self.total - self.filled
         if message.total != self.total:
             raise MalformedMessageError(
-                f"part {number}: a message of {message.total} values in all after one of {self.total}"
+                f"bucket {bucket_index}: a chunk announces {message.total} values in total, expected {self.total}"
             )
         if message.offset != self.filled or self.is_complete:
-            raise MalformedMessageError(f"part {number}: a message at {message.offset} where {self.filled} was next")
-        if message.base != self._next:
-            raise MalformedMessageError(f"part {number}: indices from {message.base} on where {self._next} was next")
-        count = value_count(self._kind, len(message.values), left)
-        # Smaller messages are refused: their overhead would exceed their values.
-        least = min(left, self._part.alignment) if self.total else 0
-        if not least <= count <= left:
-            raise MalformedMessageError(f"part {number}: a message of {count} values where {left} are missing")
+            raise MalformedMessageError(
+                f"bucket {bucket_index}: expected a chunk at offset {self.filled}, got {message.offset}"
+            )
+        if message.base != self._next_base:
+            raise MalformedMessageError(
+                f"bucket {bucket_index}: expected indices with base {self._next_base}, got {message.base}"
+            )
+        count = value_count(self._wire_dtype, len(message.values), missing)
+        # Reject tiny chunks, whose overhead would exceed their values.
+        min_count = min(missing, self._bucket.alignment) if self.total else 0
+        if not min_count <= count <= missing:
+            raise MalformedMessageError(f"bucket {bucket_index}: a chunk has {count} values, but {missing} are missing")
         if not count:
             if message.indices:
-                raise MalformedMessageError(f"part {number}: indices without values")
-            self._begun = True
+                raise MalformedMessageError(f"bucket {bucket_index}: indices without values")
+            self._has_chunks = True
             return
-        span = self._part.stop - self._next
-        found = decode_indices(message.indices, count, span)
-        if left - count > span - 1 - int(found[-1]):
-            raise MalformedMessageError(f"part {number}: no room for {left - count} more coordinates")
-        values = decode(message.values, self._kind, count, self._largest)
-        found += self._next
-        self._indices.append(found)
+        span = self._bucket.stop - self._next_base
+        coordinates = decode_indices(message.indices, count, span)
+        if missing - count > span - 1 - int(coordinates[-1]):
+            raise MalformedMessageError(
+                f"bucket {bucket_index}: {missing - count} more coordinates do not fit in the bucket"
+            )
+        values = decode(message.values, self._wire_dtype, count, self._max_magnitude)
+        coordinates += self._next_base
+        self._indices.append(coordinates)
         # A view would keep the whole message in memory.
         self._values.append(values if count == self.total else values.copy())
-        self._begun = True
-        self._next = int(found[-1]) + 1
+        self._has_chunks = True
+        self._next_base = int(coordinates[-1]) + 1
         self.filled += count
 
     def concatenate(self) -> tuple[Indices, Floats]:
-        """All coordinates, ascending int64, and their values, float32. They may be views of the messages."""
+        """Return the ascending int64 coordinates and their float32 values. The values may be a view of a message."""
         match self._indices:
             case []:
                 return np.empty(0, np.int64), np.empty(0, np.float32)
             case [indices]:
                 return indices, self._values[0]
-            case several:
-                return np.concatenate(several), np.concatenate(self._values)
+            case index_arrays:
+                return np.concatenate(index_arrays), np.concatenate(self._values)

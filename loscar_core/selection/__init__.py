@@ -1,1 +1,1 @@
-"""Which coordinates a round carries."""
+"""Selects the coordinates that each round sends."""

@@ -24,31 +24,31 @@ from loscar_core.errors import ConfigError
 
 SELECTION_ALGORITHM_VERSION: Final = 2
 MAX_DOMAIN: Final = 1 << 40
-# Feistel rounds from SMALL_DOMAIN_BITS bits up, and below. Halves of a few bits mix slowly: with 12 rounds the 120
-# orders of five elements were measurably unequal, with 24 they are not.
+# Numbers of Feistel rounds for domains of at least SMALL_DOMAIN_BITS bits and for smaller ones. Small domains mix
+# slowly: the 120 orders of five elements were measurably non-uniform with 12 rounds, but not with 24.
 FEISTEL_ROUNDS: Final = 8
 FEISTEL_ROUNDS_SMALL: Final = 24
 SMALL_DOMAIN_BITS: Final = 16
 
 _MASK32: Final = (1 << 32) - 1
 _MASK64: Final = (1 << 64) - 1
-# SplitMix64's increment (2^64 divided by the golden ratio) and finaliser, Stafford's "Mix13".
+# SplitMix64's increment (2^64 divided by the golden ratio) and finalizer, Stafford's "Mix13".
 _GAMMA: Final = 0x9E3779B97F4A7C15
 _MIX64_FIRST: Final = 0xBF58476D1CE4E5B9
 _MIX64_SECOND: Final = 0x94D049BB133111EB
-# The multipliers of Wellons' 32-bit finaliser "lowbias32".
+# The multipliers of Wellons' 32-bit finalizer "lowbias32".
 MIX32_FIRST: Final = np.uint32(0x7FEB352D)
 MIX32_SECOND: Final = np.uint32(0x846CA68B)
-# Elements handled at a time: the four buffers of a chunk stay in a core's second-level cache.
+# Number of elements per pass, chosen so that the four scratch arrays fit in a core's L2 cache.
 CACHE_BLOCK_SIZE: Final = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
 class PermutationKey:
-    """The round keys: per Feistel round one odd multiplier and one addend, each in [0, 2^32).
+    """The keys of the Feistel rounds: an odd multiplier and an addend in [0, 2^32) for each round.
 
-    There are FEISTEL_ROUNDS_SMALL of them; a domain of SMALL_DOMAIN_BITS or more uses the first
-    FEISTEL_ROUNDS.
+    A key has `FEISTEL_ROUNDS_SMALL` entries. Domains of at least `SMALL_DOMAIN_BITS` use only the first
+    `FEISTEL_ROUNDS`.
     """
 
     multipliers: tuple[int, ...]
@@ -56,9 +56,9 @@ class PermutationKey:
 
 
 def mix64(value: int) -> int:
-    """SplitMix64's finaliser, a bijection of [0, 2^64); `value` is taken modulo 2^64.
+    """Return SplitMix64's finalizer of `value` modulo 2^64. The function is a bijection of [0, 2^64).
 
-    Source: Steele, Lea, Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014; constants of
+    Source: Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, with the constants of
     Stafford's variant 13.
     """
     value &= _MASK64
@@ -68,15 +68,19 @@ def mix64(value: int) -> int:
 
 
 def derive_key(seed: int, purpose: int, number: int) -> PermutationKey:
-    """The key of permutation `number` (a round; 0 for sweeps) for `purpose` under `seed`.
+    """Derive the key of one permutation from a seed.
 
-    Purposes have unrelated keys. They are the selections' codes, and that of the order of data.
+    The state starts as the algorithm's version and absorbs `purpose`, `seed` and `number` in that order, each by `state
+    = mix64((state ^ word) + GAMMA)`. Round key i, counted from 1, is `mix64(state + i * GAMMA)`. Its low 32 bits with
+    bit 0 set are the multiplier, and its high 32 bits are the addend.
 
-    The words are absorbed in the order purpose, seed, number into a state that starts as the algorithm's
-    version: `state = mix64((state ^ word) + GAMMA)`; round key i (from 1) is `mix64(state + i * GAMMA)`,
-    whose low half with bit 0 set is the multiplier and whose high half is the addend.
+    Args:
+        seed: Seed of the run.
+        purpose: A selector's code, or the code for shuffling data. Different purposes get unrelated keys.
+        number: Distinguishes the permutations of one purpose, such as the round number; 0 for sweeps.
 
-    Raises ConfigError unless all three are in [0, 2^64).
+    Raises:
+        ConfigError: If an argument is not in [0, 2^64).
     """
     state = SELECTION_ALGORITHM_VERSION
     for name, word in (("purpose", int(purpose)), ("seed", int(seed)), ("number", int(number))):
@@ -91,23 +95,19 @@ def derive_key(seed: int, purpose: int, number: int) -> PermutationKey:
 
 
 def domain_bits(n: int) -> int:
-    """Bits b of the Feistel domain for [0, n): the smallest b >= 2 with 2^b >= n.
-
-    Raises ConfigError unless 1 <= n <= 2^40.
-    """
+    """Return the smallest b >= 2 with 2^b >= n. Raise ConfigError unless 1 <= n <= 2^40."""
     if not 1 <= n <= MAX_DOMAIN:
         raise ConfigError(f"a permutation's size must be in [1, 2^40], not {n}")
     return max(2, (n - 1).bit_length())
 
 
 def permute(positions: NDArray[np.int64] | NDArray[np.uint64], n: int, key: PermutationKey) -> NDArray[np.int64]:
-    """The images of `positions` under the keyed permutation of [0, n).
+    """Map `positions` through the keyed permutation of [0, n), and return the results as a new int64 array.
 
-    `positions`: 1-D integers in [0, n), any order, repeats allowed. Returns a new int64 array of the same
-    length. Time and memory are O(len(positions)), whatever n is.
+    Time and memory are proportional to the number of positions, not to n.
 
-    Raises ConfigError for n outside [1, 2^40], positions that are not a 1-D integer array, or a position
-    outside [0, n).
+    Raises:
+        ConfigError: If n is not in [1, 2^40], or `positions` is not a 1-D integer array with values in [0, n).
     """
     bits = domain_bits(n)
     if positions.ndim != 1 or positions.dtype.kind not in "iu":
@@ -117,8 +117,8 @@ def permute(positions: NDArray[np.int64] | NDArray[np.uint64], n: int, key: Perm
     if n == 1:
         return np.zeros(positions.size, dtype=np.int64)
     images = _permute_domain(positions.astype(np.int64, copy=False), bits, key)
-    # Only what fell outside is permuted again. This ends: each walk follows a cycle that contains its start, which is
-    # inside.
+    # Permute the results outside [0, n) again. This terminates, because each cycle of the permutation returns to its
+    # starting point, which is inside.
     outside = np.flatnonzero(images >= n)
     while outside.size:
         walked = _permute_domain(images[outside], bits, key)
@@ -128,7 +128,7 @@ def permute(positions: NDArray[np.int64] | NDArray[np.uint64], n: int, key: Perm
 
 
 def _permute_domain(points: NDArray[np.int64], bits: int, key: PermutationKey) -> NDArray[np.int64]:
-    """One pass of the Feistel network over [0, 2^bits), as a new int64 array."""
+    """Apply the Feistel network once to `points` in [0, 2^bits), and return a new int64 array."""
     rounds = FEISTEL_ROUNDS if bits >= SMALL_DOMAIN_BITS else FEISTEL_ROUNDS_SMALL
     left_bits = bits // 2
     right_bits = bits - left_bits
@@ -170,10 +170,10 @@ def mix32(
     mixed: NDArray[np.uint32],
     shifted: NDArray[np.uint32],
 ) -> None:
-    """The round function, into `mixed`: the top 32 - drop bits of a keyed 32-bit mix of `half`.
+    """Write the Feistel round function to `mixed`: the top `32 - drop` bits of a keyed 32-bit hash of `half`.
 
-    Array arithmetic on uint32 wraps modulo 2^32, as intended. The top bits of the last product depend on all lower
-    bits, so no further mixing is needed.
+    `shifted` is scratch space. The uint32 arithmetic wraps modulo 2^32 by design. The top bits of the last product
+    depend on all lower bits, so no further mixing is needed.
     """
     np.multiply(half, np.uint32(multiplier), out=mixed)
     np.add(mixed, np.uint32(addend), out=mixed)

@@ -1,7 +1,7 @@
-"""Which coordinates a round carries: a pure function of the seed and the round, the same on every machine.
+"""Selects a round's coordinates as a pure function of the seed and the round, so that all machines agree on them.
 
-Each way to select is a class here and a line in `SelectionKind`; all else goes by these. The algorithm is written down
-for other languages, with test vectors, in `docs/selection.md`.
+To add a selection, write a `Selector` subclass and list it in `SelectionKind`. docs/selection.md specifies the
+algorithms, with test vectors, for implementations in other languages.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN, SELECTION_ALGORITHM_VERSION, derive_key, permute
 from loscar_core.selection.sweep import SWEEP_CODE, sweep_indices
 from loscar_core.selection.topk import top_k
+from loscar_core.units import ceil_div
 
 Indices = NDArray[np.int64]
 Indexer = Indices | slice
-"""Coordinates, ascending; a slice if they are a range, so that no large array is made."""
+"""Ascending coordinates, as an int64 array or, to avoid a large array, as a slice if they are contiguous."""
 
 _MAX_UINT64: Final = (1 << 64) - 1
-# A dense selection is sorted by a mask of the whole range, if that takes at most so many bytes per index.
-_BYTES_PER_INDEX: Final = 32
+# A selection is sorted with a boolean mask if the mask takes at most this many bytes per selected index.
+_MAX_MASK_BYTES_PER_INDEX: Final = 32
 
 
 class Selector:
-    """A way to select K = `count` of d = `dimension` coordinates for a round, from 1 on.
+    """Base class of the strategies that select `count` of `num_parameters` coordinates for a round.
 
     Attributes:
-        code: on the wire, in the checksum, and in the keys of its permutations. The order of data uses 4.
-        is_top_k: each worker selects for itself, so that indices travel.
-        is_cyclic: L = `sweep_length` rounds carry each coordinate exactly once, again and again in the same order.
+        code: Number that identifies the strategy on the wire, in checksums and in permutation keys. The key for
+            shuffling data uses 4, which is free because top-k selection needs no key.
+        is_top_k: Whether each worker selects its own coordinates, so that indices must be sent.
+        is_cyclic: Whether every `sweep_length` consecutive rounds select each coordinate exactly once.
     """
 
     code: int
@@ -45,68 +47,68 @@ class Selector:
     is_cyclic = False
 
     def effective_count(self, num_parameters: int, count: int) -> int:
-        """How many coordinates a round carries if `count` are asked for: the largest one, if they differ by a few.
-        Asked for the result, it is the same again."""
-        return -(-num_parameters // sweep_length(num_parameters, count)) if self.is_cyclic else count
+        """Return the size of the largest round if `count` coordinates are requested. The function is idempotent."""
+        return ceil_div(num_parameters, sweep_length(num_parameters, count)) if self.is_cyclic else count
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        """The coordinates of a round; with an explicit selection all that workers choose from."""
+        """Return the coordinates of a round. For top-k selection, return all coordinates that workers choose from."""
         return slice(0, num_parameters)
 
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
-        """Their number; for those that are costly to make, without making them."""
+        """Return the number of coordinates of a round. Subclasses override this to avoid computing the selection."""
         return indexer_size(self.indexer(seed, round, num_parameters, count))
 
     def choose(self, values: NDArray[np.float32], count: int) -> Indices:
-        """With an explicit selection: the positions of those of a worker's changes that it sends, ascending."""
+        """Return the ascending positions of the `count` values that a worker sends. Only top-k selectors have this."""
         raise NotImplementedError
 
 
 class RandomSelector(Selector):
-    """The paper's: K coordinates, chosen uniformly."""
+    """Selects coordinates uniformly at random in each round, as in the LOSCAR-SGD paper."""
 
     code = 1
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        return _permuted(count, num_parameters, seed, self.code, round)
+        return _sorted_sample(count, num_parameters, seed, self.code, round)
 
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         return count
 
 
 class SweepSelector(Selector):
-    """One coordinate of each run of L neighbours, another one in each of L rounds."""
+    """Selects one coordinate from each block of L adjacent ones, so that L rounds cover the model."""
 
     code = SWEEP_CODE
     is_cyclic = True
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
         length = sweep_length(num_parameters, count)
-        coordinates = sweep_indices(range(-(-num_parameters // length)), length, seed, round)
+        coordinates = sweep_indices(range(ceil_div(num_parameters, length)), length, seed, round)
         return coordinates[:-1] if coordinates[-1] >= num_parameters else coordinates
 
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         length = sweep_length(num_parameters, count)
-        whole, rest = divmod(num_parameters, length)
-        return whole + (
-            rest > 0 and int(sweep_indices(range(whole, whole + 1), length, seed, round)[0]) < num_parameters
-        )
+        full_blocks, rest = divmod(num_parameters, length)
+        if not rest:
+            return full_blocks
+        last_coordinate = int(sweep_indices(range(full_blocks, full_blocks + 1), length, seed, round)[0])
+        return full_blocks + (last_coordinate < num_parameters)
 
 
 class RangeSelector(Selector):
-    """One of L nearly equal ranges, the next one in each round."""
+    """Divides the model into nearly equal contiguous ranges, and selects them in turn."""
 
     code = 8
     is_cyclic = True
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
         length = sweep_length(num_parameters, count)
-        turn = (round - 1) % length
-        return slice(num_parameters * turn // length, num_parameters * (turn + 1) // length)
+        range_index = (round - 1) % length
+        return slice(num_parameters * range_index // length, num_parameters * (range_index + 1) // length)
 
 
 class TopKSelector(Selector):
-    """Each worker's K largest changes."""
+    """Lets each worker select the coordinates at which its update has the largest magnitudes."""
 
     code = 4
     is_top_k = True
@@ -119,7 +121,7 @@ class TopKSelector(Selector):
 
 
 class AllSelector(Selector):
-    """Everything, whatever K is."""
+    """Selects all coordinates, regardless of the requested count."""
 
     code = 5
 
@@ -128,7 +130,7 @@ class AllSelector(Selector):
 
 
 class SelectionKind(Enum):
-    """How a round's coordinates are chosen; named as in `--selection`."""
+    """The values of the `--selection` option. Each has its strategy as the attribute `selector`."""
 
     RANDOM = "random", RandomSelector()
     SWEEP = "sweep", SweepSelector()
@@ -149,128 +151,141 @@ TOP_K_SELECTIONS: Final = tuple(kind for kind in SelectionKind if kind.selector.
 
 
 def indexer_size(indexer: Indexer) -> int:
-    """The number of coordinates."""
+    """Return the number of coordinates in an indexer."""
     return int(indexer.stop - indexer.start) if isinstance(indexer, slice) else indexer.size
 
 
 def as_indices(indexer: Indexer) -> Indices:
-    """Coordinates as an array, K int64."""
+    """Return the coordinates of an indexer as an int64 array."""
     return np.arange(indexer.start, indexer.stop, dtype=np.int64) if isinstance(indexer, slice) else indexer
 
 
 def count_for_density(density: float, num_parameters: int) -> int:
-    """The coordinates of a round: ceil(density * dimension), with the density as it is written, such as 0.07.
+    """Return ceil(density * num_parameters), computed exactly from the density's decimal form, such as 0.07.
 
-    Raises ConfigError for a density outside (0, 1] (NaN included) or a dimension outside [1, 2^40].
+    Raises:
+        ConfigError: If `density` is not in (0, 1] or `num_parameters` is not in [1, 2^40].
     """
-    _check_dimension(num_parameters)
+    _check_num_parameters(num_parameters)
     if not 0.0 < density <= 1.0:
         raise ConfigError(f"density {density} is not in (0, 1]")
     return math.ceil(Fraction(str(float(density))) * num_parameters)
 
 
 def sweep_length(num_parameters: int, count: int) -> int:
-    """L = ceil(dimension / count): any so many consecutive rounds of a sweep carry each coordinate exactly once.
+    """Return the number of rounds of `count` coordinates that cover the model once.
 
-    Raises ConfigError like `where_of`.
+    Raises:
+        ConfigError: If `num_parameters` is not in [1, 2^40] or `count` is not in [1, num_parameters].
     """
-    _check_dimension(num_parameters)
+    _check_num_parameters(num_parameters)
     _check_count(count, num_parameters)
-    return -(-num_parameters // count)
+    return ceil_div(num_parameters, count)
 
 
 def select_indexer(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-    """The coordinates of `round` (from 1), all in [0, dimension); with an explicit selection all.
+    """Return the ascending coordinates of a round, or all coordinates for top-k selection.
 
-    `count` is K as from `count_for_density`. Memory and time are O(result), plus a sort for `random`, whatever the
-    dimension.
+    Time and memory are proportional to the result, not to the model, apart from a sort for random selection.
 
-    Raises ConfigError for a dimension outside [1, 2^40], a count outside [1, dimension], a round outside [1, 2^64) or a
-    seed outside [0, 2^64).
+    Args:
+        kind: The selection strategy.
+        seed: Seed of the run, in [0, 2^64).
+        round: Number of the round, in [1, 2^64).
+        num_parameters: Number of parameters of the model, in [1, 2^40].
+        count: Number of coordinates to select, in [1, num_parameters].
+
+    Raises:
+        ConfigError: If an argument is out of range.
     """
-    _check(seed, round, num_parameters, count)
+    _check_arguments(seed, round, num_parameters, count)
     return kind.selector.indexer(seed, round, num_parameters, count)
 
 
 def select(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> Indices:
-    """As `where_of`, as an array. Raises ConfigError also for an explicit selection: each worker chooses its own."""
+    """Return the coordinates of a round as an ascending int64 array.
+
+    Raises:
+        ConfigError: If an argument is out of range, or for top-k selection, which depends on a worker's values.
+    """
     if kind.selector.is_top_k:
         raise ConfigError(f"selection {kind.value} depends on a worker's values: no seed yields it")
     return as_indices(select_indexer(kind, seed, round, num_parameters, count))
 
 
 def selection_size(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
-    """`select(...).size` without making the selection; with an explicit one `count`: what each worker contributes.
+    """Return the number of coordinates that each worker sends in a round, without computing the selection.
 
-    Raises ConfigError like `where_of`.
+    Raises:
+        ConfigError: If an argument is out of range.
     """
-    _check(seed, round, num_parameters, count)
+    _check_arguments(seed, round, num_parameters, count)
     return kind.selector.size(seed, round, num_parameters, count)
 
 
 def selection_checksum(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> int:
-    """32-bit checksum of what determines a selection, the algorithm's version included; constant time.
+    """Return a 32-bit checksum of the inputs that determine a selection, including the algorithm's version.
 
-    The CRC-32 (zlib's) of the little-endian bytes of uint32 version, uint32 code, uint64 seed, round,
-    dimension, count. Raises ConfigError like `where_of`.
+    It is zlib's CRC-32 of the version and the selector's code as little-endian uint32, followed by `seed`, `round`,
+    `num_parameters` and `count` as uint64.
+
+    Raises:
+        ConfigError: If an argument is out of range.
     """
-    _check(seed, round, num_parameters, count)
+    _check_arguments(seed, round, num_parameters, count)
     words = (SELECTION_ALGORITHM_VERSION, kind.selector.code, seed, round, num_parameters, count)
     return zlib.crc32(struct.pack("<IIQQQQ", *words))
 
 
 def union(selections: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
-    """All indices that are in any of the `selections` (each 1-D int64, sorted), sorted, without repeats.
-
-    An empty sequence gives an empty array. A new array, unless there is a single selection.
-    """
-    filled = [selection for selection in selections if selection.size]
-    if not filled:
+    """Return the sorted union of sorted 1-D int64 arrays. If only one is non-empty, it is returned without a copy."""
+    non_empty = [selection for selection in selections if selection.size]
+    if not non_empty:
         return np.empty(0, dtype=np.int64)
-    if len(filled) == 1:
-        return filled[0]
-    merged = np.concatenate(filled)
+    if len(non_empty) == 1:
+        return non_empty[0]
+    merged = np.concatenate(non_empty)
     # NumPy's stable sort of int64 merges runs that are sorted already.
     merged.sort(kind="stable")
-    fresh = np.empty(merged.size, dtype=np.bool_)
-    fresh[0] = True
-    np.not_equal(merged[1:], merged[:-1], out=fresh[1:])
-    return merged[fresh]
+    is_first = np.empty(merged.size, dtype=np.bool_)
+    is_first[0] = True
+    np.not_equal(merged[1:], merged[:-1], out=is_first[1:])
+    return merged[is_first]
 
 
-def _permuted(count: int, n: int, seed: int, purpose: int, number: int) -> NDArray[np.int64]:
-    """The sorted images of the positions [0, count) under one of the seed's permutations of [0, n)."""
+def _sorted_sample(count: int, n: int, seed: int, purpose: int, number: int) -> NDArray[np.int64]:
+    """Return `count` distinct pseudo-random integers in [0, n), sorted: the start of a keyed permutation."""
     if count == n:
         return np.arange(n, dtype=np.int64)
     images = permute(np.arange(count, dtype=np.int64), n, derive_key(seed, purpose, number))
-    if images.size >= n // _BYTES_PER_INDEX:
+    if images.size >= n // _MAX_MASK_BYTES_PER_INDEX:
         # Two to six times as fast as sorting, and still O(K) memory.
         mask = np.zeros(n, dtype=np.bool_)
         mask[images] = True
         return np.flatnonzero(mask).astype(np.int64, copy=False)
     if n <= 1 << 32:
         # Sorting half as many bytes takes little more than half the time.
-        narrow = images.astype(np.uint32)
-        narrow.sort()
-        return narrow.astype(np.int64)
+        images32 = images.astype(np.uint32)
+        images32.sort()
+        return images32.astype(np.int64)
     images.sort()
     return images
 
 
-def _check(seed: int, round: int, dimension: int, count: int) -> None:
-    _check_dimension(dimension)
-    _check_count(count, dimension)
+def _check_arguments(seed: int, round: int, num_parameters: int, count: int) -> None:
+    _check_num_parameters(num_parameters)
+    _check_count(count, num_parameters)
     if not 1 <= round <= _MAX_UINT64:
         raise ConfigError(f"round {round} is not in [1, 2^64)")
     if not 0 <= seed <= _MAX_UINT64:
         raise ConfigError(f"seed {seed} is not in [0, 2^64)")
 
 
-def _check_dimension(dimension: int) -> None:
-    if not 1 <= dimension <= MAX_DOMAIN:
-        raise ConfigError(f"dimension {dimension} is not in [1, 2^40]")
+def _check_num_parameters(num_parameters: int) -> None:
+    if not 1 <= num_parameters <= MAX_DOMAIN:
+        raise ConfigError(f"dimension {num_parameters} is not in [1, 2^40]")
 
 
-def _check_count(count: int, dimension: int) -> None:
-    if not 1 <= count <= dimension:
-        raise ConfigError(f"count {count} is not in [1, {dimension}]")
+def _check_count(count: int, num_parameters: int) -> None:
+    if not 1 <= count <= num_parameters:
+        raise ConfigError(f"count {count} is not in [1, {num_parameters}]")

@@ -1,4 +1,4 @@
-"""The largest of some values, in linear time."""
+"""Finds the values with the largest magnitudes in linear time."""
 
 from __future__ import annotations
 
@@ -12,27 +12,28 @@ from loscar_core.errors import ConfigError, MalformedMessageError, NonFiniteErro
 
 _MAGNITUDE_MASK: Final = np.uint32(0x7FFFFFFF)
 _INFINITY_BITS: Final = 0x7F800000
-# From this size on, if few values are chosen, top_k first discards what a sample shows to be too small.
-_SAMPLED_FROM: Final = 1 << 16
+# For arrays of at least this size, `top_k` first discards the values that a sample shows to be too small.
+_MIN_SIZE_FOR_SAMPLING: Final = 1 << 16
 _SAMPLE_STRIDE: Final = 61
-# Values that are counted per pass.
-_COUNTED_AT_A_TIME: Final = 1 << 20
+# Number of values processed per pass, which bounds the size of temporary arrays.
+_BLOCK_SIZE: Final = 1 << 20
 
 
 def top_k(values: NDArray[np.float32], count: int) -> NDArray[np.int64]:
-    """The positions of the `count` largest magnitudes among `values`, sorted ascending, as int64.
+    """Return the positions of the `count` largest magnitudes in `values`, as an ascending int64 array.
 
-    `values`: 1-D float32. Equal magnitudes at the boundary are taken from the lowest position up, so the
-    result is a function of the values alone. Zeros of either sign are equal.
+    Ties are broken in favor of lower positions, so the result is deterministic.
 
-    Raises ConfigError for a count outside [1, len(values)], MalformedMessageError unless `values` is 1-D float32,
-    and NonFiniteError for NaN or infinity.
+    Raises:
+        ConfigError: If `count` is not in [1, len(values)].
+        MalformedMessageError: If `values` is not a 1-D float32 array.
+        NonFiniteError: If a value is NaN or infinite.
     """
     if values.ndim != 1 or values.dtype != np.float32:
         raise MalformedMessageError(f"values must be 1-D float32, not {values.ndim}-D {values.dtype.name}")
     if not 1 <= count <= values.size:
         raise ConfigError(f"top-k count {count} is not in [1, {values.size}]")
-    # Without the sign, the bits of floats order as integers do, NaN and infinity above all others.
+    # Without the sign bit, floats sort like their bit patterns, with infinity and NaN above all others.
     magnitudes = np.ascontiguousarray(values).view(np.uint32) & _MAGNITUDE_MASK
     if int(magnitudes.max()) >= _INFINITY_BITS:
         raise NonFiniteError("NaN or infinity among the values of a top-k selection")
@@ -42,67 +43,66 @@ def top_k(values: NDArray[np.float32], count: int) -> NDArray[np.int64]:
     threshold = _nth_largest(magnitudes, count)
     above = np.flatnonzero(magnitudes > threshold)
     chosen = np.concatenate([above, _first_equal(magnitudes, threshold, count - above.size)])
-    chosen.sort(kind="stable")  # merges runs that are sorted already
+    chosen.sort(kind="stable")  # The stable sort merges the two sorted runs in linear time.
     chosen = chosen if candidates is None else candidates[chosen]
     return chosen.astype(np.int64, copy=False)
 
 
 def _large_candidates(magnitudes: NDArray[np.uint32], count: int) -> NDArray[np.int64] | None:
-    """Sorted positions that certainly contain the `count` largest; None if looking for them would not pay.
+    """Return sorted positions that include the `count` largest magnitudes, or None if prefiltering does not help.
 
-    All values above some threshold contain the largest as soon as there are `count` of them. So a bad sample costs
-    time but does not change the result. The threshold is four standard deviations on the safe side.
+    The threshold is estimated from a sample, with a margin of four standard deviations. If fewer than `count` values
+    pass it, the result is None, so a bad sample costs time but never changes the selection.
     """
-    if magnitudes.size < _SAMPLED_FROM or count > magnitudes.size // 8:
+    if magnitudes.size < _MIN_SIZE_FOR_SAMPLING or count > magnitudes.size // 8:
         return None
     sample = magnitudes[::_SAMPLE_STRIDE]
-    share = count * sample.size // magnitudes.size
-    kept = share + 4 * math.isqrt(share) + 16
-    if kept >= sample.size:
+    expected_rank = count * sample.size // magnitudes.size
+    safe_rank = expected_rank + 4 * math.isqrt(expected_rank) + 16
+    if safe_rank >= sample.size:
         return None
-    floor = _nth_largest(sample, kept)
+    floor = _nth_largest(sample, safe_rank)
     if not floor:
-        return None  # most values are 0: nothing would be discarded
+        return None  # Most values are 0, so no value would be discarded.
     candidates = np.flatnonzero(magnitudes >= floor)
     return candidates.astype(np.int64, copy=False) if candidates.size >= count else None
 
 
 def _first_equal(magnitudes: NDArray[np.uint32], value: np.uint32, count: int) -> NDArray[np.int64]:
-    """The lowest `count` positions that have this value, sorted; there must be as many."""
-    found: list[NDArray[np.int64]] = []
+    """Return the first `count` positions at which `magnitudes` equals `value`. There must be at least that many."""
+    position_blocks: list[NDArray[np.int64]] = []
     start = 0
     while count > 0:
-        here = np.flatnonzero(magnitudes[start : start + _COUNTED_AT_A_TIME] == value)[:count]
-        found.append(here + start)
-        count -= here.size
-        start += _COUNTED_AT_A_TIME
-    return np.concatenate(found)
+        positions = np.flatnonzero(magnitudes[start : start + _BLOCK_SIZE] == value)[:count]
+        position_blocks.append(positions + start)
+        count -= positions.size
+        start += _BLOCK_SIZE
+    return np.concatenate(position_blocks)
 
 
 def _nth_largest(magnitudes: NDArray[np.uint32], count: int) -> np.uint32:
-    """The `count`-th largest value, below 2^31.
+    """Return the `count`-th largest value, by a radix selection on the upper and then the lower 16 bits.
 
-    Counts the upper and then the lower 16 bits, which takes linear time for all values. np.partition is slower by
-    orders of magnitude if most values are equal.
+    This takes linear time for any input, whereas `np.partition` is orders of magnitude slower if most values are equal.
     """
-    upper, left = _nth_of_counts(_counts(magnitudes, 16), count)
+    upper, rank = _nth_largest_in_histogram(_histogram(magnitudes, 16), count)
     bucket = magnitudes[magnitudes >> np.uint32(16) == upper]
     bucket &= np.uint32(0xFFFF)
-    lower, _ = _nth_of_counts(_counts(bucket, 0), left)
+    lower, _ = _nth_largest_in_histogram(_histogram(bucket, 0), rank)
     return np.uint32(upper << 16 | lower)
 
 
-def _counts(values: NDArray[np.uint32], shift: int) -> NDArray[np.int64]:
-    """How often each of the 2^16 numbers occurs among the shifted values."""
+def _histogram(values: NDArray[np.uint32], shift: int) -> NDArray[np.int64]:
+    """Return how often each 16-bit number occurs in `values >> shift`."""
     counts = np.zeros(1 << 16, np.int64)
-    for start in range(0, values.size, _COUNTED_AT_A_TIME):
-        piece = values[start : start + _COUNTED_AT_A_TIME] >> np.uint32(shift)
-        counts += np.bincount(piece, minlength=1 << 16)
+    for start in range(0, values.size, _BLOCK_SIZE):
+        block = values[start : start + _BLOCK_SIZE] >> np.uint32(shift)
+        counts += np.bincount(block, minlength=1 << 16)
     return counts
 
 
-def _nth_of_counts(counts: NDArray[np.int64], count: int) -> tuple[int, int]:
-    """The number that is the `count`-th largest, and its rank among the equal ones, from 1."""
+def _nth_largest_in_histogram(counts: NDArray[np.int64], count: int) -> tuple[int, int]:
+    """Return the `count`-th largest number in a histogram, and its 1-based rank among the numbers equal to it."""
     from_top = np.cumsum(counts[::-1])
-    at = int(np.searchsorted(from_top, count))
-    return counts.size - 1 - at, count - int(from_top[at] - counts[counts.size - 1 - at])
+    index = int(np.searchsorted(from_top, count))
+    return counts.size - 1 - index, count - int(from_top[index] - counts[counts.size - 1 - index])

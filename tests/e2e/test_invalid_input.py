@@ -91,7 +91,7 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         ("--method dppf:alpha=2", "method dppf: alpha=2 is outside (0, 1]"),
         ("--method dppf --merge overwrite", "--merge is a setting of --method loscar"),
         ("--method local-sgd --overlap-steps 2", "--overlap-steps 2 is not local-sgd, which has 0"),
-        ("--method mixvr:budget=1", "both need at least 1"),
+        ("--method mixvr:budget=1", "both must be at least 1"),
         ("--final-round sparse", "--final-round 'sparse' is not one of dense, none"),
         ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
         ("--local-steps many", "--local-steps 'many' is neither a number of steps nor auto"),
@@ -306,7 +306,9 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
     assert "--churn-every '0s' must be above 0" in refused(3, "simulate", "--churn", "0.1", "--churn-every", "0s")
     few = ["simulate", "--json", "--task", "tiny_task:Tiny"]
     assert "churn must be in [0, 1], got 2" in refused(3, *few, "--churn", "2")
-    assert "300 coordinates a round: the model has only 259" in refused(3, *few, "--coordinates", "300")
+    assert "300 coordinates per round were requested, but the model has only 259" in refused(
+        3, *few, "--coordinates", "300"
+    )
 
 
 @pytest.mark.parametrize(
@@ -385,7 +387,10 @@ def test_a_token_and_a_configuration_that_do_not_fit(refused: Refused, processes
     assert "this run requires a token" in refused(11, *worker(server))
     assert "wrong token" in refused(11, *worker(server, "--token", "left"))
     # More coordinates than the model has: nobody can know before somebody brings a model.
-    assert refused(3, *worker(server, "--token", "right")) == "260 coordinates a round: the model has only 259"
+    assert (
+        refused(3, *worker(server, "--token", "right"))
+        == "260 coordinates per round were requested, but the model has only 259"
+    )
     assert server.popen.poll() is None
 
 

@@ -134,7 +134,10 @@ def test_a_run_that_cannot_start_ends_with_its_workers_code(processes: Processes
     assert [run.wait() for run in runs] == [9, 3]
     said = [run.err.splitlines()[-2] for run in runs]
     assert said[0].startswith(f"loscar: w0 exited with status 9: {tmp_path}/a9a is missing; put it there from ")
-    assert said[1] == "loscar: w0 exited with status 3: 300 coordinates a round: the model has only 259"
+    assert (
+        said[1]
+        == "loscar: w0 exited with status 3: 300 coordinates per round were requested, but the model has only 259"
+    )
     for run in runs:
         assert run.out == ""
         assert "Traceback" not in run.err

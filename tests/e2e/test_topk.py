@@ -215,7 +215,11 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, s
     ),
     "too many": (lambda m: replace(m, total=K + 1), grpc.StatusCode.INVALID_ARGUMENT, "the selection has 6 values"),
     "too few": (lambda m: replace(m, total=K - 1), grpc.StatusCode.INVALID_ARGUMENT, "the selection has 6 values"),
-    "another base": (lambda m: replace(m, base=1), grpc.StatusCode.INVALID_ARGUMENT, "indices from 1"),
+    "another base": (
+        lambda m: replace(m, base=1),
+        grpc.StatusCode.INVALID_ARGUMENT,
+        "expected indices with base 0, got 1",
+    ),
     "as if it were seeded": (
         lambda m: replace(m, indices=b"", total=0),
         grpc.StatusCode.INVALID_ARGUMENT,

@@ -290,7 +290,7 @@ def test_a_model_with_fewer_values_than_shards_is_refused() -> None:
         (("--shard", "0/2", "--run-name", "r"), "--shard needs --run-name and --min-workers"),
         (
             ("--shard", "1/2", "--run-name", "r", "--min-workers", "1", "--rounds", "3"),
-            "only shard 0 says when a run ends",
+            "only shard 0 ends a run",
         ),
     ],
 )

@@ -37,7 +37,7 @@ HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "model": ({"layout": layout(9)}, ModelMismatchError, "w float32[8]"),
     "statistics": ({"layout": layout(8, 1)}, ModelMismatchError, "mean"),
     "frozen": ({"layout": Layout(layout(8).parameters, (), layout(9).parameters)}, ModelMismatchError, "frozen"),
-    "incarnation": ({"incarnation": b"short"}, MalformedMessageError, "5 bytes"),
+    "incarnation": ({"incarnation": b"short"}, MalformedMessageError, "16 bytes, got 5"),
     "position": ({"position": Position(0, 1)}, MalformedMessageError, "without a term"),
     "no name": ({"name": ""}, ConfigError, "name"),
     "odd name": ({"name": "a\nb"}, ConfigError, "name"),

@@ -140,11 +140,11 @@ def test_a_state_that_makes_no_sense_is_refused_as_such(state: Arrays, data: st.
 
 
 def test_arrays_of_another_size_or_kind_are_refused(state: Arrays) -> None:
-    with pytest.raises(MalformedMessageError, match="39 values and 0 statistics for a model of 40"):
+    with pytest.raises(MalformedMessageError, match="39 parameters and 0 buffer values for a model of 40"):
         decode_server_state(state | {"vector": state["vector"][:-1]})
-    with pytest.raises(MalformedMessageError, match="1 statistics for a model of 40 and 0"):
+    with pytest.raises(MalformedMessageError, match="1 buffer values for a model of 40 and 0"):
         decode_server_state(state | {"buffers": np.zeros(1, np.float32)})
-    with pytest.raises(MalformedMessageError, match="remainder"):
+    with pytest.raises(MalformedMessageError, match="residual"):
         decode_server_state(state | {"residual": np.zeros(3, np.float32)})
     with pytest.raises(MalformedMessageError, match="lacks the 1-D float32 array 'vector'"):
         decode_server_state(state | {"vector": state["vector"].astype(np.float64)})

@@ -80,7 +80,7 @@ def test_every_shard_has_a_seed_of_its_own() -> None:
 
 def test_configurations_that_make_no_sense() -> None:
     for ending in ({"rounds": 3}, {"duration_s": 1.0}, {"max_steps": 3}):
-        with pytest.raises(ConfigError, match="only shard 0 says when a run ends"):
+        with pytest.raises(ConfigError, match="only shard 0 ends a run"):
             RunConfig(shard=Shard(1, 2), **ending)  # type: ignore[arg-type]
 
 

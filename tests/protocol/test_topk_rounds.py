@@ -189,11 +189,11 @@ def first_of(messages: list[Contribution]) -> int:
 
 BENT: dict[str, tuple[Callable[[Contribution], Contribution], type[LoscarError], str]] = {
     "another selection": (lambda m: replace(m, checksum=m.checksum ^ 1), SelectionMismatchError, "other coordinates"),
-    "a part that is none": (lambda m: replace(m, bucket=3), MalformedMessageError, "part 3 of 3"),
-    "another base": (lambda m: replace(m, base=m.base + 1), MalformedMessageError, "indices from"),
-    "an offset": (lambda m: replace(m, offset=512), MalformedMessageError, "a message at 512"),
+    "a part that is none": (lambda m: replace(m, bucket=3), MalformedMessageError, "below 3, got 3"),
+    "another base": (lambda m: replace(m, base=m.base + 1), MalformedMessageError, "expected indices with base"),
+    "an offset": (lambda m: replace(m, offset=512), MalformedMessageError, "expected a chunk at offset 0, got 512"),
     "more than K": (lambda m: replace(m, total=K + 1), MalformedMessageError, "the selection has 7 values"),
-    "more than a part": (lambda m: replace(m, total=17), MalformedMessageError, "part"),
+    "more than a part": (lambda m: replace(m, total=17), MalformedMessageError, "bucket"),
     "one less": (lambda m: replace(m, total=m.total - 1), MalformedMessageError, "values"),
     "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "no number of"),
     "fewer indices": (lambda m: replace(m, indices=m.indices[:-1]), MalformedMessageError, "ind"),
@@ -546,7 +546,7 @@ def test_a_message_is_not_kept_for_the_few_values_that_it_brought() -> None:
     found = SparseBucket(part, WireDtype.FLOAT32, 4)
     for offset in (0, 2):
         indices = encode_indices(np.array([0, 1]), 16 - offset)
-        found.add(AggregateChunk(1, 0, offset, memoryview(bytes(padded))[100:108], b"", indices, found._next, 4))
+        found.add(AggregateChunk(1, 0, offset, memoryview(bytes(padded))[100:108], b"", indices, found._next_base, 4))
     assert all(piece.base is None for piece in found._values), "a view keeps the whole message"
     assert found.concatenate()[1].tolist() == [1.0, 2.0, 1.0, 2.0]
 
@@ -554,7 +554,7 @@ def test_a_message_is_not_kept_for_the_few_values_that_it_brought() -> None:
 def test_messages_that_nobody_cuts_so_small_are_refused() -> None:
     found = SparseBucket(Bucket(0, 0, 16, alignment=2), WireDtype.FLOAT32, 3)
     one = np.ones(1, np.float32).tobytes()
-    with pytest.raises(MalformedMessageError, match="a message of 1 values where 3 are missing"):
+    with pytest.raises(MalformedMessageError, match="a chunk has 1 values, but 3 are missing"):
         found.add(AggregateChunk(1, 0, 0, one, b"", encode_indices(np.array([0]), 16), 0, 3))
     assert found.filled == 0
 

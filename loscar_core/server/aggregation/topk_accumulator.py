@@ -113,7 +113,7 @@ class TopKAccumulator(RoundAccumulator):
         if not 0 <= unannounced <= remaining_capacity:
             total_announced = self._expected_count - unannounced
             raise MalformedMessageError(
-                f"bucket {bucket.index}: {total_announced} values are announced and {remaining_capacity} coordinates remain, "
+                f"bucket {bucket.index}: {total_announced} values announced, {remaining_capacity} coordinates left, "
                 f"but the selection has {self._expected_count} values"
             )
 

@@ -155,7 +155,7 @@ def work(args: argparse.Namespace) -> int:
     """Run inputs, and note in the shared file how that goes."""
     faulthandler.enable()
     # Choosing coordinates is most of an input's time, and has no part in what is looked for here.
-    select = round_plan._last_selection = functools.lru_cache(maxsize=4096)(round_plan.select_indexer)
+    select = round_plan._cached_indexer = functools.lru_cache(maxsize=4096)(round_plan.select_indexer)
     progress, parent = Progress(args.child), os.getppid()
     seen: set[tuple[str, str, int]] = set()
 

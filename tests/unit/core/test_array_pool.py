@@ -51,12 +51,12 @@ def test_memory_comes_back_when_the_last_view_of_it_goes(name: str) -> None:
 def test_memory_of_another_size_is_let_go() -> None:
     pool = ArrayPool()
     pool.allocate(ArrayPool.min_pooled_size)
-    assert len(pool._spare) == 1
+    assert len(pool._free_arrays) == 1
     again = pool.allocate(2 * ArrayPool.min_pooled_size)
-    assert not pool._spare
+    assert not pool._free_arrays
     del again
     pool.clear()
-    assert not pool._spare
+    assert not pool._free_arrays
     assert pool.allocate(7).size == 7
     assert pool.allocate(0).size == 0
 
@@ -69,12 +69,12 @@ class Poisoned(ArrayPool):
     reused = 0
 
     def allocate(self, size: int) -> np.ndarray:
-        for spare in self._spare:
+        for spare in self._free_arrays:
             spare.fill(np.nan)
-        before = len(self._spare)
+        before = len(self._free_arrays)
         array = super().allocate(size)
         Poisoned.taken += 1
-        Poisoned.reused += before > len(self._spare)
+        Poisoned.reused += before > len(self._free_arrays)
         array.fill(np.nan)
         return array
 

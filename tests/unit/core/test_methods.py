@@ -111,7 +111,7 @@ def test_a_schedule_needs_an_end() -> None:
 
 
 def test_a_method_s_text_has_a_bound() -> None:
-    with pytest.raises(ConfigError, match="500 at most"):
+    with pytest.raises(ConfigError, match="at most 500 characters"):
         RunConfig(method="x" * 501)
 
 

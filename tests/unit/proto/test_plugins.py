@@ -9,8 +9,8 @@ from typing import Literal
 
 import pytest
 
-from loscar_core.errors import ConfigError
 from loscar.methods import Method
+from loscar_core.errors import ConfigError
 from loscar_proto.system.plugins import load_method
 
 METHOD = """
