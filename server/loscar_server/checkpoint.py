@@ -120,7 +120,8 @@ class CheckpointStore:
         except OSError as error:
             raise ConfigError(f"checkpoints in {directory}: {error.strerror or error}") from None
         self._take_lock()
-        for temp_path in directory.glob("state-*.part"):  # Left by a process that was killed while writing.
+        # Remove the temporary files of a process that was killed while writing.
+        for temp_path in (*directory.glob("state-*.part"), directory / f"{LATEST_FILE}.part"):
             with contextlib.suppress(OSError):
                 temp_path.unlink()
 
