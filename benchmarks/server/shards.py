@@ -70,7 +70,7 @@ class ShardWorker(SyntheticWorker):
         super().__init__(test, 0)
         layout = shard.slice_layout(whole)
         self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS, shard=shard)
-        self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
+        self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
 
 
 async def client(number: int, addresses: list[str], pids: list[int], dimension: int, case: str, rounds: int) -> None:

@@ -301,6 +301,10 @@ class WorkerEngine:
         """Replace the layout by one that differs only in the fingerprints of frozen tensors."""
         self.layout = layout
 
+    def set_anchor(self, anchor: Anchor) -> None:
+        """Replace the initial anchor before the first hello, so that load tests can share one model among workers."""
+        self.anchor = anchor
+
     def restore(
         self,
         state: SavedState,

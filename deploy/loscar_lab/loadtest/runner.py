@@ -89,7 +89,7 @@ class SyntheticWorker:
         layout = Layout((TensorSpec("w", (options.num_parameters,), "float32"),), ())
         name = f"load-{os.getpid()}-{index}"
         self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
-        self._engine.anchor = Anchor(test.zeros, NO_BUFFERS, digest=test.digest)
+        self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
         self._open_round = (0, 0.0)
         self._connection: Connection | None = None
         self._contribution_timer: asyncio.TimerHandle | None = None
