@@ -1,14 +1,6 @@
-"""A worker's metrics for Prometheus, collected at each scrape.
+"""Exports a worker's metrics to Prometheus.
 
-Imported only when `--metrics` is given: prometheus_client belongs to the extra `loscar[metrics]`. In your own training
-loop:
-
-    metrics = WorkerMetrics()
-    with loscar.join("host:50051", model, on_round=metrics.merged) as session:
-        metrics.joined(session)
-        prometheus_client.REGISTRY.register(metrics)
-
-and call `metrics.stepped(seconds)` after each step to measure step times.
+This module needs `prometheus_client`, which the extra `loscar[metrics]` installs.
 """
 
 from __future__ import annotations
@@ -46,10 +38,27 @@ _GAUGES: dict[str, tuple[str, Callable[[Session], float]]] = {
 
 
 class WorkerMetrics(Collector):
-    """The metrics of one worker; docs/metrics.md describes each of them.
+    """A Prometheus collector that reads the metrics of one worker at each scrape.
 
-    The series are the same from the first scrape on, even before the worker has joined, except for the round trip's
-    time, which appears once it was measured.
+    docs/metrics.md describes the metrics. All of them exist from the first scrape on, even before the worker has
+    joined, except for the round-trip time, which appears once it was measured.
+
+    Attributes:
+        record_step: Function that takes the duration of one optimizer step in seconds and adds it to a histogram.
+
+    Example:
+        >>> from prometheus_client import CollectorRegistry
+        >>> from loscar.metrics import WorkerMetrics
+        >>> metrics = WorkerMetrics()
+        >>> registry = CollectorRegistry()  # Or prometheus_client.REGISTRY.
+        >>> registry.register(metrics)
+        >>> session = loscar.join(address, model, on_round=metrics.record_round)
+        >>> metrics.set_session(session)
+        >>> session.step(train_step())
+        >>> metrics.record_step(0.004)
+        >>> registry.get_sample_value("loscar_worker_steps_total")
+        1.0
+        >>> session.close()
     """
 
     def __init__(self) -> None:
@@ -72,14 +81,13 @@ class WorkerMetrics(Collector):
             "local_steps", "Steps from the previous merge to a contribution's snapshot.", STEP_COUNT_BUCKETS
         )
         self.record_step = self._step_seconds.observe
-        """Called by the training thread with every step's seconds."""
 
     def set_session(self, session: Session) -> None:
-        """Set the session to report on."""
+        """Set the session whose counters are exported. Until then, all counters are 0."""
         self._session = session
 
     def record_round(self, record: RoundRecord) -> None:
-        """A round was merged."""
+        """Add a merged round to the histograms. Pass this method to `loscar.join` as `on_round`."""
         self._merge_seconds.observe(record.merge_s)
         if record.snapshot_s is not None:
             self._overlap_steps.observe(record.overlap_steps)
@@ -92,17 +100,17 @@ class WorkerMetrics(Collector):
         session = self._session
         for histogram in (self._step_seconds, self._merge_seconds, self._overlap_steps, self._local_steps):
             yield from histogram.collect()
-        for kind, figures in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
-            for name, (text, of) in figures.items():
-                yield kind(f"loscar_worker_{name}", text, 0 if session is None else of(session))
-        ledger = GaugeMetricFamily(
+        for family, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
+            for name, (help_text, read) in definitions.items():
+                yield family(f"loscar_worker_{name}", help_text, 0 if session is None else read(session))
+        contributions = GaugeMetricFamily(
             "loscar_worker_contributions",
             "Number of contributions, by outcome. A recovery can change the outcome of a contribution.",
             labels=["outcome"],
         )
         for outcome in ("included", "deferred", "outstanding"):
-            ledger.add_metric([outcome], 0 if session is None else session.contributions[outcome])
-        yield ledger
+            contributions.add_metric([outcome], 0 if session is None else session.contributions[outcome])
+        yield contributions
         yield GaugeMetricFamily(
             "loscar_worker_rtt_seconds",
             "Round-trip time of the last heartbeat.",

@@ -1,4 +1,4 @@
-"""A worker's record of a merged round: a line of its rounds log."""
+"""The record that a worker creates for each round that it merges into its model."""
 
 from __future__ import annotations
 
@@ -7,24 +7,38 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
-    """One merged round, as one worker saw it; times in seconds of run time.
+    """Timing and traffic of one merged round, as passed to the `on_round` callback of `loscar.join`.
+
+    In a round, the worker copies some of its weights (the snapshot), sends them, keeps training, and later merges the
+    server's aggregate into its model. Points in time are seconds since the start of the run.
 
     Attributes:
-        round: its number.
-        kind: its purpose.
-        steps: all optimizer steps up to its merge.
-        local_steps: steps from the previous merge to the snapshot (0 without a snapshot).
-        overlap_steps: steps from the snapshot to the merge.
-        snapshot_s: when the snapshot was taken, None without one.
-        received_s: when the aggregate was ready to be merged.
-        merged_s: when the merge was done.
-        merge_s: how long the merge blocked the training thread.
-        waited_s: how long the training thread waited for the service in this round; 0 for the final one.
-        waits: (from, to) of each wait, also in the final round.
-        included: whether the contribution is in the average.
-        bytes_up, bytes_down: payload so far.
-        distance: to the average just after the merge, for methods that keep workers apart (`dppf`); else None.
-        shard: the shard whose round it was.
+        round: Number of the round, starting at 1.
+        kind: Type of the round in lower case, such as "train" or "final".
+        steps: Total number of optimizer steps that this worker had taken at the merge.
+        local_steps: Steps between the previous merge and the snapshot, or 0 if there was no snapshot.
+        overlap_steps: Steps between the snapshot and the merge, or 0 if there was no snapshot.
+        snapshot_s: Time of the snapshot, or None if the worker took none for this round.
+        received_s: Time at which the aggregate was ready to be merged.
+        merged_s: Time at which the merge was complete.
+        merge_s: Seconds for which the merge blocked the training thread.
+        waited_s: Seconds for which the training thread waited for the server since the previous record.
+        waits: Start and end time of each of these waits.
+        included: Whether the aggregate includes this worker's contribution.
+        bytes_up: Total payload bytes that this worker has sent to the round's server.
+        bytes_down: Total payload bytes that this worker has received from the round's server.
+        distance: Distance between the local model and the average after the merge, for methods that keep the workers
+            apart (`dppf`). None for other methods.
+        shard: Index of the server that ran the round, if the model is split across several servers.
+
+    Example:
+        >>> records = []
+        >>> session = loscar.join(address, model, on_round=records.append)
+        >>> while not records:
+        ...     session.step(train_step())
+        >>> records[0].kind
+        'train'
+        >>> session.close()
     """
 
     round: int
