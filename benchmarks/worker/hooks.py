@@ -46,7 +46,7 @@ def turn(way: str, run: AttachContext, optimizer: Idle) -> float:
         pre_step_hook.add_listener(run._before_step)
     if way == CALLS:
         post_step_hook.remove_listener(session._after_step)
-        session._counted = None
+        session._optimizer = None
     began = time.thread_time()
     for _ in range(STEPS):
         optimizer.step()

@@ -65,10 +65,10 @@ def work(address: str, name: str, steps: int) -> None:
             idle.append(session.idle_s - waited)
         figures = {
             "name": name,
-            "dimension": session.engine.layout.num_parameters,
+            "dimension": session._engine.layout.num_parameters,
             "rounds_merged": merged[0],
             "contributions": session.contributions,
-            "bytes_up": session.engine.bytes_up,
+            "bytes_up": session._engine.bytes_up,
             "step_seconds": took,
             "idle_seconds": sum(idle[WARM_UP:]),
             "overhead_seconds": session.overhead_s,

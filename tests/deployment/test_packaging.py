@@ -49,7 +49,7 @@ EXPORTED = {
     "loscar": {"RoundRecord", "Session", "attach", "join", "lr_scheduler", *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},
 }
-SESSION = {"all_reduce", "close", "finished", "resume", "should_stop", "state_dict", "step", "stop_run"}
+SESSION = {"all_reduce", "close", "finished", "state_dict", "step", "stop_run"}
 """What a loop of one's own calls; there is more for the command line."""
 
 # --- names and types ----------------------------------------------------------------------------------------

@@ -33,10 +33,6 @@ from processes import Processes, Server
 import loscar
 
 WITHOUT_EXAMPLES = (
-    "loscar.Session",
-    "loscar.join",
-    "loscar.data",
-    # ---
     "loscar.attach",
     "loscar.lr_scheduler",
     "loscar.integrations",

@@ -128,8 +128,8 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
     assert "loscar invite" in refused.value.hint
     with pytest.raises(JoinUrlError, match="join URL late expired on "):
         ask(JoinUrlIssuer(Path(kept)).issue("late", int(time.time()) - 1))
-    reached = session.engine.anchor.position.round
-    wait_until(lambda: session.step() or session.engine.anchor.position.round > reached + 2, "it trains on")
+    reached = session._engine.anchor.position.round
+    wait_until(lambda: session.step() or session._engine.anchor.position.round > reached + 2, "it trains on")
     assert session.reconnects == 0
     monkeypatch.setenv("LOSCAR_JOIN", f"@{kept}/join-url")
     for command in (["status"], ["fetch", "--output", str(tmp_path / "model.safetensors")], ["stop"]):
@@ -159,7 +159,7 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
         server.says("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
-        session.model_syncs[0].communicator.stop_run("a client that does not check")
+        session._properties.primary.communicator.stop_run("a client that does not check")
         server.says(
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )

@@ -90,8 +90,8 @@ def test_a_paused_run_goes_on_with_nothing_lost(processes: Processes, crew: Crew
     first = processes.server(*crew.flags, *disk, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     rounds_go_on(crew, first)
-    contributors = [s.engine.incarnation.hex() for s in crew.hold_a_round_open()]
-    anchors = [s.engine.anchor for s in crew.sessions.values()]
+    contributors = [s._engine.incarnation.hex() for s in crew.hold_a_round_open()]
+    anchors = [s._engine.anchor for s in crew.sessions.values()]
     held, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     pause(first)
     if checkpoints:
@@ -127,8 +127,8 @@ def test_a_second_signal_does_not_wait_for_the_disk(processes: Processes, crew: 
     first.says("listening")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), address))
     crew.train_until(lambda: status_of(address).round >= 3, "rounds go on")
-    contributors = [s.engine.incarnation.hex() for s in crew.hold_a_round_open()]
-    anchors = [s.engine.anchor for s in crew.sessions.values()]
+    contributors = [s._engine.incarnation.hex() for s in crew.hold_a_round_open()]
+    anchors = [s._engine.anchor for s in crew.sessions.values()]
     held, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     first.signal(signal.SIGTERM)
     wait_until(gate.with_suffix(".reached").exists, "the checkpoint is begun")

@@ -158,7 +158,7 @@ def test_a_worker_that_is_killed_comes_back_and_no_step_counts_twice(
     life.wait_for_steps(len(life.steps) + 20)
     finish(server, third)
     for worker in (second, third):
-        assert "w goes on from the consensus" in worker.err
+        assert "worker w was reset to the global model" in worker.err
     steps = life.steps
     first = steps[done]
     assert first["count"] == saved["session"]["steps"] + 1, "the optimizer's state"
@@ -206,7 +206,7 @@ def test_a_damaged_or_foreign_state_is_refused_with_a_reason(processes: Processe
     assert sum(refused(flip(data, rng.randrange(len(data)))) for _ in range(200)) > 50
 
     state = whole["session"]
-    with pytest.raises(ConfigError, match="state is not what"):
+    with pytest.raises(ConfigError, match="state_dict must be a result of"):
         loscar.join(listen, model, state_dict=whole)
     with pytest.raises(RunMismatchError, match="the saved state belongs to run"):
         loscar.join(listen, model, state_dict=state, run_name="another")

@@ -60,8 +60,8 @@ def test_a_killed_server_is_replaced_and_what_was_in_flight_counts(processes: Pr
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
     rounds_go_on(crew, first)
     waiting = crew.hold_a_round_open()
-    held = {s.engine.anchor.digest for s in crew.sessions.values()}
-    round_ = crew.sessions["w0"].engine.anchor.position.round
+    held = {s._engine.anchor.digest for s in crew.sessions.values()}
+    round_ = crew.sessions["w0"]._engine.anchor.position.round
     assert len(held) == 1
     first.signal(signal.SIGKILL)
     first.wait()
@@ -76,7 +76,7 @@ def test_a_killed_server_is_replaced_and_what_was_in_flight_counts(processes: Pr
     assert next_["round"] == round_ + 1
     assert next_["previous"] in held, "it starts from something else than what the workers held"
     present = {i for part in next_["buckets"] for i in part}
-    assert {s.engine.incarnation.hex() for s in waiting} <= present
+    assert {s._engine.incarnation.hex() for s in waiting} <= present
     assert all(s.contributions["deferred"] == 0 for s in waiting)
     assert all(s.reconnects == 1 for s in crew.sessions.values())
     end(crew, second)
@@ -299,7 +299,7 @@ def test_a_slow_link_contributes_to_every_round(processes: Processes, crew: Crew
         crew.join({"w0": server.address, "w1": server.address, "far": gate.address})
         rounds_go_on(crew, server, 5)
         end(crew, server)
-        far = crew.sessions["far"].engine.incarnation.hex()
+        far = crew.sessions["far"]._engine.incarnation.hex()
         assert all(far in e["buckets"][0] for e in events(crew, "round"))
     finally:
         gate.close()
@@ -311,7 +311,7 @@ def test_a_worker_whose_replica_diverges_leaves_with_its_reason(processes: Proce
     server = processes.server(*crew.flags, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "bad"), server.address))
     rounds_go_on(crew, server)
-    anchor = crew.sessions["bad"].engine.anchor
+    anchor = crew.sessions["bad"]._engine.anchor
     right = anchor.next_digest
     anchor.next_digest = lambda *round_: right(*round_) ^ 1  # type: ignore[method-assign]
     with pytest.raises(ReplicaDivergedError, match="diverged from the global model again"):
@@ -338,7 +338,7 @@ def test_who_leaves_politely_takes_nothing_along(processes: Processes, crew: Cre
     parting.start()
     crew.train_until(lambda: not parting.is_alive(), "it has parted")
     assert outcome == [True]
-    held = crew.books["leaver"].live() - leaver.engine.anchor.vector
+    held = crew.books["leaver"].live() - leaver._engine.anchor.vector
     np.testing.assert_allclose(held, 0, atol=1e-6)
     crew.sessions.pop("leaver").close()
     crew.books["leaver"].close(leaver)

@@ -98,7 +98,7 @@ class Member:
 
     @property
     def round(self) -> int:
-        return self.session.engine.anchor.position.round
+        return self.session._engine.anchor.position.round
 
 
 # --- tokens -------------------------------------------------------------------------------------------------

@@ -124,7 +124,7 @@ class Line:
     @property
     def held(self) -> np.ndarray:
         """x − a."""
-        return self.model.weight.detach().numpy().ravel() - self.session.engine.anchor.vector
+        return self.model.weight.detach().numpy().ravel() - self.session._engine.anchor.vector
 
 
 def joined(address: str, *names: str) -> list[Line]:

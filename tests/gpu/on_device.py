@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 import loscar
 from loscar._sync import mailbox
-from loscar._sync.training_stats import TrainingStats
+from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar_core.compression.dtypes import WireDtype
@@ -194,8 +194,8 @@ def test_workers_take_the_device_and_come_back_to_it(processes: Processes, tmp_p
     require_no_waits(reports)
 
 
-def read_loss(log: TrainingStats, loss: Tensor) -> None:
-    log._losses.append(loss.item())
+def read_loss(log: LossMeter, loss: Tensor) -> None:
+    log._pending.append(loss.item())
 
 
 def copy_without_an_event(copy: HostCopy, values: Tensor, among: Any) -> None:
@@ -212,7 +212,7 @@ def upload_without_an_order(values: Tensor, device: torch.device) -> Tensor:
 @pytest.mark.parametrize(
     ("part", "name", "mistake", "seen"),
     [
-        (TrainingStats, "report_loss", read_loss, r"a step has waited aten::_local_scalar_dense in .*note_loss"),
+        (LossMeter, "add", read_loss, r"a step has waited aten::_local_scalar_dense in .*read_loss"),
         (HostCopy, "add", copy_without_an_event, "are not finite"),
         (mailbox, "copy_to_device", upload_without_an_order, "without an order: "),
     ],

@@ -69,7 +69,7 @@ class Crew:
             model = self._models[name] = mlp((64, 64, 10))
             model.load_state_dict(self._model.state_dict())
             books = self.books[name] = AuditLog(self.folder, name, model)
-            return loscar.join(servers[name], model, name=name, observer=books, **options)
+            return loscar.join(servers[name], model, name=name, _observer=books, **options)
 
         with ThreadPoolExecutor(len(servers)) as pool:
             self.sessions |= dict(zip(servers, pool.map(one, servers), strict=True))
@@ -101,12 +101,12 @@ class Crew:
         """Stop training once all but the last worker have contributed to the open round; returns those."""
         *others, last = self.sessions
         self.resting = {last}
-        waits = self.sessions[last].model_syncs[0].mailbox
+        waits = self.sessions[last]._properties.primary.mailbox
         contributors = [self.sessions[name] for name in others]
 
         def held() -> bool:
             """The last one has not contributed: the round still waits for it. The others may be in the round before."""
-            same = len({s.engine.anchor.position for s in self.sessions.values()}) == 1
+            same = len({s._engine.anchor.position for s in self.sessions.values()}) == 1
             return (
                 same and waits.pending_round is not None and all(s.contributions["outstanding"] for s in contributors)
             )

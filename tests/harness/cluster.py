@@ -158,7 +158,7 @@ class Cluster(Audit):
     def _worker_lost(self, stream: Stream) -> None:
         worker = stream.worker
         worker.stream = None
-        worker.engine.on_disconnect()
+        worker.session.on_disconnect()
         self.streams.pop(stream.peer, None)
         stream.wire.clear()
 

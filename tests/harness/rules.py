@@ -10,7 +10,7 @@ import pytest
 from random_schedules import DEFAULTS, Chaos
 from unstable_links import DEATHS, Links
 
-from loscar._sync.communicator import Communicator
+from loscar._sync.communicator import UpdateCompactor
 from loscar._sync.mailbox import PreparedUpdate
 from loscar_core.protocol.history import TermHistory
 from loscar_core.protocol.inclusion import InclusionEntry
@@ -291,14 +291,14 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
 
 def waiting_averages_are_joined(patch: pytest.MonkeyPatch) -> Chaos:
     """Off: of two averages that wait for the same coordinates, the model takes both. It takes the later one."""
-    joined = Communicator._with_earlier
+    joined = UpdateCompactor.compact
 
-    def last(self: Communicator, new: PreparedUpdate) -> PreparedUpdate:
+    def last(self: UpdateCompactor, new: PreparedUpdate) -> PreparedUpdate:
         values = [values.clone() for values in new.values]
         found = joined(self, new)
         return found if found is new else replace(new, values=values)
 
-    patch.setattr(Communicator, "_with_earlier", last)
+    patch.setattr(UpdateCompactor, "compact", last)
     return DEFAULTS
 
 

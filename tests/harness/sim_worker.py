@@ -14,7 +14,8 @@ import torch
 from oracle import Taken
 from torch import nn
 
-from loscar._sync.model_sync import ModelSync, SessionHooks
+from loscar._sync.model_sync import ModelSync
+from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
@@ -23,7 +24,7 @@ from loscar_core.server.machine import ServerMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 
 
 @dataclass(eq=False)
@@ -104,7 +105,7 @@ class SimWorker:
         self._take = take
         self._timers: list[tuple[float, Callable[[], None]]] = []
         self._before = self.live
-        self.session = SimulatedSession(
+        self.session = SimulatedSync(
             view,
             engine,
             lambda message: self.send([message]),
@@ -144,7 +145,7 @@ class SimWorker:
 
     @property
     def half(self) -> ModelSync:
-        return self.session.model_syncs[0]
+        return self.session.primary
 
     @property
     def steps(self) -> int:

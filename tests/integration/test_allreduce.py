@@ -216,7 +216,7 @@ def test_what_makes_no_sense_is_refused_before_anything_is_sent(processes: Proce
     server = joined(processes, crew, names=("w0",))
     session = crew.sessions["w0"]
     for error, message, call in (
-        (ConfigError, "only floating ones", lambda: session.all_reduce(torch.arange(3))),
+        (ConfigError, "needs a floating-point tensor", lambda: session.all_reduce(torch.arange(3))),
         (NonFiniteError, "NaN or infinity", lambda: session.all_reduce(torch.tensor([1.0, float("nan")]))),
         (ConfigError, "out of range", lambda: session.all_reduce(torch.ones(1), timeout_s=0.0)),
         (ConfigError, "out of range", lambda: session.all_reduce(torch.ones(1), at_least=0)),
@@ -261,7 +261,7 @@ def test_a_session_that_ends_does_not_leave_its_caller_waiting(
     server = joined(processes, crew)
     coming: Future[Tensor] = pool.submit(crew.sessions["w0"].all_reduce, torch.ones(1))
     wait_until(offered(server, 1), "its vector is there")
-    old = crew.sessions["w0"].engine
+    old = crew.sessions["w0"]._engine
     vectors = old.anchor.vector, old.anchor.buffers
     heir = WorkerEngine("w0", make_incarnation(old.secret, bytes(16)), old.layout, *vectors, secret=old.secret)
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
@@ -304,7 +304,7 @@ def test_a_label_is_not_used_twice(processes: Processes, crew: Crew, pool: Threa
 
 def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, crew: Crew) -> None:
     server = joined(processes, crew, names=("w0",))
-    engine = crew.sessions["w0"].engine
+    engine = crew.sessions["w0"]._engine
     first = AllReduceChunk(1, "x", 4, "float32", 30.0, values=bytes(8))
     cases = (
         ([replace(first, label="")], "MalformedMessageError: an all-reduce label must have"),

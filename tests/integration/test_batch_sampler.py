@@ -85,23 +85,23 @@ def test_several_data_sets_by_name(session: loscar.Session) -> None:
         trained.update(f"other {i}" for i in b)
         session.step()
     assert len(trained) == trained.total() == 70
-    with pytest.raises(ConfigError, match="another data set by the name 'data'"):
+    with pytest.raises(ConfigError, match="another dataset named 'data'"):
         session.batch_sampler(30, 4)
     first, second = iter(one), iter(session.batch_sampler(40, 4))
     next(first)
     next(second)
-    with pytest.raises(ConfigError, match="two loaders read the data set 'data' at a time"):
+    with pytest.raises(ConfigError, match="two loaders read the dataset 'data' at the same time"):
         next(first)
 
 
 @pytest.mark.parametrize(
     ("wrong", "text"),
     [
-        ({"length": 0}, "a data set's length is 0: it must be a whole number from 1 to"),
-        ({"batch_size": 0}, "batch_size is 0"),
-        ({"batch_size": 2.5}, "batch_size is 2.5"),
-        ({"seed": -1}, "seed is -1: it must be a whole number from 0 to"),
-        ({"name": ""}, "a data set's name must be"),
+        ({"length": 0}, "length must be an integer from 1 to"),
+        ({"batch_size": 0}, "batch_size must be an integer from 1 to"),
+        ({"batch_size": 2.5}, ", got 2.5"),
+        ({"seed": -1}, "seed must be an integer from 0 to"),
+        ({"name": ""}, "a dataset's name must be"),
     ],
 )
 def test_numbers_that_make_no_sense(session: loscar.Session, wrong: dict[str, Any], text: str) -> None:

@@ -257,7 +257,7 @@ def test_lightning_validates_and_saves_what_the_run_has_learned(
         state = saved["callbacks"].get("LoscarCallback")
         if state is not None:
             during += 1
-            assert not np.array_equal(vector, state["live"].numpy())
+            assert not np.array_equal(vector, state["local_parameters"].numpy())
         else:
             assert np.array_equal(vector, other.inner.vector())
     assert during > 1
@@ -283,7 +283,7 @@ def test_lightning_saves_within_a_validation(processes: Processes, lightning: An
     saved = torch.load(tmp_path / "within.ckpt", weights_only=True)
     vector = torch.cat([p.reshape(-1) for p in saved["state_dict"].values()]).numpy()
     assert np.array_equal(vector, shown[0]), "the validation goes on with the run's model"
-    assert not np.array_equal(vector, saved["callbacks"]["LoscarCallback"]["live"].numpy())
+    assert not np.array_equal(vector, saved["callbacks"]["LoscarCallback"]["local_parameters"].numpy())
 
 
 def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_path: Path) -> None:
@@ -416,7 +416,9 @@ def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingf
     assert session.contributions["included"] == 7
     assert np.array_equal(model.vector(), other.vector())
     noted = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    reported = session._training.make_report(session.engine).loss  # the mean of those since the last heartbeat
+    reported = session._properties.stats.make_report(
+        session._properties.status
+    ).loss  # the mean of those since the last heartbeat
     assert reported is not None
     assert min(noted) - 1e-6 <= reported <= max(noted) + 1e-6
     assert departures(server, "huggingface")[0][0] == "finished"
@@ -489,7 +491,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
         assert values.tobytes() == saved(step).tobytes()
         if step != last:
             state = torch.load(tmp_path / f"checkpoint-{step}" / "loscar.pt", weights_only=True)
-            assert own[step].tobytes() == state["live"].numpy().tobytes()
+            assert own[step].tobytes() == state["local_parameters"].numpy().tobytes()
             assert own[step].tobytes() != values.tobytes()
     assert evaluated[last].tobytes() == other.vector().tobytes(), "the run's final model"
     assert trainer.state.best_global_step != last

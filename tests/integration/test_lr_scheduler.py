@@ -16,6 +16,7 @@ from processes import Processes
 from torch import nn
 
 import loscar
+from loscar._sync.communicator import make_status
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar.tasks import load_task
@@ -73,7 +74,7 @@ def test_progress_stands_still_without_a_server_and_never_goes_back() -> None:
     now, engine = 1000.0, an_engine(duration_s=100.0)
     log = TrainingStats(lambda: now)
     assert log.progress == 0
-    log.start_training(engine)
+    log.start_training(lambda: make_status(engine))
     assert log.progress == pytest.approx(0.3)
     now += 20
     assert log.progress == pytest.approx(0.5), "also during a long round"
@@ -90,7 +91,7 @@ def test_progress_stands_still_without_a_server_and_never_goes_back() -> None:
 
 def test_a_run_without_an_end_has_no_progress_and_no_schedule() -> None:
     log = TrainingStats(lambda: 0.0)
-    log.start_training(an_engine())
+    log.start_training(lambda: make_status(an_engine()))
     assert log.progress is None
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=1.0)
     with pytest.raises(ConfigError, match="no end") as caught:

@@ -27,7 +27,7 @@ from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
 from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.result import Churn, SimulationPlan
 from loscar_lab.simulator.simulator import Simulation
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 from loscar_netem.link_spec import LinkSpec
 
 
@@ -101,7 +101,7 @@ def test_alone_and_without_noise_it_finds_the_minimum() -> None:
 def half_at(round: int, text: str = "mixvr") -> Any:
     """What an optimizer sees of a session that has begun in that round."""
     joined = {"joined_at_start": round == 0, "position": Position(1, round)}
-    return SimpleNamespace(method=parse_method(text), round=0, average_over_ranks=lambda _: None, **joined)
+    return SimpleNamespace(method=parse_method(text), round=0, **joined)
 
 
 def optimizer_of(model: nn.Module, loss: Any) -> MixVR:
@@ -185,7 +185,7 @@ def test_what_is_given_back_does_not_move_who_stays(text: str) -> None:
     model = nn.Linear(3, 1, bias=False)
     view = FlatModel(model)
     engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
-    session = SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
+    session = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     engine._run.config = RunConfig(method=text)
     [half] = session.model_syncs
     before, anchor, gift = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)

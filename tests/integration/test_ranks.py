@@ -14,7 +14,7 @@ from processes import Process, Processes, descendants, status_of, wait_until
 from rank_script import model_of
 
 import loscar
-from loscar._group_session import MultiRankSession
+from loscar._sync.ranks import BROADCAST_PROPERTIES
 from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(200)
@@ -58,25 +58,12 @@ def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes
 
 
 def test_all_ranks_know_every_figure_of_a_session() -> None:
-    figures = {name for kind in Session.__mro__ for name, value in vars(kind).items() if isinstance(value, property)}
-    own = {name for name, value in vars(MultiRankSession).items() if isinstance(value, property)}
-    assert figures - own == {"engine", "layout", "should_stop"} | {name for name in figures if name.startswith("_")}
+    public = {name for name, value in vars(Session).items() if isinstance(value, property) and name[0] != "_"}
+    assert public == {*BROADCAST_PROPERTIES, "closed", "layout"}
 
 
-def test_a_group_has_every_method_of_a_session() -> None:
-    methods = {name for kind in Session.__mro__ for name, value in vars(kind).items() if callable(value)}
-    inherited = {name for name in methods - vars(MultiRankSession).keys() if not name.startswith("_")}
-    need_no_session = {"step", "register_optimizer", "batch_sampler", "assigned_items", "copy_local_values"}
-    of_the_first_rank = {
-        "start_training",
-        "advance",
-        "record_step",
-        "record_wait",
-        "resume",
-        "keep_last_local_values",
-        "last_local_values",
-    }
-    assert inherited == need_no_session | of_the_first_rank
+def test_several_ranks_need_no_subclass_of_session() -> None:
+    assert Session.__subclasses__() == []
 
 
 @pytest.mark.slow
@@ -90,7 +77,7 @@ def test_what_a_group_cannot_do_is_refused(processes: Processes, tmp_path: Path,
 def test_processes_of_torchrun_have_to_know_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "a run")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(loscar.ConfigError, match="do not know each other yet"):
+    with pytest.raises(loscar.ConfigError, match="there is no process group"):
         loscar.join("127.0.0.1:1", model_of(0))
 
 

@@ -27,10 +27,14 @@ from torch import Tensor, nn
 
 import loscar
 from loscar._sync import background
+from loscar._sync.background import JoinRequest
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.event_loop import get_shared_loop
 from loscar._sync.model_sync import SyncOverrides
+from loscar._sync.participant import Participant
+from loscar._sync.round_reporter import SessionHooks
+from loscar._sync.shards import ShardedClient
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -91,7 +95,7 @@ def test_a_busy_loop_does_not_end_a_training_that_saves_its_state(
     with join(server, trainer) as session:
         monkeypatch.setattr(background, "CLOSE_TIMEOUT_S", 0.05)
         for ask in (session.state_dict, lambda: session.global_model().__enter__()):
-            session._backgrounds[0]._loop.call_soon_threadsafe(time.sleep, 0.3)
+            session._properties.primary_runner._loop.call_soon_threadsafe(time.sleep, 0.3)
             ask()
         monkeypatch.undo()
         session.close()
@@ -124,13 +128,15 @@ def test_what_holds_a_session_can_be_saved_and_copied(processes: Processes, copi
 def test_a_worker_that_is_told_of_further_addresses_says_so() -> None:
     """Otherwise a server that lost its state would go on with a few workers, while the others train elsewhere (R9)."""
     view, (first, second) = FlatModel(nn.Linear(2, 2)), (free_address(), free_address())
-    engine = WorkerEngine("w", bytes(16), view.layout, view.read_parameters(), view.read_buffers())
-    session = Session(view, [(engine, ConnectionOptions((first,), connect_timeout_s=0.2))], SyncOverrides())
+    options = ConnectionOptions((first,), connect_timeout_s=0.2)
+    client = ShardedClient(view, JoinRequest("w", b"", bytes(16)), [options], SyncOverrides(), SessionHooks())
+    session = Session(view, Participant(client))
+    engine = session._engine
     for servers, several in ((f"{first},{second}", True), (second, False)):
         session.set_address(servers)
         with pytest.raises(ConnectError):
             asyncio.run_coroutine_threadsafe(
-                session._backgrounds[0].connection.run(lambda _: None), get_shared_loop()
+                session._properties.primary_runner.connection.run(lambda _: None), get_shared_loop()
             ).result(DEADLINE_S)
         assert engine.make_hello().other_servers is several
 
@@ -200,7 +206,7 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
         trainer.train()
         assert not is_final()
         addresses = {p.data_ptr() for p in trainer.model.parameters()}
-        known = weakref.ref(session.engine.anchor.vector)
+        known = weakref.ref(session._engine.anchor.vector)
     assert is_final()
     assert known() is None, "the copy of the run's model is gone"
     assert addresses.isdisjoint(p.data_ptr() for p in trainer.model.parameters()), "each has memory of its own again"
@@ -311,7 +317,7 @@ def test_the_runs_model_for_a_while(processes: Processes) -> None:
         with session.global_model():
             learned = state()
             for call in (session.step, session.state_dict, session.finish, session.global_model().__enter__):
-                with pytest.raises(SessionFailedError, match="not within global_model"):
+                with pytest.raises(SessionFailedError, match="not allowed within global_model"):
                     call()
         counted = "norm.num_batches_tracked"  # which is not averaged
         torch.testing.assert_close({**learned, counted: 0}, {**merged, counted: 0})
@@ -371,7 +377,7 @@ def test_a_pace_that_never_trains_is_refused_and_leaves(processes: Processes) ->
         join(server, Trainer(), overlap_steps=0)
     assert departed(server, "w") == "failed"
     for wrong in ({"local_steps": -1}, {"overlap_steps": "soon"}):
-        with pytest.raises(ConfigError, match="neither a number of steps nor auto"):
+        with pytest.raises(ConfigError, match="must be an integer >= 0 or 'auto'"):
             join(server, Trainer(), **wrong)
 
 
@@ -401,7 +407,7 @@ def test_a_run_that_is_over_is_not_joined(processes: Processes) -> None:
     with join(server, trainer) as session:
         state = session.state_dict()
         trainer.run(session)
-    with pytest.raises(RunMismatchError, match=f"run {server.run_id} is over, after 4 rounds"):
+    with pytest.raises(RunMismatchError, match=f"run {server.run_id} has finished after 4 rounds"):
         join(server, late, "late")
     with join(server, late, state_dict=state) as session:
         assert session.finished
@@ -510,7 +516,7 @@ def test_who_waits_says_what_for_and_how_far_it_is(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("loscar._sync.wait_log.INITIAL_LOG_INTERVAL_S", 0.2)
-    monkeypatch.setattr("loscar.session.WAIT_POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr("loscar._sync.participant.WAIT_POLL_INTERVAL_S", 0.1)
     server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         coming = pool.submit(join, server, Trainer(), "early")
@@ -522,7 +528,7 @@ def test_who_waits_says_what_for_and_how_far_it_is(
             threading.Timer(0.3, session.interrupt).start()
             assert not session.finish()
             caplog.clear()  # after that it leaves at once
-        assert caplog.messages == ["early has left before the run's end: its model is its own, not the consensus"]
+        assert caplog.messages == ["early has left before the run's end: it keeps its local model, not the global one"]
         with other:
             pass  # nobody else is there, so this is the run's end
     assert [departed(server, name) for name in ("early", "other")] == ["left", "finished"]
@@ -537,7 +543,7 @@ def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkey
     def broken(_: object) -> None:
         raise ZeroDivisionError("the cause")
 
-    monkeypatch.setattr(session.engine, "on_message", broken)
+    monkeypatch.setattr(session._engine, "on_message", broken)
     with pytest.raises(SessionFailedError, match="ZeroDivisionError") as caught:
         trainer.run(session)
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
@@ -680,7 +686,7 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
     # The run has no end, so the worker does not wait for it: that is said, also where no logging is configured.
     first, second = process.err.splitlines()
     assert first.startswith("the run has no --rounds, --duration or --max-steps: forking hands over")
-    assert second == "forking has left before the run's end: its model is its own, not the consensus"
+    assert second == "forking has left before the run's end: it keeps its local model, not the global one"
     assert departed(server, "forking") == "left"
 
 

@@ -139,7 +139,7 @@ def test_a_spread_run_is_the_same_run(processes: Processes) -> None:
     assert np.array_equal(whole, spread)
     assert [session.slot for session in sessions] == [0, 1]
     for session in sessions:
-        assert len(session.model_syncs) == 3
+        assert len(session._properties.model_syncs) == 3
         counts = session.contributions
         assert counts["sent"] == counts["included"] >= 3 * 6
         values = session.layout.num_parameters + session.layout.buffer_size
@@ -220,7 +220,7 @@ def test_a_newcomer_gets_every_shards_state(processes: Processes) -> None:
         train(sessions, trainers, coming.done, "the newcomer is there")
         sessions["w1"] = coming.result()
     assert sessions["w1"].slot == 1
-    assert [half.engine.slot for half in sessions["w1"].model_syncs] == [1, 1]
+    assert [half.communicator._engine.slot for half in sessions["w1"]._properties.model_syncs] == [1, 1]
     merged = {name: session.contributions["included"] for name, session in sessions.items()}
     train(
         sessions,
@@ -240,7 +240,7 @@ def test_a_worker_that_is_started_again_goes_on_with_all_shards(processes: Proce
     state = sessions["w0"].state_dict()
     sent, steps = sessions["w0"].contributions["sent"], sessions["w0"].steps
     sessions["w0"].close()
-    with pytest.raises(ConfigError, match="the state is of a run over 2 shards, not 1"):
+    with pytest.raises(ConfigError, match="saved with 2 shards, but the run has 1"):
         loscar.join(servers[0].address, Trainer(0).model, state_dict=state)
     trainers["w0"] = Trainer(5)
     with loscar.join(addresses(servers), trainers["w0"].model, state_dict=state) as session:
@@ -272,7 +272,7 @@ def test_servers_in_the_wrong_order_or_number(processes: Processes) -> None:
 def test_shards_that_were_not_started_alike(processes: Processes) -> None:
     first = processes.server(*shard_flags(0, 2, "--density", "0.5", workers=1))
     second = processes.server(*shard_flags(1, 2, "--density", "0.25", workers=1))
-    with pytest.raises(ConfigError, match=r"shards 0/2 and 1/2 were not started alike: density is 0\.5 and 0\.25"):
+    with pytest.raises(ConfigError, match=r"shards 0/2 and 1/2 have different settings: density is 0\.5 and 0\.25"):
         loscar.join(addresses([first, second]), Trainer(0).model, name="w")
 
 
@@ -342,7 +342,10 @@ def test_parts_of_the_layout_make_the_whole(processes: Processes) -> None:
     trainers = {"w0": Trainer(0)}
     sessions = join_all(servers, trainers)
     session = sessions["w0"]
-    assert concat_shard_layouts([half.engine.layout for half in session.model_syncs]) == session.layout
+    assert (
+        concat_shard_layouts([half.communicator._engine.layout for half in session._properties.model_syncs])
+        == session.layout
+    )
     session.close()
 
 
@@ -406,7 +409,7 @@ def test_a_worker_of_several_shards_hands_over_what_it_has(processes: Processes)
         parting = pool.submit(sessions["w1"].drain, DEADLINE_S)
         train({"w0": sessions["w0"]}, trainers, parting.done, "it has handed over what it has")
         assert parting.result()
-    for half in sessions["w1"].model_syncs:
+    for half in sessions["w1"]._properties.model_syncs:
         assert half.drained
     for session in sessions.values():
         session.close()

@@ -1,4 +1,4 @@
-"""`loscar.join`: how a training loop joins a run."""
+"""Implements `loscar.join`, which validates its arguments and assembles a session."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import count
+from itertools import chain, count
 from numbers import Integral, Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,27 +16,28 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._group_session import MultiRankSession, resolve_process_group
+from loscar._sync.background import JoinRequest
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.log_handler import install_default_handler
 from loscar._sync.model_sync import SyncOverrides, make_sync_schedule
 from loscar._sync.observer import Observer
+from loscar._sync.participant import Participant
+from loscar._sync.ranks import RankBroadcast, resolve_process_group
+from loscar._sync.round_reporter import SessionHooks
+from loscar._sync.shards import ShardedClient
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.metadata import encode_metadata, model_metadata
 from loscar._torch.optimizer_hooks import post_step_hook
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.round_record import RoundRecord
 from loscar.session import Session
-from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.identity import make_incarnation
 from loscar_core.protocol.inclusion import MAX_SLOTS
-from loscar_core.protocol.layout import Shard
-from loscar_core.worker.machine import WorkerEngine
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
-from loscar_proto.system.memory import allocate_in_temp_file_or_warn, tune_malloc_for_training
+from loscar_proto.system.memory import tune_malloc_for_training
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -45,13 +46,13 @@ if TYPE_CHECKING:
 log = logging.getLogger("loscar.worker")
 
 _default_names: dict[tuple[str, str], Callable[[], Session | None] | None] = {}
-"""The sessions of this process that have a default name, by servers and name; None while a session is joining."""
+"""Weak references to the sessions with a default name, keyed by servers and name. None while a session is joining."""
 
 _default_names_lock = threading.Lock()
 
 
 def default_name() -> str:
-    """A unique name for this process: host and process id."""
+    """Return a worker name made of the host name and the process ID."""
     return f"{socket.gethostname()}-{os.getpid()}"
 
 
@@ -99,7 +100,6 @@ def join(
     name: str | None = None,
     slot: int | None = None,
     run_name: str | None = None,
-    seen_end_marker: bytes = b"",
     local_steps: int | str | None = None,
     sync_interval_s: float | None = None,
     overlap_steps: int | str | None = None,
@@ -114,60 +114,80 @@ def join(
     on_round: Callable[[RoundRecord], None] | None = None,
     on_evaluation: Callable[[Session, int], None] | None = None,
     state_dict: Mapping[str, Any] | None = None,
-    observer: Observer | None = None,
     process_group: ProcessGroup | str | None = "auto",
     optimizer: Optimizer | None = None,
     project: Callable[[], object] | None = None,
     metadata: Mapping[str, Any] | None = None,
     tune_allocator: bool = False,
+    _observer: Observer | None = None,
+    _seen_end_marker: bytes = b"",
 ) -> Session:
-    """Join a run. The model gets the run's values, and its parameters other memory until the session is closed.
+    """Join a run as a worker, and block until the run has started.
 
-    Returns when the run has started. Move or cast the model before, never after; make the optimizer before or
-    after, as you like.
+    The model receives the run's current weights, and its parameters become views into a flat storage until the session
+    is closed. Move or cast the model before this call, never after it. The optimizer may be created before or after.
 
     Args:
-        servers: "HOST:PORT" or a ticket, as the server prints it; several separated by commas or as a sequence (tried
-            in turn). Where the model is spread over several servers, those of each shard in order, with semicolons
-            between them: "a:1;b:1". None takes the environment's LOSCAR_JOIN.
-        model: any module; its trainable parameters are averaged.
-        token: the run's token; defaults to the environment's LOSCAR_TOKEN.
-        name: this worker's name, unique in the run; defaults to host and process id.
-        slot: a fixed place in the sums, or None for the smallest free one.
-        run_name: the server's `--run-name` or a `Session.run_id`, to insist on one run. If it is over, the model gets
-            its final values, and the session is finished at once.
-        seen_end_marker: the bytes of a `Session.end_marker` that this worker has seen: that run is not joined again, even if a
-            server that has lost its memory begins it anew.
-        local_steps, sync_interval_s, overlap_steps: see `SyncOverrides`.
-        extra_buffers: names of buffers and frozen parameters to average in any case; others are found.
-        sync_frozen: If False, frozen tensors stay as they are here, and are not compared: for adapters whose base is float16 or
-            quantised on some machines. Either all workers say so, or none.
-        tls_ca, tls_cert, tls_key: PEM files; TLS is on when `tls_ca` is given.
-        insecure: a token may travel to another machine without TLS.
-        connect_timeout_s: how long to look for a server.
-        server_timeout_s: how long the server may stay away later, while training goes on.
-        on_round: called in the training thread after every merge.
-        state_dict: from `Session.state_dict`: come back as the worker that saved it (its name and slot count), with its
-            parameters and its unsent progress.
-        on_evaluation: called right after each `eval_every`-th round was merged, with the session and the round.
-        observer: told of every contribution and of all that the model follows, for audits.
-        process_group: the processes of `torch.distributed` that are one worker, and all have to call this: rank 0 joins the run
-            (its arguments count), and the other ranks' models follow its model. By default those over which
-            DistributedDataParallel averages the gradients, or else all; with None this process is a worker of its own.
-        optimizer: one that trains the model. Each of its steps counts, so nobody has to call `Session.step`.
-        project: restores the constraints on the weights in place, for example by clamping or normalizing them. It is
-            called without gradients whenever the session has changed the weights, including for the final model.
-        metadata: further settings that must be equal in all workers, such as `{"labels": ["cat", "dog"]}`. The model's
+        servers: "HOST:PORT" or a join URL, as the server prints it. Fallback servers follow after commas or in a
+            sequence. If the model is split into shards, list their servers in order with semicolons: "a:1;b:1". None
+            reads the environment variable LOSCAR_JOIN.
+        model: The module whose trainable parameters are averaged.
+        token: The run's access token. Defaults to the environment variable LOSCAR_TOKEN.
+        name: Name of this worker, unique in the run. Defaults to the host name and process ID.
+        slot: Index to request for this worker, which fixes the order of summation. None takes the lowest free index.
+        run_name: Join only the run with this `--run-name` or `Session.run_id`. If that run has ended, the model
+            receives its final weights and the session is finished immediately.
+        local_steps: Steps between a merge and the next contribution, or "auto" to wait for `sync_interval_s` instead.
+            None uses the server's setting.
+        sync_interval_s: Seconds between a merge and the next contribution if `local_steps` is "auto". None uses the
+            server's setting.
+        overlap_steps: Steps between a contribution and the merge of its average, or "auto" to merge on arrival. With 0,
+            training blocks during each round. None uses the server's setting.
+        extra_buffers: Names of buffers and frozen parameters to average in addition to those that are detected.
+        sync_frozen: If False, frozen tensors keep their local values and are not compared between workers. Use this for
+            adapters whose base model has a different precision on some machines. All workers must pass the same value.
+        tls_ca: PEM file of the certificate authority that signed the server's certificate. Enables TLS.
+        tls_cert: PEM file of this worker's certificate, for mutual TLS.
+        tls_key: PEM file of the private key for `tls_cert`.
+        insecure: Whether the token may be sent to another machine without TLS.
+        connect_timeout_s: Seconds to keep trying to reach a server at the start.
+        server_timeout_s: Seconds to keep reconnecting after a lost connection. Training continues meanwhile.
+        on_round: Called in the training thread with a `RoundRecord` after each round was merged.
+        on_evaluation: Called with the session and the round number after every `--eval-every`-th round was merged.
+        state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, slot, weights and unsent
+            progress.
+        process_group: The `torch.distributed` ranks that form one worker, all of which must call this function. Rank 0
+            joins with its arguments, and the other ranks mirror its model. "auto" uses the group of
+            DistributedDataParallel, or else the default group. None makes this process a worker by itself.
+        optimizer: An optimizer whose steps are counted automatically, so that the loop need not call `Session.step`.
+        project: Restores constraints on the weights in place, for example by clamping or normalizing them. It is called
+            without gradients whenever the session has changed the weights, including for the final model.
+        metadata: Further settings that must be equal in all workers, such as `{"labels": ["cat", "dog"]}`. The model's
             configuration and its adapters' settings are included by default; a value of None excludes a key.
-        tune_allocator: make glibc keep up to 256 MiB of freed memory, which can speed up training on a CPU. This
-            affects the whole process and cannot be undone.
+        tune_allocator: Whether to make glibc keep up to 256 MiB of freed memory, which can speed up training on a CPU.
+            This affects the entire process and cannot be undone.
+
+    Returns:
+        The session. Use it in a `with` block, or call its `finish` and `close` methods.
 
     Raises:
-        ConfigError: something about the arguments or the model, or not all processes of the group have called this.
-        ConnectError: no server in time.
-        RunFinishedError: the run has ended.
-        ModelMismatchError, RunMismatchError, VersionMismatchError, AuthenticationError, RejectedError: the server
-            does not take this worker.
+        ConfigError: If an argument or the model is invalid, or not all ranks have called this function.
+        ConnectError: If no server was reachable within `connect_timeout_s`.
+        RunFinishedError: If the run has already ended and `run_name` was not given.
+        ModelMismatchError: If the model differs from that of the run.
+        RunMismatchError: If the server hosts another run than `run_name` or `state_dict` requires.
+        VersionMismatchError: If the server uses another protocol version.
+        AuthenticationError: If the token or certificate is not accepted.
+        RejectedError: If the run is full or the slot is taken.
+
+    Example:
+        >>> with loscar.join(address, model, optimizer=optimizer) as session:
+        ...     for inputs, targets in loader:
+        ...         loss_fn(model(inputs), targets).backward()
+        ...         optimizer.step()
+        ...         optimizer.zero_grad()
+        >>> session.steps
+        4
     """
     install_default_handler()
     _check_types(
@@ -182,8 +202,8 @@ def join(
     )
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
-    wanted_run = _parse_run_name(run_name)
-    targets_of = parse_servers(servers)
+    run_id = _parse_run_name(run_name)
+    addresses = parse_servers(servers)
     security = ClientSecurity(
         token if token is not None else os.environ.get("LOSCAR_TOKEN"),
         Path(tls_ca) if tls_ca else None,
@@ -191,88 +211,78 @@ def join(
         Path(tls_key) if tls_key else None,
         insecure,
     )
-    for target in (target for targets in targets_of for target in targets):
-        check_client_security(target, security)
+    for address in chain.from_iterable(addresses):
+        check_client_security(address, security)
     if optimizer is not None:
-        _check_trains(optimizer, model)
-    pace = SyncOverrides(local_steps, sync_interval_s, overlap_steps)
-    make_sync_schedule(pace, 1, 1.0, None, 0.0)
+        _check_optimizer(optimizer, model)
+    overrides = SyncOverrides(local_steps, sync_interval_s, overlap_steps)
+    make_sync_schedule(overrides, 1, 1.0, None, 0.0)  # Validates the overrides before connecting.
 
-    def enter(view: FlatModel) -> Session:
+    def join_run(flat_model: FlatModel) -> Session:
+        """Join from this process alone. With several ranks, only rank 0 calls this."""
+
+        def evaluate(round_number: int) -> None:
+            if on_evaluation is not None:
+                on_evaluation(local_session, round_number)
+
         secret = os.urandom(16)
         incarnation = make_incarnation(secret, os.urandom(16))
-        shards = []
-        for index, targets in enumerate(targets_of):
-            shard = Shard(index, len(targets_of))
-            part = view.shard_view(shard)
-            engine = WorkerEngine(
-                worker_name,
-                incarnation,
-                part.layout,
-                part.read_parameters(),
-                part.read_buffers(),
-                run_id=wanted_run,
-                slot=slot,
-                shard=shard,
-                secret=secret,
-                finished_run_marker=seen_end_marker,
-                array_pool=ArrayPool(allocate_in_temp_file_or_warn),
-            )
-            engine.ready_withheld = (
-                len(targets_of) > 1
-            )  # no shard should wait for this worker before all have welcomed it
-            shards.append((engine, ConnectionOptions(targets, security, connect_timeout_s, server_timeout_s)))
-        session = Session(
-            view,
-            shards,
-            pace,
-            on_round=on_round,
-            on_evaluation=on_evaluation,
-            observer=observer,
-        )
+        request = JoinRequest(worker_name, secret, incarnation, slot, run_id, _seen_end_marker)
+        options = [ConnectionOptions(group, security, connect_timeout_s, server_timeout_s) for group in addresses]
+        client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, _observer))
+        participant = Participant(client)
         if state_dict is not None:
-            session.resume(state_dict)
-            for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
+            participant.load_state_dict(state_dict)
+            for argument, given, saved in (("name", name, client.name), ("slot", slot, client.slot)):
                 if given not in (None, saved):
                     log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
-        session._join()
-        return session
+        local_session = Session(flat_model, participant)
+        try:
+            participant.join()
+        except BaseException as error:
+            local_session._close_after(error)
+            raise
+        return local_session
 
-    place = repr(targets_of)
-    worker_name = _reserve_default_name(place) if name is None else name
+    servers_key = repr(addresses)
+    worker_name = _reserve_default_name(servers_key) if name is None else name
     try:
-        ranks = resolve_process_group(model, process_group)
+        group = resolve_process_group(model, process_group)
         settings = encode_metadata({**model_metadata(model), **(metadata or {})})
-        whole = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
-        whole.shadow_weights.register_hooks()
-        session = enter(whole) if ranks is None else MultiRankSession(ranks, whole, enter, connect_timeout_s)
+        flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
+        flat_model.shadow_weights.register_hooks()
+        if group is None:
+            session = join_run(flat_model)
+        else:
+            ranks = RankBroadcast(group, flat_model, connect_timeout_s)
+            ranks.join(lambda: join_run(flat_model)._hand_over())
+            session = Session(flat_model, ranks)
     except BaseException:
         if name is None:
-            del _default_names[place, worker_name]
+            del _default_names[servers_key, worker_name]
         raise
     if name is None:
-        _default_names[place, worker_name] = ref(session)
-    session._training_thread = threading.get_ident()
+        _default_names[servers_key, worker_name] = ref(session)
     post_step_hook.add_listener(session._after_step)
     if optimizer is not None:
-        whole.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # it may be about to take a step
+        flat_model.shadow_weights.make_state_contiguous(unwrap_optimizer(optimizer))  # It may be about to take a step.
         session.register_optimizer(optimizer)
-    whole.constraints.start(project, expects_session_step=optimizer is None)
-    whole.constraints.apply()
+    flat_model.constraints.start(project, expects_session_step=optimizer is None)
+    flat_model.constraints.apply()
     if tune_allocator:
         tune_malloc_for_training()
     return session
 
 
-def _check_trains(optimizer: Optimizer, model: nn.Module) -> None:
-    """Raises ConfigError if the optimizer's steps cannot be counted, or are not this model's."""
-    kind = type(optimizer).__name__
+def _check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
+    """Raise ConfigError unless `optimizer` is a PyTorch optimizer that trains a parameter of `model`."""
+    class_name = type(optimizer).__name__
     if not isinstance(optimizer, Optimizer):
-        raise ConfigError(f"{kind} is no torch.optim.Optimizer, so its steps do not count by themselves").with_hint(
+        raise ConfigError(f"{class_name} is not a torch.optim.Optimizer, so its steps cannot be counted").with_hint(
             "leave out optimizer=, and call session.step() after each step"
         )
     parameters = {id(p) for p in model.parameters()}
     if not any(id(p) in parameters for group in optimizer.param_groups for p in group["params"]):
-        raise ConfigError(f"{kind} trains no parameter of this model").with_hint(
+        raise ConfigError(f"{class_name} trains no parameter of this model").with_hint(
             "give join the optimizer that trains the model, or the model that it trains"
         )

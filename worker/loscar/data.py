@@ -1,7 +1,7 @@
-"""A machine's share of a data set, as the batch sampler of a `DataLoader`.
+"""A batch sampler for datasets that the server splits among the workers.
 
-The training thread takes numbers and says what is trained; the event loop tells the server with its heartbeats, and
-brings more. The server never sees data.
+The server assigns only sample indices and never sees the data. The training thread consumes the indices, and the I/O
+thread reports them and fetches more with its heartbeats.
 """
 
 from __future__ import annotations
@@ -10,110 +10,130 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from loscar._sync.background import ConnectionRunner
-from loscar._sync.base_session import BaseSession
-from loscar_core.data.cursor import DataCursor
+from loscar._sync.shards import ShardedClient
 from loscar_core.data.ranges import UNBOUNDED_STOP, DataAssignment, SampleRange, sample_indices
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN
 
+__all__ = ["AssignedBatchSampler"]
+
 ASSIGNMENT_TIMEOUT_S = 5.0
-"""How long training waits for the server's numbers before it chooses its own."""
+"""How long the sampler waits for an assignment from the server before it picks samples by itself."""
 
 POLL_INTERVAL_S = 0.1
 MAX_NAME_LENGTH = 200
 
 
 class AssignedBatchSampler:
-    """The batches of a data set that this machine trains, for `DataLoader(…, batch_sampler=…)`.
+    """Yields the batches that the server assigns to this worker. Create it with `Session.batch_sampler`.
 
-    A pass ends with the run's epoch, when the machines have begun to train all of it. The batches are lists of indices,
-    in an order that differs in each epoch; only its last ones may be short. Made by `Session.batch_sampler`.
+    A batch is a list of sample indices. One iteration lasts until the current epoch of the run ends, which is when all
+    samples are assigned to some worker. The order differs in each epoch, and only the last batches may be short.
 
     Attributes:
-        batch_size: samples in a batch.
-        drop_last: False; some libraries look.
+        batch_size: Number of samples in a full batch.
+        drop_last: Always False. Some training libraries read this attribute.
+
+    Example:
+        >>> sampler = session.batch_sampler(len(dataset), batch_size=8)
+        >>> len(sampler)
+        4
+        >>> for inputs, targets in torch.utils.data.DataLoader(dataset, batch_sampler=sampler):
+        ...     session.step(train_step())
+        >>> sampler.epoch >= 0
+        True
     """
 
     drop_last = False
 
-    def __init__(self, session: BaseSession, runner: ConnectionRunner, cursor: DataCursor, batch_size: int) -> None:
+    def __init__(self, client: ShardedClient, spec: DataAssignment, batch_size: int) -> None:
         self.batch_size = batch_size
-        self._session, self._background, self._share = session, runner, cursor
+        self._client = client
+        cursors = client.primary_runner.connection.data_cursors
+        self._cursor = cursors.get_cursor(spec, batch_size)
+        self._condition = cursors.condition
 
     @property
     def epoch(self) -> int:
-        """The run's epoch that the loader has come to, from 0 on; -1 before. A slow machine may skip some."""
-        return self._share.epoch
+        """Epoch of the run that the sampler has reached, from 0, or -1 at first. A slow worker may skip epochs."""
+        return self._cursor.epoch
 
     def __len__(self) -> int:
-        """The number of batches in an epoch of the whole run, of which this machine gets a part."""
-        return -(-self._share.spec.length // self.batch_size)
+        """Return the number of batches in one epoch for all workers together. This worker receives only some."""
+        return (self._cursor.spec.length + self.batch_size - 1) // self.batch_size
 
     def __iter__(self) -> Iterator[list[int]]:
-        return self._pass()
+        return self._iter_batches()
 
     def iter_across_epochs(self, num_batches: int, num_unassigned: int) -> Iterator[list[int]]:
-        """So many full batches, wherever the run's epochs end. See `DataCursor.begin_pass` for the others."""
-        yield from self._pass(num_batches, across_epochs=True, external_batches=num_unassigned)
-        with self._background.connection.data_cursors.condition:
-            self._share.end_pass()
+        """Yield a fixed number of full batches, continuing into the next epoch if necessary.
 
-    def _pass(self, most: int = UNBOUNDED_STOP, **kind: Any) -> Iterator[list[int]]:
-        share, told = self._share, self._share.spec
-        with self._background.connection.data_cursors.condition:
-            own = share.begin_pass(batch_size=self.batch_size, **kind)
-        for given in range(most):
-            if given and self._session.finished:
-                return
-            if own != share.num_passes:
-                raise ConfigError(f"two loaders read the data set {told.name!r} at a time").with_hint(
-                    "give each loader batches of its own: session.batches(…, name=…)"
-                )
-            numbers = self._take()
-            if not numbers:
-                return
-            yield [index for each in numbers for index in sample_indices(each, told.length, told.seed)]
+        Args:
+            num_batches: Number of batches to yield.
+            num_unassigned: Number of further batches that the training loop reads from another source in this pass.
+        """
+        yield from self._iter_batches(num_batches, across_epochs=True, external_batches=num_unassigned)
+        with self._condition:
+            self._cursor.end_pass()
 
     def iter_items(self) -> Iterator[int]:
-        """One pass over whole units: each is trained once the next one is asked for."""
-        for [unit] in self:
-            yield unit
-            with self._background.connection.data_cursors.condition:
-                self._share.mark_trained(1)
+        """Yield single indices for one epoch. An item counts as trained when the next one is requested."""
+        for [index] in self:
+            yield index
+            with self._condition:
+                self._cursor.mark_trained(1)
 
-    def _take(self) -> list[SampleRange]:
-        """The next batch. Waits only if the server has not answered in time."""
-        session, background, started = self._session, self._background, time.monotonic()
-        shares, waited = background.connection.data_cursors, False
+    def _iter_batches(self, max_batches: int = UNBOUNDED_STOP, **pass_options: Any) -> Iterator[list[int]]:
+        cursor = self._cursor
+        spec = cursor.spec
+        with self._condition:
+            pass_number = cursor.begin_pass(batch_size=self.batch_size, **pass_options)
+        for num_yielded in range(max_batches):
+            if num_yielded and self._client.finished:
+                return
+            if pass_number != cursor.num_passes:
+                raise ConfigError(f"two loaders read the dataset {spec.name!r} at the same time").with_hint(
+                    "give each loader its own sampler: session.batch_sampler(…, name=…)"
+                )
+            ranges = self._next_ranges()
+            if not ranges:
+                return
+            yield [index for span in ranges for index in sample_indices(span, spec.length, spec.seed)]
+
+    def _next_ranges(self) -> list[SampleRange]:
+        """Return the sample ranges of the next batch, waiting for the server if no samples are assigned."""
+        client = self._client
+        runner = client.primary_runner
+        started_s = time.monotonic()
+        has_waited = False
         while True:
-            background.communicator.mailbox.raise_if_failed()
-            with shares.condition:
-                found = self._share.next_batch()
-                if self._share.should_request_more():
-                    background.send_heartbeat()
-                if found is None:
-                    patient = time.monotonic() < started + ASSIGNMENT_TIMEOUT_S and not session.finished
-                    if patient and background.connection.connected:
-                        waited = True
-                        shares.condition.wait(POLL_INTERVAL_S)
+            client.primary.mailbox.raise_if_failed()
+            with self._condition:
+                ranges = self._cursor.next_batch()
+                if self._cursor.should_request_more():
+                    runner.send_heartbeat()
+                if ranges is None:
+                    timed_out = time.monotonic() >= started_s + ASSIGNMENT_TIMEOUT_S
+                    if timed_out or client.finished or not runner.connection.connected:
+                        self._cursor.assign_offline()
                     else:
-                        self._share.assign_offline()
-            if found is not None:
-                if waited:
-                    session.record_wait(time.monotonic() - started)
-                return found
+                        has_waited = True
+                        self._condition.wait(POLL_INTERVAL_S)
+            if ranges is not None:
+                if has_waited:
+                    client.record_wait(time.monotonic() - started_s)
+                return ranges
 
 
-def make_dataset_spec(name: str, length: int, batch_size: int, seed: int, *, units: bool) -> DataAssignment:
-    """What all workers have to say alike. Raises ConfigError for numbers that make no sense."""
-    for what, value, least, most in (
-        ("a data set's length", length, 1, MAX_DOMAIN),
+def make_dataset_spec(name: str, length: int, batch_size: int, seed: int, *, is_itemized: bool) -> DataAssignment:
+    """Return the description of a dataset on which all workers must agree. Raises ConfigError for invalid values."""
+    for argument, value, minimum, maximum in (
+        ("length", length, 1, MAX_DOMAIN),
         ("batch_size", batch_size, 1, MAX_DOMAIN),
         ("seed", seed, 0, (1 << 64) - 1),
     ):
-        if not isinstance(value, int) or not least <= value <= most:
-            raise ConfigError(f"{what} is {value!r}: it must be a whole number from {least} to {most}")
+        if not isinstance(value, int) or not minimum <= value <= maximum:
+            raise ConfigError(f"{argument} must be an integer from {minimum} to {maximum}, got {value!r}")
     if not name or not name.isprintable() or len(name) > MAX_NAME_LENGTH:
-        raise ConfigError(f"a data set's name must be 1 to {MAX_NAME_LENGTH} printable characters, not {name!r}")
-    return DataAssignment(name, length, seed, units)
+        raise ConfigError(f"a dataset's name must be 1 to {MAX_NAME_LENGTH} printable characters, got {name!r}")
+    return DataAssignment(name, length, seed, is_itemized)

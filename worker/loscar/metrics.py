@@ -57,7 +57,7 @@ class WorkerMetrics(Collector):
         >>> session.step(train_step())
         >>> metrics.record_step(0.004)
         >>> registry.get_sample_value("loscar_worker_steps_total")
-        1.0
+        1
         >>> session.close()
     """
 

@@ -100,4 +100,4 @@ class DeferredStepRunner:
 
 
 def _is_idle(worker: SimulatedWorker) -> bool:
-    return worker.session.model_syncs[0].is_idle
+    return worker.session.primary.is_idle

@@ -130,5 +130,5 @@ class SimulatedNetwork:
     def _on_closed(self, worker: SimulatedWorker, peer: int) -> None:
         if worker.peer == peer and worker.is_running:
             worker.peer = None
-            worker.session.engine.on_disconnect()
+            worker.session.on_disconnect()
             self._events.call_later(RECONNECT_DELAY_S, partial(self.connect, worker))

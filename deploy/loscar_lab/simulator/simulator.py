@@ -22,7 +22,7 @@ from typing import Any
 from loscar._runner.process import choose_device
 from loscar._runner.trainer import Trainer
 from loscar._sync.connection import may_retry
-from loscar._sync.model_sync import SessionHooks
+from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, split_indices
@@ -48,7 +48,7 @@ from loscar_lab.simulator.result import (
     WorkerResults,
     summarize,
 )
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 from loscar_lab.simulator.worker_state import OrderedChannel, SimulatedWorker
 from loscar_netem.link_model import DirectionModel
 from loscar_proto.system.plugins import load_method
@@ -148,7 +148,7 @@ class Simulation:
             slot=index,
             sizes=plan.sizes,
         )
-        session = SimulatedSession(
+        session = SimulatedSync(
             flat_model,
             engine,
             lambda message: self._network.send_to_server(self._workers[index], message),

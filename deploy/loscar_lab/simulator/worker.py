@@ -1,17 +1,14 @@
-"""The session of a simulated worker, without threads, sockets or a real clock.
-
-Engine, mailbox and training half are those of a real session. A function carries the messages, and the session returns
-instead of waiting.
-"""
+"""Runs a worker's real synchronization code without threads, sockets or a real clock."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from loscar._sync.base_session import BaseSession
 from loscar._sync.communicator import Communicator
-from loscar._sync.model_sync import ModelSync, SessionHooks, SyncOverrides
+from loscar._sync.model_sync import SyncOverrides
+from loscar._sync.round_reporter import SessionHooks
+from loscar._sync.shards import ShardedSync
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
@@ -20,20 +17,21 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action
 
 
-class SimulatedSession(BaseSession):
-    """One simulated worker.
+class SimulatedSync(ShardedSync):
+    """Synchronizes one simulated worker with one server. The simulator plays both of the worker's threads.
 
     Args:
-        flat_model: its model.
-        engine: its half of the protocol.
-        send: takes a message to the server.
-        overrides, hooks: as for `ModelSync`.
-        clock: the virtual one, in seconds.
-        call_later: calls a function after so many of them.
-        call_soon: calls a function as the background thread of a real session does: in order, and perhaps later.
+        flat_model: The worker's model.
+        engine: The worker's protocol state machine.
+        send: Passes a message to the simulated server.
+        overrides: The worker's own settings for the sync schedule.
+        clock: Returns the simulated time in seconds.
+        call_later: Schedules a function after a delay in simulated seconds.
+        call_soon: Schedules a function on the simulated I/O thread. It must preserve the order of calls.
+        hooks: Callbacks for merged rounds.
 
     Attributes:
-        has_joined: whether training has begun for this worker.
+        has_joined: Whether training has started for this worker.
     """
 
     def __init__(
@@ -44,25 +42,25 @@ class SimulatedSession(BaseSession):
         overrides: SyncOverrides = SyncOverrides(),
         *,
         clock: Callable[[], float],
-        call_later: Callable[[float, Callable[[], None]], None] = lambda _, what: what(),
-        call_soon: Callable[[Callable[[], None]], None] = lambda what: what(),
+        call_later: Callable[[float, Callable[[], None]], None] = lambda _, callback: callback(),
+        call_soon: Callable[[Callable[[], None]], None] = lambda callback: callback(),
         hooks: SessionHooks = SessionHooks(),
     ) -> None:
         def send_all(messages: Iterable[WorkerMessage]) -> None:
             for message in messages:
                 send(message)
 
-        training = TrainingStats(clock)
+        self.engine = engine
         self.communicator = Communicator(
             engine, flat_model, send_all, call_soon, call_later, clock=clock, observer=hooks.observer
         )
         self.mailbox = self.communicator.mailbox
-        super().__init__(flat_model, [ModelSync(flat_model, self.communicator, overrides, training, hooks)], training)
+        super().__init__(flat_model, [(flat_model, self.communicator)], overrides, TrainingStats(clock), hooks)
         self.has_joined = False
         self._send = send
 
     def receive(self, message: ServerMessage) -> Sequence[WorkerEffect]:
-        """A message has arrived from the server. Returns what the engine made of it."""
+        """Process a message from the server, and return the engine's effects."""
         effects = self.engine.on_message(message)
         for effect in effects:
             if isinstance(effect, SendMessage):
@@ -70,22 +68,24 @@ class SimulatedSession(BaseSession):
         self.communicator.deliver(effects)
         return effects
 
-    def make_heartbeat(self, stamp_ns: int, rtt_s: float) -> WorkerMessage:
-        return self.engine.make_heartbeat(stamp_ns, replace(self._training.make_report(self.engine), rtt_s=rtt_s))
+    def on_disconnect(self) -> None:
+        """Handle the loss of the connection to the server."""
+        self.engine.on_disconnect()
+        self.communicator.publish_status()
+
+    def make_heartbeat(self, timestamp_ns: int, rtt_s: float) -> WorkerMessage:
+        report = self.stats.make_report(self.communicator.publish_status())
+        return self.engine.make_heartbeat(timestamp_ns, replace(report, rtt_s=rtt_s))
 
     def try_join(self) -> bool:
-        """Go on with joining as far as possible; True once training may begin."""
-        box = self.mailbox
-        if (
-            not self.has_joined
-            and self.engine.initialized
-            and (box.pending_round is not None or box.run_end is not None)
-        ):
+        """Start training if the initial model has arrived and the run has started. Return `has_joined`."""
+        run_started = self.mailbox.pending_round is not None or self.mailbox.run_end is not None
+        if not self.has_joined and self.engine.initialized and run_started:
             self.start_training()
             self.has_joined = True
         return self.has_joined
 
     def advance_until_trainable(self) -> bool:
-        """Merge updates and take snapshots that are due; False if the worker has to wait, or the run is over."""
+        """Do the merges and snapshots that are due, and return whether the worker may take its next step."""
         action, _ = self.advance()
         return action is Action.TRAIN and not self.finished

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from loscar._runner.trainer import Trainer
 from loscar._torch.flat_model import FlatModel
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 from loscar_netem.link_model import DirectionModel
 
 
@@ -68,7 +68,7 @@ class SimulatedWorker:
     step_s: float
     uplink: OrderedChannel
     downlink: OrderedChannel
-    session: SimulatedSession
+    session: SimulatedSync
     trainer: Trainer
     flat_model: FlatModel
     peer: int | None = None

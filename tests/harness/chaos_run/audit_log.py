@@ -142,7 +142,7 @@ class AuditLog:
 
     def close(self, session: Session) -> None:
         """Write the worker's final record; see the module."""
-        anchor, sent = session.engine.anchor, session.engine.contribution_log.sent
+        anchor, sent = session._engine.anchor, session._engine.contribution_log.sent
         live = self.live()
         known = anchor.vector if anchor.vector.size else live.astype(np.float32)  # at the run's end they are the same
         np.savez(self._folder / f"{self._name}.npz", live=live, anchor=known, learned=self.learned)

@@ -866,11 +866,11 @@ def test_a_run_goes_on_that_had_no_checkpoint_yet(processes: Processes, tmp_path
     flags = [*FLAGS, "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "1h", "--resume"]
     first = processes.server(*flags)
     worker = Trainee(first, "w")
-    worker.train_until(lambda: worker.session.engine.anchor.position.round > 2, "rounds go on")
+    worker.train_until(lambda: worker.session._engine.anchor.position.round > 2, "rounds go on")
     first.signal(signal.SIGKILL)
     first.wait()
     second = processes.server(*flags, listen=first.address)
-    held = worker.session.engine.anchor.position.round
+    held = worker.session._engine.anchor.position.round
     worker.train_until(lambda: status_of(second.address).round > held, "the run goes on where the worker was")
     assert second.run_id == first.run_id
     worker.session.close()
@@ -938,7 +938,7 @@ def test_without_an_intact_checkpoint_the_workers_have_the_last_word(processes: 
     assert "another server uses this directory" in second.err
     first.signal(signal.SIGKILL)
     first.wait()
-    held = worker.session.engine.anchor.position.round
+    held = worker.session._engine.anchor.position.round
     anew = processes.server(*FLAGS, *saving, wait=False)
     assert anew.wait() == 3
     assert "continue it with --resume, or choose another directory" in anew.err

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from loscar._sync import mailbox, model_sync
+from loscar._sync.status import WorkerStatus
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
 from loscar._torch.flat_model import FlatModel
@@ -26,7 +27,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 
 aten = torch.ops.aten
 READS = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default}
@@ -75,11 +76,11 @@ def accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
         yield found
 
 
-def worker_of(view: FlatModel) -> SimulatedSession:
+def worker_of(view: FlatModel) -> SimulatedSync:
     values, statistics = np.zeros(view.layout.num_parameters, np.float32), np.zeros(view.layout.buffer_size, np.float32)
     engine = WorkerEngine("w", b"w" * 16, view.layout, values, statistics)
     engine._run.config = RunConfig()
-    return SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
+    return SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
 
 
 def network() -> nn.Module:
@@ -96,7 +97,7 @@ def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
     worker.communicator.deliver(
         [AggregateUpdate(plan, None, zeros, zeros + 1, None, statistics, contributed=False, fully_included=False)]
     )
-    worker.model_syncs[0].merge_pending()
+    worker.primary.merge_pending()
     assert worker.round == 1
     view.gather(view.select(None))
     view.copy_buffers()
@@ -111,7 +112,7 @@ def test_a_worker_comes_back_where_there_is_no_float64() -> None:
     view = FlatModel(network())
     worker, zeros = worker_of(view), np.zeros(view.layout.num_parameters, np.float32)
     worker.communicator.deliver([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
-    worker.model_syncs[0].merge_pending()
+    worker.primary.merge_pending()
     assert not worker.mailbox.updates
 
 
@@ -153,44 +154,44 @@ class Meanwhile(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def log_of_one() -> tuple[TrainingStats, WorkerEngine]:
-    return TrainingStats(lambda: 0.0), worker_of(FlatModel(nn.Linear(2, 2))).engine
+def log_of_one() -> tuple[TrainingStats, WorkerStatus]:
+    return TrainingStats(lambda: 0.0), worker_of(FlatModel(nn.Linear(2, 2))).status
 
 
 def test_a_report_ends_while_training_goes_on() -> None:
     """Reading a loss takes until its step is done, and by then the training thread has noted another one."""
-    log, engine = log_of_one()
+    log, status = log_of_one()
     steps = 0
 
     def step() -> None:
         nonlocal steps
         steps += 1
         assert steps < 100, "the report does not end"
-        log.report_loss(torch.tensor(9.0))
+        log.losses.add(torch.tensor(9.0))
 
     for loss in (1.0, 2.0, 6.0):
-        log.report_loss(torch.tensor(loss))
+        log.losses.add(torch.tensor(loss))
     with Meanwhile(step):
-        assert log.make_report(engine).loss == 3
+        assert log.make_report(status).loss == 3
     assert steps > 0
 
 
 def test_a_report_does_not_wait_for_losses(monkeypatch: pytest.MonkeyPatch) -> None:
-    log, engine = log_of_one()
-    log.report_loss(torch.tensor(2.0))
+    log, status = log_of_one()
+    log.losses.add(torch.tensor(2.0))
     with monkeypatch.context() as behind:
         behind.setattr(HostCopy, "is_ready", False)
-        assert log.make_report(engine).loss is None
-        log.report_loss(torch.tensor(4.0))
-        assert log.make_report(engine).loss is None
-    assert [log.make_report(engine).loss for _ in range(2)] == [2, 4]
+        assert log.make_report(status).loss is None
+        log.losses.add(torch.tensor(4.0))
+        assert log.make_report(status).loss is None
+    assert [log.make_report(status).loss for _ in range(2)] == [2, 4]
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2,)], ids=str)
 def test_a_loss_is_taken_before_its_memory_is_used_again(shape: tuple[int, ...]) -> None:
     """As CUDA graphs do, with the next step's. `nn.DataParallel` gives one for each GPU."""
-    log, engine = log_of_one()
+    log, status = log_of_one()
     loss = torch.full(shape, 2.0, requires_grad=True)
-    log.report_loss(loss)
+    log.losses.add(loss)
     loss.data.fill_(7.0)
-    assert log.make_report(engine).loss == 2
+    assert log.make_report(status).loss == 2

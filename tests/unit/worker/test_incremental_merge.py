@@ -11,7 +11,8 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._sync.model_sync import MIN_TIME_SLICE_S, SessionHooks
+from loscar._sync.model_sync import MIN_TIME_SLICE_S
+from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar_core.compression.dtypes import WireDtype
@@ -21,7 +22,7 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, CorrectionUpdate, ModelUpdate
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE = 200
 PASS, PASSES = 8, 4
@@ -34,7 +35,7 @@ def ticking() -> Callable[[], float]:
     return lambda: next(ticks) * MIN_TIME_SLICE_S / PASSES
 
 
-class Worker(SimulatedSession):
+class Worker(SimulatedSync):
     """A worker with a model of zeros in two dtypes, which only gets updates.
 
     Attributes:
@@ -50,7 +51,7 @@ class Worker(SimulatedSession):
 
     def now(self) -> Floats:
         """The model as it is, without the rest of a merge."""
-        return self._view.read_parameters()
+        return self.flat_model.read_parameters()
 
     def train(self, step: Floats) -> None:
         with torch.no_grad():
@@ -89,7 +90,7 @@ def test_slices_give_the_same_model_as_a_whole_merge(seed: int) -> None:
             worker.train(step)
     assert parts > 5
     for worker in (whole, sliced):
-        worker.model_syncs[0].merge_pending()
+        worker.primary.merge_pending()
     assert sliced.copy_local_values().tobytes() == whole.copy_local_values().tobytes()
     assert [record.round for record in sliced.records] == [record.round for record in whole.records]
 

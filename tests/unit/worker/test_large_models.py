@@ -25,7 +25,7 @@ from loscar_core.protocol.sizes import MemoryLimits, Sizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 from loscar_server.checkpoint import CheckpointStore, read_checkpoint
@@ -64,7 +64,7 @@ class Pair:
         self.desk.start(1)
         state = view.layout, view.read_parameters(), view.read_buffers()
         engine = WorkerEngine("w", b"w" * 16, *state, sizes=SIZES, array_pool=ArrayPool(allocate_in_temp_file_or_warn))
-        self.worker = SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
+        self.worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
         self.peer = 1
         self.connect()
         assert self.worker.try_join()
@@ -99,7 +99,7 @@ class Pair:
 def test_a_worker_comes_back_without_a_second_model(dtype: torch.dtype, missed: int) -> None:
     pair = Pair(dtype)
     pair.rounds(1)
-    pair.worker.model_syncs[0].merge_pending()
+    pair.worker.primary.merge_pending()
     own = pair.model[0].detach().float() - pair.consensus.to(dtype).float()
     pair.desk.drop(pair.peer)
     pair.rounds(missed)
@@ -109,7 +109,7 @@ def test_a_worker_comes_back_without_a_second_model(dtype: torch.dtype, missed: 
         pair.desk.drop(pair.peer)
         pair.desk.sent.clear()
         pair.connect()  # for the rest
-    pair.worker.model_syncs[0].merge_pending()
+    pair.worker.primary.merge_pending()
     exact = own == 0
     assert exact.float().mean() > 0.9
     np.testing.assert_array_equal(pair.worker.engine.anchor.vector, pair.consensus)
@@ -123,7 +123,7 @@ def test_averages_wait_for_a_long_step_in_files(room: bool, tmp_path: Path, monk
     with at_most((0.5 if room else 1.7) * 4 * SIZE):  # with the server's; sums of averages are float32
         pair.rounds(70)
     assert (str(tmp_path) in Path("/proc/self/maps").read_text(encoding="utf-8")) is room
-    pair.worker.model_syncs[0].merge_pending()
+    pair.worker.primary.merge_pending()
     torch.testing.assert_close(pair.model[0].detach(), pair.consensus, rtol=0.01, atol=0)
     pair.rounds(1)
     assert str(tmp_path) not in Path("/proc/self/maps").read_text(encoding="utf-8")

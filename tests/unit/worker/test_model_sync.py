@@ -18,7 +18,9 @@ from small_sizes import SMALL
 from torch import nn
 
 from loscar._sync import communicator
-from loscar._sync.model_sync import MIN_TIME_SLICE_S, SessionHooks, SyncOverrides
+from loscar._sync.communicator import make_status
+from loscar._sync.model_sync import MIN_TIME_SLICE_S, SyncOverrides
+from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
@@ -38,7 +40,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import Close, Send
 from loscar_core.server.machine import ServerMachine
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 
 RUN = b"r" * 16
@@ -48,7 +50,7 @@ PLACE = 2.0**-7
 """What bfloat16 can tell 1 from."""
 
 
-class Half(SimulatedSession):
+class Half(SimulatedSync):
     """One worker. Its model is a row of ones for each dtype.
 
     Attributes:
@@ -142,7 +144,7 @@ class Bench:
         self.up.clear()
         self.machine = ServerMachine(self.config, self.limits, RUN, 0.0)
         for peer, half in enumerate(self.halves):
-            half.engine.on_disconnect()
+            half.on_disconnect()
             self.up.append((peer, half.engine.make_hello()))
 
     def step(self, half: Half) -> None:
@@ -178,7 +180,7 @@ def test_a_snapshot_does_not_enter_the_same_round_by_another_plan() -> None:
         bench.step(half)
     on_its_way: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(half.communicator, "_post", on_its_way.append)
+        patch.setattr(half.communicator, "_call_soon", on_its_way.append)
         while not on_its_way:
             bench.step(half)
         bench.start_server()
@@ -228,7 +230,7 @@ def test_only_shard_0_is_told_that_a_worker_is_done() -> None:
     for index in (0, 1):
         shard = Shard(index, 2)
         engine = WorkerEngine("w", bytes(16), view.layout, view.read_parameters(), view.read_buffers(), shard=shard)
-        assert training.make_report(engine).done == (index == 0)
+        assert training.make_report(make_status(engine), is_primary=index == 0).done == (index == 0)
 
 
 def test_rounds_do_not_wait_for_a_slow_step() -> None:
@@ -249,8 +251,8 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     assert slow.steps == steps
     assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
     assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
-    assert slow.communicator._ahead is not None
-    assert not any(copies.values for copies in slow.communicator._ahead.used_snapshots.values()), (
+    assert slow.communicator._prefetcher is not None
+    assert not any(copies.values for copies in slow.communicator._prefetcher.used_snapshots.values()), (
         "kept after their contribution"
     )
     for _ in range(1000):
@@ -273,13 +275,13 @@ def test_a_worker_that_leaves_while_a_round_waits_for_its_copies_loses_nothing(m
     for _ in range(20 + more):
         for half in bench.halves:
             bench.step(half)
-    while leaver.communicator._ahead is None or leaver.communicator._ahead._waiting is None:
+    while leaver.communicator._prefetcher is None or leaver.communicator._prefetcher._awaiting_copy is None:
         bench.step(other)
     leaver.train()
-    leaver.model_syncs[0].start_drain(leave_when_drained=True)
+    leaver.primary.start_drain(leave_when_drained=True)
     on_its_way: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(leaver.communicator, "_post", on_its_way.append)
+        patch.setattr(leaver.communicator, "_call_soon", on_its_way.append)
         leaver.advance_until_trainable()
         bench.deliver()
     assert on_its_way, "a snapshot for that round"
@@ -288,7 +290,7 @@ def test_a_worker_that_leaves_while_a_round_waits_for_its_copies_loses_nothing(m
     for _ in range(40):
         leaver.advance_until_trainable()
         bench.step(other)
-    assert leaver.model_syncs[0].drained
+    assert leaver.primary.drained
     np.testing.assert_allclose(bench.machine.aggregator.replica.vector, 1 + leaver.walked / 2, atol=1e-6)
 
 
@@ -322,7 +324,7 @@ def test_a_method_cannot_change_what_the_worker_still_needs() -> None:
     assert np.shares_memory(replaced[1], Careless.given[-1].anchor)
     assert anchor.checksums()[1] is not None
     lent = Careless.given[-1].anchor
-    (merged,) = FlatModel.split_by_storage(half._view.select(slice(0, lent.size)), lent)
+    (merged,) = FlatModel.split_by_storage(half.flat_model.select(slice(0, lent.size)), lent)
     assert not np.shares_memory(merged.numpy(), lent), "averages that wait are added up in place"
 
 
@@ -346,7 +348,7 @@ def test_workers_learn_from_copies_and_merges_in_slices() -> None:
 
     learned = train(80)
     for half in bench.halves:
-        copies = half.communicator._ahead and half.communicator._ahead._copies
+        copies = half.communicator._prefetcher and half.communicator._prefetcher._staged
         assert copies
         assert copies.num_step_boundaries > 3
         for copy, record in product(copies.values.values(), half.engine.contribution_log.records.values()):

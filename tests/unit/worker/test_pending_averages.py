@@ -9,7 +9,9 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._sync.base_session import BaseSession
+from loscar._sync.model_sync import SyncOverrides
+from loscar._sync.round_reporter import SessionHooks
+from loscar._sync.shards import ShardedSync
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods.dppf import Dppf
@@ -20,17 +22,17 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, ResetUpdate
 from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.worker import SimulatedSession
+from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE, TURNS = 40, 4
 
 
-def worker_of(**config: Any) -> SimulatedSession:
+def worker_of(**config: Any) -> SimulatedSync:
     """A worker with a model of zeros, which answers rounds without waiting for its steps."""
     view = FlatModel(nn.ParameterList([nn.Parameter(torch.zeros(SIZE))]))
     engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     engine._run.config = RunConfig(selection=SelectionKind.SWEEP, density=1 / TURNS, **config)
-    worker = SimulatedSession(view, engine, lambda _: None, clock=lambda: 0.0)
+    worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     worker.communicator.enable_prefetch(None)
     return worker
 
@@ -44,9 +46,9 @@ def average(round_: int, anchor: float, change: float, *, sent: float | None = N
     return AggregateUpdate(plan, where, old, new, own if known else None, None, contributed=known, fully_included=known)
 
 
-def merged(worker: SimulatedSession, round_: int) -> set[float]:
+def merged(worker: SimulatedSync, round_: int) -> set[float]:
     """The model's values at a round's coordinates, once everything is merged."""
-    worker.model_syncs[0].merge_pending()
+    worker.primary.merge_pending()
     return set(worker.copy_local_values()[average(round_, 0, 0).indices].tolist())
 
 
@@ -81,7 +83,8 @@ def test_all_shards_have_the_progress_of_the_first(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(Dppf, "push_at", lambda _, progress: seen.append(progress) or 0.0)
     first, second = worker_of(method="dppf", rounds=100), worker_of(method="dppf", shard=Shard(1, 2))
     first.engine.anchor.position = Position(1, 90)
-    BaseSession(first._view, [*first.model_syncs, *second.model_syncs], first._training)
+    shards = [(worker.flat_model, worker.communicator) for worker in (first, second)]
+    ShardedSync(first.flat_model, shards, SyncOverrides(), first.stats, SessionHooks())
     for worker in (first, second):
         worker.communicator.deliver([average(90, 0, 1, sent=1)])
     assert seen == [0.9, 0.9]

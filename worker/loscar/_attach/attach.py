@@ -23,7 +23,6 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from loscar._attach.discovery import find_model, has_stepped, is_in_open_session, live_instances, trainable_parameters
 from loscar._attach.loaders import DataLoaderSplitter
-from loscar._group_session import MultiRankSession
 from loscar._join import join
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import pre_step_hook
@@ -139,8 +138,8 @@ class AttachContext:
         """
         if self.session is None or not self.session.finished:
             return False
-        if not isinstance(self.session, MultiRankSession):  # Ranks may call this at different times.
-            self.session._put_back(keep_parameters=self.session._keeps_edits)
+        if self.session._ranks is None:  # Ranks may call this at different times.
+            self.session._restore_final_model()
         return True
 
     def _on_other_optimizer(self, optimizer: Optimizer, session: Session) -> None:

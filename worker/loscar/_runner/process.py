@@ -222,7 +222,7 @@ def run_worker(
         if metrics is not None:
             metrics.set_session(session)
         if options.save_local_model is not None:
-            session.keep_last_local_values()
+            session._keep_last_local_values()
         if on_join is not None:
             on_join(session)
         log.info("%s joined run %s at slot %d", session.name, session.run_name, session.slot)
@@ -245,7 +245,7 @@ def _write_outputs(options: WorkerOptions, session: Session, timer: StepTimer) -
     end_marker = session.end_marker if session.finished else ""
     for output, read_values, marker in (
         ("save_model", session.copy_local_values, end_marker),
-        ("save_local_model", session.last_local_values, ""),
+        ("save_local_model", session._last_local_values, ""),
     ):
         if getattr(options, output) is not None:
             with _output_path(options, output) as path:
@@ -380,8 +380,8 @@ def _join(
         on_round=on_round if round_callbacks else None,
         on_evaluation=None if options.evaluation is None else on_evaluation,
         state_dict=None if saved is None else saved["session"],
-        seen_end_marker=end_marker,
-        observer=observer,
+        _seen_end_marker=end_marker,
+        _observer=observer,
         metadata=parse_metadata(options.metadata),
         tune_allocator=True,
         process_group=None,  # tasks do not average gradients over processes
@@ -393,7 +393,7 @@ def _make_batches(options: WorkerOptions, task: Task, session: Session, saved: d
     slot = session.slot
     indices = partition(task.labels(), options.partition, options.num_partitions, slot, options.seed)
     # A worker that takes over a slot later must not repeat the data order of the slot's first worker.
-    incarnation = 0 if session.joined_at_start else int.from_bytes(session.engine.incarnation[:4], "little")
+    incarnation = 0 if session.joined_at_start else int.from_bytes(session._incarnation[:4], "little")
     state = None if saved is None else saved["batches"]
     if state is not None and state["slot"] != slot:
         log.warning(

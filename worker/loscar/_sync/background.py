@@ -1,4 +1,4 @@
-"""Runs a worker's connection to one server on the process's event loop."""
+"""Runs the protocol engine and the connection for one server on the process's I/O thread."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import asyncio
 import concurrent.futures
 import logging
 import threading
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
@@ -16,61 +17,204 @@ from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar._sync.event_loop import get_shared_loop
 from loscar._sync.observer import Observer
+from loscar._sync.status import WorkerStatus
 from loscar._torch.flat_model import FlatModel
+from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.allreduce import AllReduceChunk
+from loscar_core.protocol.layout import Shard, require_same_layout
 from loscar_core.protocol.messages import Reason, WorkerReport
 from loscar_core.protocol.replica import Floats
-from loscar_core.worker.checkpoint import export_worker
+from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.machine import WorkerEngine
-from loscar_proto.formats.checkpoint import encode_worker_state
+from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
+from loscar_proto.system.memory import allocate_in_temp_file_or_warn
+
+T = TypeVar("T")
 
 log = logging.getLogger("loscar.worker")
 
 COPY_TIMEOUT_S = 600.0
-"""How long to wait for copies of the engine's arrays, which the loop makes between other work on a large model. Only in
-a forked process, which has no loop, they never come."""
+"""How long the training thread waits for a copy of the engine's arrays. With a large model the I/O thread can be busy
+for a long time. Only in a forked process, which has no I/O thread, does the copy never arrive."""
 
 CLOSE_TIMEOUT_S = 15.0
-"""How long closing waits for the connection, whose own waits are all shorter."""
+"""How long `close` waits for the connection to end. This is longer than any of the connection's own timeouts."""
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """Who a worker is and which run it wants to join.
+
+    Attributes:
+        name: Name of the worker.
+        secret: 16 random bytes with which the worker proves its identity when it reconnects.
+        incarnation: Identifier of this worker process, derived from the secret.
+        slot: The requested slot, or None for any.
+        run_id: Identifier of the only run to join, or empty for any run.
+        seen_end_marker: End marker of a finished run that must not be joined again, or empty.
+    """
+
+    name: str
+    secret: bytes
+    incarnation: bytes
+    slot: int | None = None
+    run_id: bytes = b""
+    seen_end_marker: bytes = b""
 
 
 class ConnectionRunner:
-    """Runs the connection; its methods are for the training thread.
+    """Creates the engine, communicator and connection for one server, and runs them on the I/O thread.
+
+    The training thread calls the public methods, which pass the work to the I/O thread.
 
     Args:
-        engine: the protocol's state; belongs to the loop once started.
-        flat_model: the model.
-        options: where to connect.
-        make_report: the worker's figures; called on the loop.
-        condition, observer: see `Communicator`.
+        request: The worker's identity.
+        shard: Identifies the server among the servers of the run.
+        flat_model: The part of the model that this server aggregates.
+        options: Addresses, credentials and timeouts.
+        make_report: Builds the report for a heartbeat. Called on the I/O thread.
+        condition: The lock of the mailbox.
+        observer: Receives every contribution before it is sent.
+        withhold_ready: Whether the server must not wait for this worker until `Communicator.announce_ready`.
     """
 
     def __init__(
         self,
-        engine: WorkerEngine,
+        request: JoinRequest,
+        shard: Shard,
         flat_model: FlatModel,
         options: ConnectionOptions,
-        make_report: Callable[[], WorkerReport],
+        make_report: Callable[[WorkerStatus], WorkerReport],
         condition: threading.Condition,
         observer: Observer | None,
+        *,
+        withhold_ready: bool,
     ) -> None:
-        self.connection = Connection(engine, options, make_report)
+        self._engine = WorkerEngine(
+            request.name,
+            request.incarnation,
+            flat_model.layout,
+            flat_model.read_parameters(),
+            flat_model.read_buffers(),
+            run_id=request.run_id,
+            slot=request.slot,
+            shard=shard,
+            secret=request.secret,
+            finished_run_marker=request.seen_end_marker,
+            array_pool=ArrayPool(allocate_in_temp_file_or_warn),
+        )
+        self._engine.ready_withheld = withhold_ready
         self._loop = get_shared_loop()
-        self.communicator = Communicator(
-            engine,
+        self.connection: Connection = Connection(
+            self._engine, options, lambda: make_report(self.communicator.publish_status())
+        )
+        self.communicator: Communicator = Communicator(
+            self._engine,
             flat_model,
             self.connection.send,
-            self._post,
-            self._later,
+            self._call_soon,
+            self._call_later,
             observer=observer,
             condition=condition,
         )
-        self._running: concurrent.futures.Future[None] | None = None
-        self._all_reduce_calls = 0
+        self._task: concurrent.futures.Future[None] | None = None
+        self._num_all_reduces = 0
 
-    def start(self) -> None:
-        self._running = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
+    # --- Before the I/O thread takes over -------------------------------------------------------------------
+
+    def import_state(
+        self, arrays: Mapping[str, NDArray[Any]], frozen_fingerprints: Sequence[Sequence[Any]], steps: int
+    ) -> Floats:
+        """Load a saved state into the engine. Call this before `start`.
+
+        Args:
+            arrays: A result of `export_state`.
+            frozen_fingerprints: Fingerprints of the model's frozen tensors at the time of saving.
+            steps: The worker's step count at the time of saving.
+
+        Returns:
+            The buffers of the saved global model, float32.
+        """
+        engine = self._engine
+        saved = decode_worker_state(arrays, engine.sizes)
+        run_layout = saved.state.layout
+        # Training may have changed frozen tensors since the run began, so compare them with their saved fingerprints.
+        frozen = tuple(
+            replace(spec, fingerprint=tuple(fingerprint))
+            for spec, fingerprint in zip(run_layout.frozen, frozen_fingerprints, strict=True)
+        )
+        require_same_layout(replace(run_layout, frozen=frozen), engine.layout)
+        engine.layout = run_layout
+        import_worker(engine, saved)
+        engine.unsent_steps.restart(steps)
+        self.communicator.publish_status()
+        return engine.anchor.buffers
+
+    def start(self, same_member_as: WorkerStatus | None = None) -> None:
+        """Start connecting. From now on, only the I/O thread may use the engine.
+
+        Args:
+            same_member_as: If given, join only the run of this status, and ask for the same slot.
+        """
+        if same_member_as is not None:
+            engine = self._engine
+            engine.run_id = same_member_as.run_id
+            engine.accepts_any_run = False
+            engine.slot = same_member_as.slot
+        self._task = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
+
+    # --- Afterward ------------------------------------------------------------------------------------------
+
+    def send_heartbeat(self) -> None:
+        """Send a heartbeat now instead of at the next interval."""
+        self._call_soon(self.connection.send_heartbeat)
+
+    def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
+        """Return the engine's state as named arrays, or None if the mailbox has changed since `mailbox_version`."""
+
+        def export() -> dict[str, NDArray[Any]] | None:
+            self.communicator.poll_host_copies()  # Snapshots that were already taken belong to the state.
+            if self.communicator.mailbox.version != mailbox_version:
+                return None
+            return encode_worker_state(export_worker(self._engine))
+
+        return self._call_and_wait(export)
+
+    def copy_global_model(self) -> tuple[Floats, Floats]:
+        """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
+        return self._call_and_wait(lambda: (self._engine.anchor.vector.copy(), self._engine.anchor.buffers.copy()))
+
+    def all_reduce(
+        self, label: str, values: NDArray[Any], timeout_s: float, at_least: int
+    ) -> concurrent.futures.Future[NDArray[Any]]:
+        """Start an all-reduce of a flat array and return a future for the mean.
+
+        Raises:
+            MalformedMessageError: If an argument is out of range.
+        """
+        self._num_all_reduces += 1
+        request = AllReduceChunk(self._num_all_reduces, label, values.size, values.dtype.name, timeout_s, at_least)
+        request.validate()
+        call = AllReduce(request, values)
+        self._call_soon(lambda: self.connection.start_all_reduce(call))
+        return call.future
+
+    @property
+    def ended(self) -> bool:
+        """Whether the connection has ended permanently, normally or with an error."""
+        return self._task is not None and self._task.done()
+
+    def close(self, reason: Reason, detail: str) -> None:
+        """Leave the run, and wait until the connection has closed."""
+        if self._task is None:
+            return
+        self._loop.call_soon_threadsafe(self.connection.leave, reason, detail)
+        try:
+            self._task.result(CLOSE_TIMEOUT_S)
+        except TimeoutError:
+            log.warning("the connection did not close within %g s", CLOSE_TIMEOUT_S)
+            self._task.cancel()
 
     async def _run(self) -> None:
         try:
@@ -82,72 +226,24 @@ class ConnectionRunner:
             if not isinstance(error, Exception):
                 raise
 
-    def _post(self, what: Callable[[], None]) -> None:
-        """Call something on the loop; the next `step()` raises its errors."""
-        self._loop.call_soon_threadsafe(self._guarded, what)
+    def _call_and_wait(self, function: Callable[[], T]) -> T:
+        """Call a function on the I/O thread and return its result."""
 
-    def _later(self, seconds: float, what: Callable[[], None]) -> None:
-        """The same after some time; called on the loop."""
-        self._loop.call_later(seconds, self._guarded, what)
+        async def call() -> T:
+            return function()
 
-    def _guarded(self, what: Callable[[], None]) -> None:
+        return asyncio.run_coroutine_threadsafe(call(), self._loop).result(COPY_TIMEOUT_S)
+
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon_threadsafe(self._run_callback, callback)
+
+    def _call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self._loop.call_later(delay_s, self._run_callback, callback)
+
+    def _run_callback(self, callback: Callable[[], None]) -> None:
+        """Call `callback`. If it fails, leave the run and let the next `Session.step` raise the error."""
         try:
-            what()
+            callback()
         except Exception as error:
             self.communicator.fail(error)
             self.connection.leave(Reason.FAILED, str(error))
-
-    def send_heartbeat(self) -> None:
-        """Send the worker's figures at once."""
-        self._post(self.connection.send_heartbeat)
-
-    def export_state(self, version: int) -> dict[str, NDArray[Any]] | None:
-        """The engine's state as arrays; None if the mailbox is newer than this version."""
-
-        async def on_loop() -> dict[str, NDArray[Any]] | None:
-            self.communicator.poll_host_copies()  # what they contribute belongs to the state
-            return (
-                encode_worker_state(export_worker(self.communicator.engine))
-                if self.communicator.mailbox.version == version
-                else None
-            )
-
-        return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_TIMEOUT_S)
-
-    def copy_global_model(self) -> tuple[Floats, Floats]:
-        """Copies of the anchor's parameters and statistics, both float32."""
-
-        async def on_loop() -> tuple[Floats, Floats]:
-            anchor = self.communicator.engine.anchor
-            return anchor.vector.copy(), anchor.buffers.copy()
-
-        return asyncio.run_coroutine_threadsafe(on_loop(), self._loop).result(COPY_TIMEOUT_S)
-
-    def all_reduce(
-        self, label: str, values: NDArray[Any], timeout_s: float, at_least: int
-    ) -> concurrent.futures.Future[NDArray[Any]]:
-        """Start an all-reduce of a flat array and return the future mean. Raises MalformedMessageError for bad arguments."""
-        self._all_reduce_calls += 1
-        request = AllReduceChunk(self._all_reduce_calls, label, values.size, values.dtype.name, timeout_s, at_least)
-        request.validate()
-        call = AllReduce(request, values)
-        self._post(lambda: self.connection.start_all_reduce(call))
-        return call.future
-
-    # --- the end --------------------------------------------------------------------------------------------
-
-    @property
-    def ended(self) -> bool:
-        """Whether the connection has ended, for whatever reason."""
-        return self._running is not None and self._running.done()
-
-    def close(self, reason: Reason, detail: str) -> None:
-        """Leave, and wait until the connection is closed."""
-        if self._running is None:
-            return
-        self._loop.call_soon_threadsafe(self.connection.leave, reason, detail)
-        try:
-            self._running.result(CLOSE_TIMEOUT_S)
-        except TimeoutError:
-            log.warning("the connection did not close within %g s", CLOSE_TIMEOUT_S)
-            self._running.cancel()

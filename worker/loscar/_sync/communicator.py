@@ -1,7 +1,8 @@
-"""The loop's half of a session: the engine, and what it has to do with the model.
+"""The I/O thread's side of model synchronization with one server.
 
-The training thread owns the model, the event loop owns the engine. The loop prepares index tensors, computes what an
-average does to the model, and encodes messages, so that the training thread does not have to wait for that.
+The I/O thread owns the protocol engine, and the training thread owns the model. This module turns the engine's effects
+into work that the training thread can do quickly, and turns the training thread's snapshots into messages. The
+training thread sees the engine only through the mailbox and the published `WorkerStatus`.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from typing import TypeGuard
 import numpy as np
 import torch
 
-from loscar._sync.mailbox import Mailbox, PendingRound, PreparedUpdate, Snapshot, StagedSnapshot
+from loscar._sync.mailbox import CopyRequest, Mailbox, PendingRound, PreparedUpdate, Snapshot, StagedSnapshot
 from loscar._sync.observer import Observer
 from loscar._sync.prefetch import SnapshotPrefetcher, can_prefetch, canonical_sweep_plan
+from loscar._sync.status import Traffic, WorkerStatus
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, empty_bfloat16
 from loscar._torch.indexing import PreparedSelection
@@ -50,29 +52,32 @@ EMPTY_SELECTION = PreparedSelection(0, ())
 EMPTY_ARRAY = np.empty(0, np.float32)
 
 MAX_PENDING_FRACTION = 1 / 6
-"""Share of a very large model whose averages may wait in memory. With a step as long as the fastest worker's it is an
-eighth at most; those of a longer one, or of an evaluation, wait in files."""
+"""Fraction of the model for which unmerged aggregates stay in memory, if the memory policy spills the rest to disk.
+
+A worker that is as fast as the fastest one needs at most 1/8, so only a slow step or an evaluation causes spilling.
+"""
 
 COPY_POLL_INTERVAL_S = 0.002
-"""How often to look whether a GPU has copied what is to be sent."""
+"""Interval at which the I/O thread checks whether a copy from a GPU has completed."""
 
 
 class Communicator:
-    """Connects one engine and one training thread.
+    """Owns the protocol engine for one server and connects it to the training thread.
 
     Args:
-        engine: the worker's half of the protocol.
-        flat_model: the model; the loop prepares indices and copies for it, and writes to it only before training.
-        send: sends the engine's messages to the server; called on the loop.
-        call_soon: calls a function on the loop; called by the training thread.
-        call_later: calls a function on the loop after so many seconds; called on the loop.
-        clock: seconds, monotonic.
-        observer: see `Observer`.
-        condition: see `Mailbox`.
+        engine: The worker's protocol state machine.
+        flat_model: The model. The I/O thread uses it to prepare indices, and writes to it only before training starts.
+        send: Sends messages to the server. Called on the I/O thread.
+        call_soon: Schedules a function on the I/O thread. Called by the training thread.
+        call_later: Schedules a function on the I/O thread after a delay in seconds. Called on the I/O thread.
+        clock: Returns monotonic time in seconds.
+        observer: Receives every contribution before it is sent.
+        condition: The lock of the mailbox.
 
     Attributes:
-        mailbox: what the training thread has to do.
-        primary_engine: the engine of shard 0.
+        mailbox: The work that is queued for the training thread.
+        status: The latest published state of the engine. Any thread may read it.
+        primary: The communicator whose server decides when the run ends. By default, this one.
     """
 
     def __init__(
@@ -86,304 +91,390 @@ class Communicator:
         observer: Observer | None = None,
         condition: threading.Condition | None = None,
     ) -> None:
-        self.engine = engine
         self.mailbox = Mailbox(condition)
-        self.primary_engine = engine
-        self._view = flat_model
+        self.status = make_status(engine)
+        self.primary = self
+        self._engine = engine
+        self._flat_model = flat_model
         self._send = send
-        self._post = call_soon
-        self._later = call_later
+        self._call_soon = call_soon
+        self._call_later = call_later
         self._clock = clock
         self._observer = observer
-        self._selected: tuple[int, PreparedSelection] | None = None  # prepared selection of the last announced round
-        self._ahead: SnapshotPrefetcher | None = None  # while rounds are answered as soon as they open
-        self._arriving: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
-        self._spill = EMPTY_ARRAY  # the rest of the file in which averages wait
+        self._last_selection: tuple[int, PreparedSelection] | None = None  # With the number of its round.
+        self._prefetcher: SnapshotPrefetcher | None = None
+        self._awaiting_copies: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
+        self._compactor = UpdateCompactor(engine, self.mailbox)
+
+    # --- Called by the training thread ----------------------------------------------------------------------
 
     @property
     def method(self) -> Method:
-        """The run's method, as far as known. Raises ConfigError if it is unknown, or does not support the run's
-        selection."""
-        return LoscarSgd() if self.engine.config is None else load_run_method(self.engine.config)
+        """The run's training method, or the default method while the run's configuration is unknown."""
+        config = self.status.config
+        return LoscarSgd() if config is None else load_run_method(config)
 
-    # --- for the training thread ----------------------------------------------------------------------------
+    @property
+    def prefetch_requests(self) -> Mapping[RoundPlan, CopyRequest]:
+        """The coordinates that the training thread should copy after its current step, keyed by round plan."""
+        prefetcher = self._prefetcher
+        return {} if prefetcher is None else prefetcher.prefetch_requests
 
     def submit_snapshot(self, snapshot: Snapshot) -> None:
-        """Have a snapshot encoded and sent; returns at once."""
+        """Hand a snapshot to the I/O thread, which encodes and sends it. Returns immediately."""
 
-        def reject() -> None:
+        def on_rejected() -> None:
             with self.mailbox.modify():
                 self.mailbox.rejected_round = snapshot.announcement.plan.round
 
-        self._post(lambda: self._contribute(snapshot, reject))
+        self._call_soon(lambda: self._contribute(snapshot, on_rejected))
+
+    def submit_staged_snapshot(self, staged: StagedSnapshot) -> None:
+        """Hand the copies that `prefetch_requests` asked for to the I/O thread."""
+
+        def stage() -> None:
+            if self._prefetcher is not None:
+                self._prefetcher.on_staged_snapshot(staged)
+
+        self._call_soon(stage)
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
-        """From the next round on, contribute as soon as a round opens and its pause is over.
+        """Let the I/O thread contribute from prefetched copies, starting with the next round.
 
         Args:
-            sync_interval_s: a pause of this worker's own instead of the server's.
+            sync_interval_s: Seconds between the opening of a round and the contribution, or None for the server's value.
         """
-        self._ahead = SnapshotPrefetcher(
-            self.engine, self._view, self._contribute, self._leave, self._later, sync_interval_s
+        self._prefetcher = SnapshotPrefetcher(
+            self._engine,
+            self._flat_model,
+            self._contribute,
+            self._defer_to_training_thread,
+            self._call_later,
+            sync_interval_s,
         )
 
     def disable_prefetch(self) -> None:
-        """Leave all contributions to the training thread again."""
+        """Let the training thread take the snapshots again, including the snapshot for the open round."""
 
         def stop() -> None:
-            ahead, self._ahead = self._ahead, None
-            opened = None if ahead is None else ahead.cancel_round()
-            if opened is not None:
-                self._after((), lambda: hand_over(opened))  # what is on its way may still answer it
+            prefetcher, self._prefetcher = self._prefetcher, None
+            pending = None if prefetcher is None else prefetcher.cancel_round()
+            if pending is not None:
+                # A copy that is still in flight may yet become the contribution to this round.
+                self._call_after_copies((), lambda: defer_if_unsent(pending))
 
-        def hand_over(opened: PendingRound) -> None:
-            current = self.engine.open_round
-            is_open = current is not None and current.announcement is opened.announcement
-            if is_open and opened.announcement.plan.round not in self.engine.contribution_log.records:
-                self._leave(opened)
+        def defer_if_unsent(pending: PendingRound) -> None:
+            current = self._engine.open_round
+            is_open = current is not None and current.announcement is pending.announcement
+            if is_open and pending.announcement.plan.round not in self._engine.contribution_log.records:
+                self._defer_to_training_thread(pending)
 
-        if self._ahead is not None:
-            self._post(stop)
-
-    @property
-    def prefetch_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
-        """The coordinates to copy at the next boundary, by the plans of their rounds."""
-        return {} if self._ahead is None else self._ahead.prefetch_requests
-
-    def submit_staged_snapshot(self, staged: StagedSnapshot) -> None:
-        """Provide copies of what was wanted."""
-
-        def take() -> None:
-            if self._ahead is not None:
-                self._ahead.on_staged_snapshot(staged)
-
-        self._post(take)
+        if self._prefetcher is not None:
+            self._call_soon(stop)
 
     def announce_ready(self) -> None:
-        """Allow the server to wait for this worker."""
-        self._post(lambda: self._send(self.engine.announce_ready()))
+        """Notify the server that rounds may now wait for this worker."""
+        self._call_soon(lambda: self._send(self._engine.announce_ready()))
 
     def stop_run(self, reason: str) -> None:
         """Ask the server to end the run."""
-        self._post(lambda: self._send(self.engine.request_stop(reason)))
+        self._call_soon(lambda: self._send(self._engine.request_stop(reason)))
 
-    # --- for the loop ---------------------------------------------------------------------------------------
+    def free_global_model(self) -> None:
+        """Free the engine's replica of the global model. Call this only after the connection has closed."""
+        self._engine.anchor.vector = EMPTY_ARRAY
 
-    def deliver(self, effects: Iterable[WorkerEffect]) -> None:
-        """Store the effects of one message, all at once: the training thread must not see an open round before the
-        update that it builds on, or the last update without the run's end."""
-        ready = [found for effect in effects if (found := self._prepare(effect)) is not None]
-        if not ready:
-            return
-        box, ahead, opened = self.mailbox, self._ahead, None
-        with box.modify():
-            for found in ready:
-                match found:
-                    case PreparedUpdate(update):
-                        box.updates.append(self._with_earlier(found))
-                        box.num_delivered += 1
-                        if ahead is not None:
-                            ahead.on_update(box.num_delivered, update)
-                        box.pending_round = opened = None
-                    case PendingRound() if ahead is None:
-                        box.pending_round = found
-                    case PendingRound():
-                        opened = found
-                    case InitializeModel():
-                        box.initialized = True
-                    case RunEnded():
-                        box.run_end, box.pending_round, opened = found, None, None
-                        if ahead is not None:
-                            ahead.cancel_round()
-        if ahead is not None and opened is not None:
-            ahead.on_round_open(opened)
+    # --- Called on the I/O thread ---------------------------------------------------------------------------
 
-    def _leave(self, opened: PendingRound) -> None:
-        """Leave the open round to the training thread."""
-        with self.mailbox.modify():
-            self.mailbox.pending_round = opened
+    def publish_status(self) -> WorkerStatus:
+        """Replace `status` with the engine's current state, and return it."""
+        self.status = make_status(self._engine)
+        return self.status
 
-    def _with_earlier(self, new: PreparedUpdate) -> PreparedUpdate:
-        """An average, joined with an earlier one of the same coordinates that the model has not merged yet.
+    def deliver(self, effects: Sequence[WorkerEffect]) -> None:
+        """Publish the engine's status, and queue the effects of one message for the training thread.
 
-        Rounds do not wait for a long step. So during one, waiting averages take the memory of one sweep at most: the
-        earlier update keeps its place in the log, but not its values.
+        The effects are queued atomically: the training thread must not see an open round before the update that the
+        round builds on, or the last update without the end of the run.
         """
-        if self._ahead is None or not _is_of_sweep(new.update) or not new.selection.size:
-            return new
-        dimension = self.engine.layout.num_parameters
-        same = canonical_sweep_plan(new.update.plan, dimension)
-        for at in reversed(range(len(self.mailbox.updates))):
-            old = self.mailbox.updates[at]
-            if not _is_of_sweep(old.update):
-                break  # it may change the same coordinates
-            if old.selection.size and canonical_sweep_plan(old.update.plan, dimension) == same:
-                self.mailbox.updates[at] = replace(old, selection=EMPTY_SELECTION, values=())
-                # A bfloat16 sum stops growing at 256 times its terms, and the worker would send the error as progress.
-                sums = [self._as_float32(values) for values in old.values]
-                for total, values in zip(sums, new.values, strict=True):
-                    torch.add(values, total, alpha=new.keep, out=total)
-                return replace(new, values=sums, keep=old.keep * new.keep)
-        return self._spilled(new) if self.engine.memory_policy.spills_to_disk else new
-
-    def _spilled(self, new: PreparedUpdate) -> PreparedUpdate:
-        """An average with its values in a file, if too many wait already. Several share one, since each stays open."""
-        if sum(each.selection.size for each in (*self.mailbox.updates, new)) <= self._max_waiting:
-            self._spill = EMPTY_ARRAY
-            return new
-        return replace(new, values=[self._in_file(values, values.dtype) for values in new.values])
-
-    @property
-    def _max_waiting(self) -> int:
-        """Number of coordinates of a very large model whose averages may wait in memory."""
-        return int(MAX_PENDING_FRACTION * self.engine.layout.num_parameters)
-
-    def _as_float32(self, values: torch.Tensor) -> torch.Tensor:
-        """Return float32 values as they are, and move the bfloat16 values of a very large model to a float32 file."""
-        return values if values.dtype is torch.float32 else self._in_file(values, torch.float32)
-
-    def _in_file(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """Return a copy of a flat tensor in the file of the waiting averages."""
-        size = -(-values.numel() * dtype.itemsize // 4)
-        if self._spill.size < size:
-            self._spill = self.engine.array_pool.allocate_on_disk(max(size, self._max_waiting // 2))
-        storage, self._spill = np.split(self._spill, [size])
-        return torch.from_numpy(storage).view(dtype)[: values.numel()].copy_(values)
-
-    def _contribute(self, snapshot: Snapshot, reject: Callable[[], None] = lambda: None) -> None:
-        """Contribute to a round; `reject` is called if it was too late."""
-
-        def take() -> None:
-            messages = snapshot.make_contributions(self.engine)
-            if messages is None:
-                reject()
-                return
-            if messages and self._observer is not None:
-                self._observer.on_contribution(self.engine, self.engine.contribution_log.records[messages[0].round])
-            self._send(messages)
-
-        self._after(snapshot.host_copies, take)
-
-    def _after(self, copies: Sequence[HostCopy], what: Callable[[], None]) -> None:
-        """Call a function once these values are in the host's memory, in the order of these calls. The loop never waits
-        for a GPU, which may be steps behind, since the connection needs it."""
-        self._arriving.append((copies, what))
-        if len(self._arriving) == 1:
-            self.poll_host_copies()
+        engine = self._engine
+        if effects or engine.plan is not self.status.plan or engine.welcome is not self.status.welcome:
+            self.publish_status()
+        items = [item for effect in effects if (item := self._prepare(effect)) is not None]
+        if not items:
+            return
+        mailbox = self.mailbox
+        prefetcher = self._prefetcher
+        round_to_prefetch = None
+        with mailbox.modify():
+            for item in items:
+                match item:
+                    case PreparedUpdate(update):
+                        mailbox.updates.append(item if prefetcher is None else self._compactor.compact(item))
+                        mailbox.num_delivered += 1
+                        if prefetcher is not None:
+                            prefetcher.on_update(mailbox.num_delivered, update)
+                        mailbox.pending_round = round_to_prefetch = None
+                    case PendingRound() if prefetcher is None:
+                        mailbox.pending_round = item
+                    case PendingRound():
+                        round_to_prefetch = item
+                    case InitializeModel():
+                        mailbox.initialized = True
+                    case RunEnded():
+                        mailbox.run_end = item
+                        mailbox.pending_round = round_to_prefetch = None
+                        if prefetcher is not None:
+                            prefetcher.cancel_round()
+        if prefetcher is not None and round_to_prefetch is not None:
+            prefetcher.on_round_open(round_to_prefetch)
 
     def poll_host_copies(self) -> None:
-        """Go on with what has waited for values that are there now."""
-        while self._arriving:
-            copies, what = self._arriving[0]
+        """Run the callbacks whose copies have reached the host, and poll again later if any remain."""
+        while self._awaiting_copies:
+            copies, callback = self._awaiting_copies[0]
             if not all(copy.is_ready for copy in copies):
-                self._later(COPY_POLL_INTERVAL_S, self.poll_host_copies)
+                self._call_later(COPY_POLL_INTERVAL_S, self.poll_host_copies)
                 return
-            self._arriving.popleft()
-            what()
+            self._awaiting_copies.popleft()
+            callback()
 
     def fail(self, error: BaseException) -> None:
-        """The loop's work has failed; the first error counts."""
+        """Report an error of the I/O side to the training thread. Only the first error is kept."""
         with self.mailbox.modify():
             self.mailbox.failure = self.mailbox.failure or error
 
+    def _defer_to_training_thread(self, pending: PendingRound) -> None:
+        with self.mailbox.modify():
+            self.mailbox.pending_round = pending
+
+    def _contribute(self, snapshot: Snapshot, on_rejected: Callable[[], None] = lambda: None) -> None:
+        """Encode and send a snapshot once it is on the host. Call `on_rejected` if its round has closed by then."""
+
+        def encode_and_send() -> None:
+            engine = self._engine
+            messages = engine.make_contribution(
+                snapshot.announcement,
+                None if snapshot.values is None else snapshot.values.raw_values(),
+                engine.anchor.buffers if snapshot.buffers is None else snapshot.buffers.values(),
+                snapshot.local_steps,
+                snapshot.overlap_steps,
+                snapshot.total_steps,
+            )
+            if messages is None:
+                on_rejected()
+                return
+            if messages and self._observer is not None:
+                self._observer.on_contribution(engine, engine.contribution_log.records[messages[0].round])
+            self._send(messages)
+            self.publish_status()
+
+        self._call_after_copies(snapshot.host_copies, encode_and_send)
+
+    def _call_after_copies(self, copies: Sequence[HostCopy], callback: Callable[[], None]) -> None:
+        """Call `callback` once the copies are on the host and all earlier callbacks have run.
+
+        This polls instead of blocking, because a GPU can be several steps behind and the connection needs this thread.
+        """
+        self._awaiting_copies.append((copies, callback))
+        if len(self._awaiting_copies) == 1:
+            self.poll_host_copies()
+
     def _prepare(self, effect: WorkerEffect) -> PreparedUpdate | PendingRound | InitializeModel | RunEnded | None:
-        view, now = self._view, self._clock()
+        """Convert an effect to a mailbox item, or return None if the training thread has nothing to do for it."""
+        model = self._flat_model
+        now = self._clock()
         match effect:
-            case RoundOpened(plan=plan, indexer=where):
-                if self._ahead is not None and can_prefetch(plan):
-                    selected = self._ahead.prepare_selection(plan, where)
-                else:
-                    assert self.engine.config is not None
-                    selected = view.select_round(plan, where, self.engine.config.seed)
-                # With an explicit selection the answer has other coordinates than the snapshot.
-                self._selected = None if plan.is_top_k else (plan.round, selected)
-                return PendingRound(effect, selected)
+            case RoundOpened():
+                return self._prepare_round(effect)
             case AggregateUpdate():
-                known = self._selected
-                selected = known[1] if known and known[0] == effect.plan.round else view.select(effect.indices)
-                merge = self._merge_of(effect)
-                taken = None if self._ahead is None else self._ahead.used_snapshots.get(effect.plan.round)
-                if merge is None:
-                    return PreparedUpdate(_light(effect), now, EMPTY_SELECTION, staged_snapshot=taken)
-                values = view.split_by_storage(selected, merge.values)
-                if merge.keep and self.engine.memory_policy.stages_in_bfloat16:
-                    # What this rounds off stays in x - a.
-                    values = [empty_bfloat16(each.numel(), self.engine.array_pool).copy_(each) for each in values]
-                return PreparedUpdate(
-                    _light(effect), now, selected, values, merge.keep, merge.distance, staged_snapshot=taken
-                )
+                return self._prepare_aggregate(effect, now)
             case CatchUpUpdate(indices, anchor, new_anchor):
-                selected = view.select(indices)
-                before, values = (view.split_by_storage(selected, each) for each in (anchor, new_anchor))
-                dtypes = [view.storages[number].dtype for number, _, _ in selected.storage_indexers]
-                update = effect if effect.long_absence else _light(effect)
-                return PreparedUpdate(update, now, selected, values, old_anchor=before, dtypes=dtypes)
-            case ResetUpdate(indices, values_):
-                selected = view.select(indices)
-                return PreparedUpdate(effect, now, selected, view.split_by_storage(selected, values_), keep=0.0)
-            case CorrectionUpdate(where, values_):
-                selected = view.select(where)
-                return PreparedUpdate(effect, now, selected, view.split_by_storage(selected, values_))
+                selection = model.select(indices)
+                return PreparedUpdate(
+                    effect if effect.long_absence else _without_arrays(effect),
+                    now,
+                    selection,
+                    old_anchor=model.split_by_storage(selection, anchor),
+                    values=model.split_by_storage(selection, new_anchor),
+                    dtypes=[model.storages[number].dtype for number, _, _ in selection.storage_indexers],
+                )
+            case ResetUpdate(indices, values):
+                selection = model.select(indices)
+                return PreparedUpdate(effect, now, selection, model.split_by_storage(selection, values), keep=0.0)
+            case CorrectionUpdate(indices, values):
+                selection = model.select(indices)
+                return PreparedUpdate(effect, now, selection, model.split_by_storage(selection, values))
             case RoundResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
             case InitializeModel():
-                # At once, since later rounds change the anchor; the training thread waits for this.
+                # Load the values now, before later rounds change them. The training thread is still waiting in `join`.
                 if effect.vector is not None:
-                    view.load_parameters(effect.vector)
-                elif view.has_float64:
-                    view.round_to_float32()  # all workers start from the same values
-                view.load_buffers(effect.buffers)
+                    model.load_parameters(effect.vector)
+                elif model.has_float64:
+                    model.round_to_float32()  # All workers must start from identical values.
+                model.load_buffers(effect.buffers)
                 return effect
             case InitialModelRequested():
-                self._send(self.engine.initial_model_chunks(view.read_parameters()))
+                self._send(self._engine.initial_model_chunks(model.read_parameters()))
                 return None
             case RunEnded():
                 return effect
             case _:
                 return None
 
-    def _merge_of(self, average: AggregateUpdate) -> Merge | None:
-        """What an average does to the model."""
-        if average.plan.kind is RoundKind.FINAL:
-            return Merge(average.new_anchor, keep=0.0)
-        first = self.primary_engine  # shard 0, which knows the run's end
-        done = first.run_progress(first.elapsed_s, first.global_steps)
-        fraction = average.new_anchor.size / self._view.total_parameters
-        after, record, method = average.new_anchor, average.record, self.method
-        everything = slice(0, after.size)
+    def _prepare_round(self, announcement: RoundOpened) -> PendingRound:
+        engine = self._engine
+        plan = announcement.plan
+        if self._prefetcher is not None and can_prefetch(plan):
+            selection = self._prefetcher.prepare_selection(plan, announcement.indexer)
+        else:
+            assert engine.config is not None
+            selection = self._flat_model.select_round(plan, announcement.indexer, engine.config.seed)
+        # The aggregate of a top-k round has different coordinates than its snapshot.
+        self._last_selection = None if plan.is_top_k else (plan.round, selection)
+        return PendingRound(announcement, CopyRequest(selection, engine.array_pool, engine.anchor_reader(plan)))
 
-        def merge_at(here: slice, sent: Floats | None) -> Merge | None:
-            where = slice_indexer(everything if average.indices is None else average.indices, here)
-            before = read_only_view(self.engine.rounder.rounded(where, average.anchor[here]))
+    def _prepare_aggregate(self, aggregate: AggregateUpdate, now: float) -> PreparedUpdate:
+        round_number = aggregate.plan.round
+        if self._last_selection is not None and self._last_selection[0] == round_number:
+            selection = self._last_selection[1]
+        else:
+            selection = self._flat_model.select(aggregate.indices)
+        merge = self._compute_merge(aggregate)
+        update = _without_arrays(aggregate)
+        staged = None if self._prefetcher is None else self._prefetcher.used_snapshots.get(round_number)
+        if merge is None:
+            return PreparedUpdate(update, now, EMPTY_SELECTION, staged_snapshot=staged)
+        values = self._flat_model.split_by_storage(selection, merge.values)
+        if merge.keep and self._engine.memory_policy.stages_in_bfloat16:
+            # The rounding error is not lost: it becomes part of the worker's unsent progress.
+            values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]
+        return PreparedUpdate(update, now, selection, values, merge.keep, merge.distance, staged_snapshot=staged)
+
+    def _compute_merge(self, aggregate: AggregateUpdate) -> Merge | None:
+        """Ask the run's method how an aggregate changes the model. Return None if the model does not change."""
+        new_anchor = aggregate.new_anchor
+        if aggregate.plan.kind is RoundKind.FINAL:
+            return Merge(new_anchor, keep=0.0)
+        run_status = self.primary.status
+        progress = run_status.run_progress(run_status.elapsed_s, run_status.global_steps) or 0.0
+        fraction = new_anchor.size / self._flat_model.total_parameters
+        method = self.method
+        record = aggregate.record
+        everything = slice(0, new_anchor.size)
+
+        def merge_chunk(chunk: slice, sent: Floats | None) -> Merge | None:
+            indexer = slice_indexer(everything if aggregate.indices is None else aggregate.indices, chunk)
+            anchor = read_only_view(self._engine.rounder.rounded(indexer, aggregate.anchor[chunk]))
             return method.merge(
-                MergeInput(before, after[here], sent, average.fully_included, fraction, progress=done or 0.0)
+                MergeInput(anchor, new_anchor[chunk], sent, aggregate.fully_included, fraction, progress=progress)
             )
 
         if record is None or not method.elementwise:
-            return merge_at(everything, average.sent if record is None else read_only_view(record.sent))
+            return merge_chunk(everything, aggregate.sent if record is None else read_only_view(record.sent))
         merge = None
-        for here, values in record.iter_decoded():
-            merge = merge_at(here, values)
+        for chunk, sent_values in record.iter_decoded():
+            merge = merge_chunk(chunk, sent_values)
             if merge is not None:
-                after[here] = merge.values
-        return None if merge is None else replace(merge, values=after)
+                new_anchor[chunk] = merge.values
+        return None if merge is None else replace(merge, values=new_anchor)
 
 
-def _light(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
-    """An update without its arrays, whose memory holds what the model takes over."""
+class UpdateCompactor:
+    """Limits the memory of the aggregates that pile up in a mailbox during a long step. Runs on the I/O thread.
+
+    Aggregates of the same coordinates are combined, so at most one sweep over the model is queued. If the memory policy
+    allows it, aggregates beyond `MAX_PENDING_FRACTION` of the model are moved to memory-mapped files.
+    """
+
+    def __init__(self, engine: WorkerEngine, mailbox: Mailbox) -> None:
+        self._engine = engine
+        self._updates = mailbox.updates
+        self._free_file_space = EMPTY_ARRAY  # Aggregates share a file, because each file holds a descriptor open.
+
+    def compact(self, new: PreparedUpdate) -> PreparedUpdate:
+        """Return the update to queue in place of `new`. The caller must hold the mailbox's lock.
+
+        If a queued aggregate has the same coordinates, its values move into the result. It stays in the queue without
+        values, so that its round is still reported.
+        """
+        if not _is_sweep_aggregate(new.update) or not new.selection.size:
+            return new
+        num_parameters = self._engine.layout.num_parameters
+        sweep_plan = canonical_sweep_plan(new.update.plan, num_parameters)
+        for index in reversed(range(len(self._updates))):
+            old = self._updates[index]
+            if not _is_sweep_aggregate(old.update):
+                break  # This update may change the same coordinates, so the order matters.
+            if old.selection.size and canonical_sweep_plan(old.update.plan, num_parameters) == sweep_plan:
+                self._updates[index] = replace(old, selection=EMPTY_SELECTION, values=())
+                # A bfloat16 sum stops growing at 256 times its terms, and the worker would send the error as progress.
+                totals = [self._as_float32(values) for values in old.values]
+                for total, values in zip(totals, new.values, strict=True):
+                    torch.add(values, total, alpha=new.keep, out=total)
+                return replace(new, values=totals, keep=old.keep * new.keep)
+        return self._spill_if_full(new) if self._engine.memory_policy.spills_to_disk else new
+
+    @property
+    def _max_values_in_memory(self) -> int:
+        return int(MAX_PENDING_FRACTION * self._engine.layout.num_parameters)
+
+    def _spill_if_full(self, new: PreparedUpdate) -> PreparedUpdate:
+        if sum(update.selection.size for update in (*self._updates, new)) <= self._max_values_in_memory:
+            self._free_file_space = EMPTY_ARRAY
+            return new
+        return replace(new, values=[self._copy_to_file(values, values.dtype) for values in new.values])
+
+    def _as_float32(self, values: torch.Tensor) -> torch.Tensor:
+        """Return float32 values as they are, and copy bfloat16 values to a file as float32."""
+        return values if values.dtype is torch.float32 else self._copy_to_file(values, torch.float32)
+
+    def _copy_to_file(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Return a copy of a flat tensor that is backed by a memory-mapped file."""
+        num_floats = (values.numel() * dtype.itemsize + 3) // 4
+        if self._free_file_space.size < num_floats:
+            file_size = max(num_floats, self._max_values_in_memory // 2)
+            self._free_file_space = self._engine.array_pool.allocate_on_disk(file_size)
+        storage, self._free_file_space = np.split(self._free_file_space, [num_floats])
+        return torch.from_numpy(storage).view(dtype)[: values.numel()].copy_(values)
+
+
+def make_status(engine: WorkerEngine) -> WorkerStatus:
+    """Copy the state that the training thread needs out of the engine."""
+    counts = engine.contribution_log
+    return WorkerStatus(
+        name=engine.name,
+        incarnation=engine.incarnation,
+        run_id=engine.run_id,
+        slot=engine.slot,
+        welcome=engine.welcome,
+        config=engine.config,
+        position=engine.anchor.position,
+        last_round=engine.last_round,
+        plan=engine.plan,
+        elapsed_s=engine.elapsed_s,
+        global_steps=engine.global_steps,
+        pending_workers=engine.pending_workers,
+        traffic=Traffic(engine.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred),
+    )
+
+
+def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
+    """Return a copy of an update that no longer references its large arrays."""
     if isinstance(update, CatchUpUpdate):
         return replace(update, indices=None, anchor=EMPTY_ARRAY, new_anchor=EMPTY_ARRAY)
     sent = None if update.sent is None else EMPTY_ARRAY
     return replace(update, indices=None, anchor=EMPTY_ARRAY, new_anchor=EMPTY_ARRAY, sent=sent, record=None)
 
 
-def _is_of_sweep(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:
+def _is_sweep_aggregate(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:
     return isinstance(update, AggregateUpdate) and can_prefetch(update.plan)
 
 
 @cache
 def load_run_method(config: RunConfig) -> Method:
-    """A run's method. Raises ConfigError if it is unknown, or does not support the run's selection."""
+    """Load the training method of a run. Raises ConfigError if it is unknown or cannot use the run's selection."""
     method = load_method(config.method).with_merge(config.merge)
     require_selection(method, config.selection)
     return method

@@ -130,6 +130,7 @@ class Connection:
         self.target = options.servers[0]
         self.connected = False
         self.rtt_s: float | None = None
+        self.download_progress = 0.0
         self.data_cursors = DataCursorTable()
         self._options = options
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
@@ -161,6 +162,7 @@ class Connection:
 
     def send_heartbeat(self) -> None:
         if self._outbox is not None:
+            self.download_progress = self.engine.download_progress
             beat = self.engine.make_heartbeat(time.monotonic_ns(), self._figures())
             self._send(replace(beat, data=self.data_cursors.make_report(beat.timestamp_ns)))
 
@@ -309,6 +311,7 @@ class Connection:
             self._outbox = None
             self.connected = False
             self.engine.on_disconnect()
+            self._deliver(())  # Lets the communicator publish that no round is open.
             if self._all_reduce is not None:
                 self._all_reduce.restart()
             self.data_cursors.on_disconnect()

@@ -1,4 +1,8 @@
-"""A worker's shares of the data sets, between its two threads."""
+"""Shares a worker's data cursors between the training thread and the I/O thread.
+
+A cursor tracks which samples of one dataset the server has assigned to this worker, and which of them are trained. The
+training thread consumes samples. The I/O thread reports them in heartbeats and receives new assignments in the replies.
+"""
 
 from __future__ import annotations
 
@@ -10,65 +14,65 @@ from loscar_core.errors import ConfigError
 
 
 class DataCursorTable:
-    """A worker's shares, which its two threads use.
+    """A worker's data cursors, one per dataset.
 
     Attributes:
-        condition: guards them.
-        by_name: one for each data set.
+        condition: Guards the cursors, and is notified when new assignments arrive.
+        by_name: The cursors, keyed by the name of their dataset.
     """
 
     def __init__(self) -> None:
         self.condition = threading.Condition()
         self.by_name: dict[str, DataCursor] = {}
-        self._asked_ns = 0  # the heartbeat whose answer is on its way
+        self._pending_heartbeat_ns = 0  # Timestamp of the report that awaits its reply, or 0.
 
     def get_cursor(self, spec: DataAssignment, batch_size: int) -> DataCursor:
-        """This worker's share of a data set, always the same. Raises ConfigError if another one has its name."""
+        """Return the cursor for a dataset, creating it on first use. Raises ConfigError if the name is taken."""
         with self.condition:
-            share = self.by_name.setdefault(spec.name, DataCursor(spec, batch_size))
-        if share.spec != spec:
-            raise ConfigError(f"this worker reads another data set by the name {spec.name!r} already").with_hint(
-                "give each its own: name=…"
+            cursor = self.by_name.setdefault(spec.name, DataCursor(spec, batch_size))
+        if cursor.spec != spec:
+            raise ConfigError(f"this worker already reads another dataset named {spec.name!r}").with_hint(
+                "give each dataset its own name=…"
             )
-        return share
+        return cursor
 
     def on_step(self) -> None:
-        """An optimizer step was taken."""
+        """Notify the cursors of batch samplers that an optimizer step has consumed their oldest batches."""
         with self.condition:
-            for share in self.by_name.values():
-                if not share.spec.is_itemized:
-                    share.on_step()
+            for cursor in self.by_name.values():
+                if not cursor.spec.is_itemized:
+                    cursor.on_step()
 
     def release_all(self) -> None:
-        """This worker takes no more steps."""
+        """Give all untrained samples back to the server, because this worker takes no more steps."""
         with self.condition:
-            for share in self.by_name.values():
-                share.release()
+            for cursor in self.by_name.values():
+                cursor.release()
 
-    # --- on the loop ----------------------------------------------------------------------------------------
+    # --- Called on the I/O thread ---------------------------------------------------------------------------
 
-    def make_report(self, stamp_ns: int) -> tuple[DataAssignment, ...]:
-        """What the heartbeat with this stamp tells; nothing while an answer is on its way, which may bring more."""
+    def make_report(self, timestamp_ns: int) -> tuple[DataAssignment, ...]:
+        """Return the cursors' reports for a heartbeat, or nothing while an earlier report awaits its reply."""
         with self.condition:
-            if self._asked_ns or not self.by_name:
+            if self._pending_heartbeat_ns or not self.by_name:
                 return ()
-            self._asked_ns = stamp_ns
-            return tuple(share.make_report() for share in self.by_name.values())
+            self._pending_heartbeat_ns = timestamp_ns
+            return tuple(cursor.make_report() for cursor in self.by_name.values())
 
-    def on_reply(self, stamp_ns: int, replies: tuple[DataAssignment, ...]) -> bool:
-        """The answer to a heartbeat. Returns whether to send another one at once."""
+    def on_reply(self, timestamp_ns: int, replies: tuple[DataAssignment, ...]) -> bool:
+        """Store the assignments from a heartbeat reply, and return whether any cursor needs more samples at once."""
         with self.condition:
-            if stamp_ns != self._asked_ns:
+            if timestamp_ns != self._pending_heartbeat_ns:
                 return False
-            self._asked_ns = 0
-            for answer in replies:
-                self.by_name[answer.name].on_reply(answer)
+            self._pending_heartbeat_ns = 0
+            for reply in replies:
+                self.by_name[reply.name].on_reply(reply)
             self.condition.notify_all()
-            return any(share.should_request_more() for share in self.by_name.values())
+            return any(cursor.should_request_more() for cursor in self.by_name.values())
 
     def on_disconnect(self) -> None:
-        """The stream has ended: no answer comes."""
+        """Stop expecting a reply to the pending report."""
         with self.condition:
-            self._asked_ns = 0
-            for share in self.by_name.values():
-                share.on_reply_lost()
+            self._pending_heartbeat_ns = 0
+            for cursor in self.by_name.values():
+                cursor.on_reply_lost()

@@ -1,11 +1,11 @@
-"""What the event loop and the training thread hand each other, and the queue with a lock between them."""
+"""The objects that the I/O thread and the training thread exchange, and the locked mailbox between them."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -14,25 +14,75 @@ from torch import Tensor
 
 from loscar._torch.host_copy import HostCopy, round_to_dtype
 from loscar._torch.indexing import PreparedSelection, copy_to_device
+from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import LoscarError, SessionFailedError
-from loscar_core.protocol.messages import Contribution
+from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.effects import ModelUpdate, RoundOpened, RunEnded
-from loscar_core.worker.machine import WorkerEngine
+
+
+@dataclass(frozen=True, slots=True)
+class CopyRequest:
+    """Everything that the training thread needs to copy one round's coordinates out of the model.
+
+    Attributes:
+        selection: The coordinates to copy.
+        array_pool: Provides the host memory for the copy.
+        read_anchor: Returns the global model's values for a slice of the selection. If given, only the difference to
+            these values is copied, in bfloat16. If None, the model's values are copied as they are.
+    """
+
+    selection: PreparedSelection
+    array_pool: ArrayPool
+    read_anchor: Callable[[slice], Floats] | None
+
+
+@dataclass(frozen=True, slots=True)
+class PendingRound:
+    """An open round that waits for a snapshot of the model."""
+
+    announcement: RoundOpened
+    request: CopyRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The values that the worker contributes to one round. A GPU may still be copying them to the host.
+
+    Attributes:
+        announcement: The effect that opened the round.
+        values: The model's values at the round's coordinates, or None to contribute no progress.
+        buffers: The model's buffers, or None to contribute those of the global model.
+        local_steps: Optimizer steps since the previous merge.
+        overlap_steps: Steps between the previous contribution's snapshot and its merge.
+        total_steps: Total number of optimizer steps taken.
+    """
+
+    announcement: RoundOpened
+    values: HostCopy | None
+    buffers: HostCopy | None
+    local_steps: int
+    overlap_steps: int
+    total_steps: int
+
+    @property
+    def host_copies(self) -> list[HostCopy]:
+        """The copies that must be complete before the snapshot can be encoded."""
+        return [copy for copy in (self.values, self.buffers) if copy is not None]
 
 
 @dataclass(frozen=True, slots=True)
 class StagedSnapshot:
-    """What was copied at one boundary, or at several in a row.
+    """Model values that were copied between two steps for rounds that may not be open yet.
 
     Attributes:
-        values: the model's values, by the `turn` that they are for; None once they are used or have become old.
-        buffers: the model's, float32.
-        num_merged: number of updates that the model had merged, of all that were ever delivered.
-        steps: optimizer steps taken.
-        overlap_steps: steps between the last merged contribution's copy and its merge.
-        elapsed_s: run time.
-        num_step_boundaries: how many it took to copy all that.
+        values: The copies, keyed by `canonical_sweep_plan`. An entry becomes None once it was contributed.
+        buffers: The model's buffers, float32.
+        num_merged: Number of updates that the model had merged when copying began.
+        steps: Total number of optimizer steps taken.
+        overlap_steps: Steps between the previous contribution's snapshot and its merge.
+        elapsed_s: Run time at which copying finished.
+        num_step_boundaries: Number of gaps between steps over which the copying was spread.
     """
 
     values: dict[RoundPlan, HostCopy | None]
@@ -45,59 +95,23 @@ class StagedSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
-    """A contribution that is due; fields as for `WorkerEngine.make_contribution`. A GPU may still be copying the values.
-
-    Attributes:
-        buffers: None takes the anchor's.
-    """
-
-    announcement: RoundOpened
-    values: HostCopy | None
-    buffers: HostCopy | None
-    local_steps: int
-    overlap_steps: int
-    total_steps: int
-
-    @property
-    def host_copies(self) -> list[HostCopy]:
-        """What has to arrive first."""
-        return [copy for copy in (self.values, self.buffers) if copy is not None]
-
-    def make_contributions(self, engine: WorkerEngine) -> Sequence[Contribution] | None:
-        """Returns the same as `WorkerEngine.make_contribution`."""
-        values = None if self.values is None else self.values.raw_values()
-        statistics = engine.anchor.buffers if self.buffers is None else self.buffers.values()
-        return engine.make_contribution(
-            self.announcement, values, statistics, self.local_steps, self.overlap_steps, self.total_steps
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class PendingRound:
-    """A round that waits for a snapshot, with its prepared selection."""
-
-    announcement: RoundOpened
-    selection: PreparedSelection
-
-
-@dataclass(frozen=True, slots=True)
 class PreparedUpdate:
-    """An update with its values in the host's memory, one tensor per piece of the selection: float32, or bfloat16
-    for an average of a model whose `MemoryPolicy` has `stages_in_bfloat16`.
+    """An update that the training thread can apply to the model as `weights = keep * weights + values`.
 
-    The model takes it as z ← keep · z + values. Nothing else of it is kept, since many averages may wait during a long
-    step.
+    It holds no other large arrays, because many updates can pile up during one long step.
 
     Attributes:
-        update: the update; without its arrays, unless it ends a long absence.
-        ready_s: when it was ready, on the session's clock.
-        selection: its coordinates.
-        values, keep: see above.
-        distance: see `Merge`.
-        old_anchor: for `CatchUpUpdate`, the anchor's old values; `values` are its new ones then, see `moved`.
-        dtypes: for `CatchUpUpdate`, in which the model has each piece.
-        staged_snapshot: the copies that this worker's contribution was made from, if it was not a snapshot for the round.
+        update: The engine's effect. Aggregates and catch-ups have their arrays removed, except after a long absence.
+        ready_s: Time at which the update was prepared, on the session's clock.
+        selection: The coordinates that the update changes.
+        values: One flat host tensor per storage of the selection. The dtype is float32, or bfloat16 for an aggregate
+            if the memory policy stages values in bfloat16.
+        keep: Factor for the model's current values.
+        distance: Distance between the model and the average after the merge, if the method reports it.
+        old_anchor: For a catch-up, the previous values of the global model. `values` then holds the new values, and
+            the model moves by the difference.
+        dtypes: For a catch-up, the model's dtype for each tensor in `values`.
+        staged_snapshot: The prefetched copy from which this worker contributed to the round, if any.
     """
 
     update: ModelUpdate
@@ -111,39 +125,42 @@ class PreparedUpdate:
     staged_snapshot: StagedSnapshot | None = None
 
     def anchor_and_delta(self, indexer_number: int, chunk: slice) -> tuple[Tensor, Tensor]:
-        """For `CatchUpUpdate`: some of the anchor's old values and their change, as the model would hold them; float32."""
-        old, new = (
-            round_to_dtype(each[indexer_number][chunk], self.dtypes[indexer_number])
-            for each in (self.old_anchor, self.values)
-        )
+        """Return the old global values of one chunk of a catch-up, and their change, as float32 tensors.
+
+        The old and the new values are first rounded to the model's dtype.
+        """
+        dtype = self.dtypes[indexer_number]
+        old = round_to_dtype(self.old_anchor[indexer_number][chunk], dtype)
+        new = round_to_dtype(self.values[indexer_number][chunk], dtype)
         return old, new - old
 
     def apply_to(self, local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
-        """New values of some coordinates; arguments as for `FlatModel.update_values`."""
-        values = copy_to_device(
-            self.anchor_and_delta(indexer_number, chunk)[1] if self.old_anchor else self.values[indexer_number][chunk],
-            local_values.device,
-        )
+        """Return the updated model values for the slice `chunk` of the tensor `values[indexer_number]`."""
+        if self.old_anchor:
+            _, values = self.anchor_and_delta(indexer_number, chunk)
+        else:
+            values = self.values[indexer_number][chunk]
+        values = copy_to_device(values, local_values.device)
         if self.keep == 0:
             return values
         return local_values + values if self.keep == 1 else local_values * self.keep + values
 
 
 class Mailbox:
-    """What the loop has for the training thread.
+    """The work that the I/O thread has queued for the training thread.
 
     Args:
-        condition: guards the attributes; a session's mailboxes share it, to wait for all of them.
+        condition: Guards the attributes. The mailboxes of a session share one, so that it can wait for any of them.
 
     Attributes:
-        updates: the updates for the model, in order.
-        num_delivered: number of all updates so far.
-        pending_round: the round that waits for a snapshot.
-        initialized: whether the model has the run's state.
-        run_end: set if the run is over once `updates` is empty.
-        rejected_round: the round whose snapshot came too late.
-        failure: the error that ended the loop's work.
-        version: grows with every change on the loop's side.
+        updates: Updates to merge into the model, oldest first.
+        num_delivered: Total number of updates that were ever queued.
+        pending_round: The round that waits for a snapshot, if any.
+        initialized: Whether the model has received the initial values of the run.
+        run_end: The end of the run, which takes effect once `updates` is empty.
+        rejected_round: Number of a round that closed before its snapshot could be sent.
+        failure: The error that stopped the I/O side.
+        version: Counter that increases whenever the I/O thread changes the mailbox.
     """
 
     def __init__(self, condition: threading.Condition | None = None) -> None:
@@ -159,7 +176,7 @@ class Mailbox:
 
     @contextmanager
     def modify(self) -> Iterator[None]:
-        """The loop changes something."""
+        """Hold the lock while the I/O thread changes the mailbox, and then wake the training thread."""
         with self.condition:
             yield
             self.version += 1
@@ -167,30 +184,37 @@ class Mailbox:
 
     @property
     def num_merged(self) -> int:
-        """Number of updates that the training thread has taken."""
+        """Number of updates that the training thread has removed from the queue."""
         with self.condition:
             return self.num_delivered - len(self.updates)
 
     @property
     def is_empty(self) -> bool:
-        """Whether the training thread has nothing to merge or answer."""
+        """Whether the mailbox holds nothing for the training thread to act on."""
         with self.condition:
-            return (
-                not (self.updates or self.pending_round or self.run_end or self.failure) and self.rejected_round is None
-            )
+            has_work = self.updates or self.pending_round or self.run_end or self.failure
+            return not has_work and self.rejected_round is None
 
     def raise_if_failed(self) -> None:
-        """Raise the error that ended the loop's work: a LoscarError unchanged, others as SessionFailedError."""
+        """Raise the error that stopped the I/O side, wrapped in SessionFailedError unless it is a LoscarError."""
+        if self.failure is None:
+            return
         if isinstance(self.failure, LoscarError):
             raise self.failure
-        if self.failure is not None:
-            raise SessionFailedError(f"the background task died: {self.failure!r}") from self.failure
+        raise SessionFailedError(f"the background task died: {self.failure!r}") from self.failure
 
 
-def wait_for_change(versions: Sequence[tuple[Mailbox, int]], timeout_s: float) -> float:
-    """Sleep until one of the mailboxes, which share a lock, is newer than it was; returns the seconds waited."""
+MailboxVersions = Sequence[tuple[Mailbox, int]]
+"""Pairs of a mailbox and the version that the training thread last saw."""
+
+
+def wait_for_change(versions: MailboxVersions, timeout_s: float) -> float:
+    """Block until any of the mailboxes changes or the timeout expires, and return the seconds waited.
+
+    All mailboxes must share one condition.
+    """
     started = time.monotonic()
-    changed = versions[0][0].condition
-    with changed:
-        changed.wait_for(lambda: any(mailbox.version != version for mailbox, version in versions), timeout_s)
+    condition = versions[0][0].condition
+    with condition:
+        condition.wait_for(lambda: any(mailbox.version != version for mailbox, version in versions), timeout_s)
     return time.monotonic() - started

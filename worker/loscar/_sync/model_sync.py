@@ -1,7 +1,7 @@
-"""The training half of a session: takes snapshots and merges updates, for the model or one shard of it.
+"""The training thread's side of model synchronization with one server.
 
-It owns the live model. Between two steps it takes a snapshot of the open round's coordinates, or applies an update from
-the mailbox, as the pace demands. The session does the waiting.
+Between two optimizer steps, `ModelSync` merges the updates from its mailbox into the model and takes the snapshots that
+the sync schedule calls for. It never blocks: it returns `Action.WAIT`, and its caller waits.
 """
 
 from __future__ import annotations
@@ -13,23 +13,20 @@ from dataclasses import dataclass
 from numbers import Integral
 
 import numpy as np
-from numpy.typing import NDArray
 from torch import Tensor
 
-from loscar._sync.communicator import EMPTY_ARRAY, Communicator
-from loscar._sync.mailbox import PendingRound, PreparedUpdate, Snapshot, StagedSnapshot
-from loscar._sync.observer import Observer
+from loscar._sync.communicator import Communicator
+from loscar._sync.mailbox import PendingRound, PreparedUpdate
+from loscar._sync.round_reporter import RoundReporter
+from loscar._sync.snapshots import SnapshotCopier
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import copy_to_device
-from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
 from loscar_core.methods.merge import projection
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
-from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import Indexer
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -39,24 +36,25 @@ from loscar_core.worker.effects import (
     RoundResolved,
     RunEnded,
 )
-from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.sync_schedule import Action, SyncSchedule
 
 log = logging.getLogger("loscar.worker")
 
-MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION = 0.01, 0.05
-"""With automatic overlap, how long a merge may hold up the next step, and a copy as long again: in seconds, or as a
-share of a step if that is longer. The rest follows after that step."""
+MIN_TIME_SLICE_S = 0.01
+"""Seconds for which a merge, and then a prefetch, may always run before pausing for the next optimizer step."""
+
+TIME_SLICE_STEP_FRACTION = 0.05
+"""Length of that time slice as a fraction of the last step's duration, if this is longer than the minimum."""
 
 
 @dataclass(frozen=True, slots=True)
 class SyncOverrides:
-    """Overrides of the pace that the server offers; None takes the server's.
+    """A worker's own settings for its sync schedule. A value of None means that the server's setting applies.
 
     Attributes:
-        local_steps: N, or "auto" to contribute `sync_interval_s` after the last merge.
-        sync_interval_s: see `local_steps`.
-        overlap_steps: Q, or "auto" to merge when the answer is there; 0 blocks.
+        local_steps: Steps between a merge and the next snapshot, or "auto" to wait for `sync_interval_s` instead.
+        sync_interval_s: Seconds between a merge and the next snapshot if `local_steps` is "auto".
+        overlap_steps: Steps between a snapshot and its merge, or "auto" to merge as soon as the aggregate arrives.
     """
 
     local_steps: int | str | None = None
@@ -64,431 +62,359 @@ class SyncOverrides:
     overlap_steps: int | str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class SessionHooks:
-    """Callbacks of a session, called in the training thread.
+class TimeSlicer:
+    """Limits how long a merge may delay the next optimizer step.
 
     Attributes:
-        on_round: called after every merged round.
-        on_evaluation: called with the round right after each `eval_every`-th one was merged.
-        observer: see there.
+        enabled: Whether a merge or prefetch may be spread over several steps.
+        step_started_s: Time at which the current step began.
+        deadline_s: Time at which the current merge must pause.
     """
 
-    on_round: Callable[[RoundRecord], None] | None = None
-    on_evaluation: Callable[[int], None] | None = None
-    observer: Observer | None = None
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.enabled = True
+        self.step_started_s = math.inf
+        self.deadline_s = math.inf
+        self._clock = clock
+
+    def slice_s(self, schedule: SyncSchedule) -> float:
+        """Return the length of a time slice. It is unlimited in the final round and with a fixed number of overlap steps."""
+        if not self.enabled or schedule.overlap_steps is not None or schedule.in_final_round:
+            return math.inf
+        return max(MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION * (self._clock() - self.step_started_s))
+
+    def is_past_deadline(self) -> bool:
+        return self._clock() >= self.deadline_s
+
+
+class DrainTracker:
+    """Tracks which coordinates still hold unsent progress after a worker has taken its last step.
+
+    Attributes:
+        leave_when_drained: Whether the worker stops taking part in rounds once everything is sent.
+    """
+
+    def __init__(self, num_parameters: int, *, leave_when_drained: bool) -> None:
+        self.leave_when_drained = leave_when_drained
+        self._unsent = np.ones(num_parameters, np.bool_)
+        self._in_flight: Indexer | None = None
+
+    @property
+    def is_drained(self) -> bool:
+        return not self._unsent.any()
+
+    def on_snapshot(self, indexer: Indexer) -> None:
+        self._in_flight = indexer
+
+    def on_snapshot_resolved(self, aggregate: AggregateUpdate | None) -> None:
+        """Mark the coordinates of the last snapshot as sent if `aggregate` includes the complete contribution."""
+        if self._in_flight is not None and aggregate is not None and aggregate.fully_included:
+            self._unsent[self._in_flight if aggregate.covered_indexer is None else aggregate.covered_indexer] = False
+        self._in_flight = None
+
+    def mark_unsent(self, indexer: Indexer | None) -> None:
+        """Mark the given coordinates, or all of them for None, as holding unsent progress again."""
+        self._unsent[slice(None) if indexer is None else indexer] = True
 
 
 class ModelSync:
-    """The training half of a session with one server.
+    """Merges one server's updates into the model, and takes the snapshots for that server's rounds.
 
     Args:
-        flat_model: the live model, or the shard's range of it.
-        communicator: brings updates and takes snapshots.
-        overrides: overrides of the server's pace.
-        stats: the worker's training log, which all halves share.
-        hooks: see there.
+        flat_model: The part of the model that this server aggregates.
+        communicator: The I/O thread's side of the synchronization.
+        stats: The worker's step count and clock.
+        reporter: Calls the user's callbacks after each round.
 
     Attributes:
-        finished: whether no round follows for this half; its model is the run's once `settle` was called.
-        run_end: the run's end, with its model if all workers end with that; None before.
-        joined_at_start: whether no round was committed before this worker joined.
-        round: the last round whose average was merged into the model; 0 before the first.
-        capture_local_values: returns the live model, to keep it as `last` when it goes into the final round; or None.
-        merges_incrementally: whether steps may come before the rest of a merge.
+        round: Number of the last round that was merged into the model, or 0 before the first.
+        finished: Whether the server has ended the run and all updates are merged.
+        run_end: The effect that ended the run, which holds the final model if there is one.
     """
 
     def __init__(
-        self,
-        flat_model: FlatModel,
-        communicator: Communicator,
-        overrides: SyncOverrides,
-        stats: TrainingStats,
-        hooks: SessionHooks = SessionHooks(),
+        self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats, reporter: RoundReporter
     ) -> None:
         self.communicator = communicator
         self.mailbox = communicator.mailbox
-        self.finished = False
-        self.joined_at_start = True
+        self.copier = SnapshotCopier(flat_model, communicator, stats)
+        self.time_slicer = TimeSlicer(stats.clock)
         self.round = 0
-        self.capture_local_values: Callable[[], Floats] | None = None
-        self.last_local_values: Floats | None = None
-        self.merges_incrementally = True
-        self._view = flat_model
-        self._pace = overrides
-        self._training = stats
-        self._hooks = hooks
-        self._cycle = SyncSchedule(1, 1.0, None, 0.0)
-        self._snapshot_s: float | None = None
-        self._snapshot_steps = 0
-        self._copied_steps = 0  # steps when the copies for the last contribution were made
+        self.finished = False
         self.run_end: RunEnded | None = None
-        self._unsent: NDArray[np.bool_] | None = None  # after the last step: coordinates still to contribute
-        self._going_out: Indexer | None = None
-        self._leaves = False  # whether it stops taking part once everything is contributed
-        self._merging: Iterator[None] | None = None  # the rest of a merge
-        self._copying: Iterator[None] | None = None  # the rest of a copy
-        self._copied_at = 0  # boundaries at which that was made so far
-        self._has_fresh_buffers = False  # whether a step has changed the buffers since they were last copied
-        self._overwritten_buffers: HostCopy | None = None  # see `_take_buffers`
-        self._left_at = math.inf  # when the present step began
-        self._until_s = math.inf  # when the present merge or copy has to pause
-
-    @property
-    def engine(self) -> WorkerEngine:
-        return self.communicator.engine
-
-    @property
-    def method(self) -> Method:
-        """The run's method, once it is known."""
-        return self.communicator.method
+        self._flat_model = flat_model
+        self._stats = stats
+        self._reporter = reporter
+        self._schedule = SyncSchedule(1, 1.0, None, 0.0)  # Replaced in `start_training`.
+        self._drain: DrainTracker | None = None
+        self._merge_in_progress: Iterator[None] | None = None
 
     @property
     def in_final_round(self) -> bool:
-        """Whether this worker waits for the answer of the final round."""
-        return self._cycle.in_final_round
-
-    # --- the beginning and the end --------------------------------------------------------------------------
-
-    def start_training(self) -> None:
-        """Training begins: start the pace.
-
-        Raises:
-            ConfigError: the run's method is unknown, or does not allow this worker's pace.
-        """
-        config = self.engine.config
-        assert config is not None
-        check_sync_overrides(self.method, self._pace)
-        now = self._training.clock()
-        self._cycle = make_sync_schedule(
-            self._pace, config.local_steps, config.sync_interval_s, config.overlap_steps, now
-        )
-        self.engine.unsent_steps.restart(self._training.steps)  # A resumed worker does not start at step 0.
-        self.joined_at_start = self.engine.anchor.position.round == 0
-        if self._cycle.is_automatic:
-            self.communicator.enable_prefetch(self._pace.sync_interval_s)
-
-    def record_step(self) -> None:
-        """One optimizer step was taken."""
-        self._cycle.on_step()
-        self._has_fresh_buffers = True
-        self._overwritten_buffers = None
-
-    def stop_stepping(self) -> None:
-        """There are no more steps: take part in every round at once."""
-        self._cycle.drain()
-        self.communicator.disable_prefetch()
-
-    def start_drain(self, *, leave_when_drained: bool) -> None:
-        """There are no more steps: contribute the remaining progress round by round.
-
-        Args:
-            leave_when_drained: whether to stop taking part once all is contributed. Otherwise go on, since rounds wait for this
-                worker.
-        """
-        self.stop_stepping()
-        self._leaves = leave_when_drained
-        self._unsent = np.ones(self.engine.layout.num_parameters, np.bool_)
+        """Whether the worker has contributed to the final round and waits for its aggregate."""
+        return self._schedule.in_final_round
 
     @property
     def drain_started(self) -> bool:
-        """`start_drain` was called."""
-        return self._unsent is not None
+        return self._drain is not None
 
     @property
     def drained(self) -> bool:
-        """Whether all progress was included in rounds since `start_drain`, or the run is over."""
-        return self.finished or (self._unsent is not None and not self._unsent.any())
-
-    def load_final_model(self) -> None:
-        """The run is over: load the consensus into the model, if the run ends with it."""
-        ended = self.run_end
-        if ended is not None and ended.vector is not None and ended.buffers is not None:
-            self._view.load_parameters(ended.vector)
-            self._view.load_buffers(ended.buffers)
-
-    def free_final_model(self) -> None:
-        """The run is over and the session closed: free the copy of the run's model, which the live one is now, before
-        each parameter gets memory of its own."""
-        if self.run_end is not None and self.run_end.vector is not None:
-            self.run_end = self.mailbox.run_end = None
-            self.engine.anchor.vector = EMPTY_ARRAY
-
-    # --- at a step boundary ---------------------------------------------------------------------------------
-
-    def advance(self) -> tuple[Action, int]:
-        """Merge updates and take snapshots that are due between two steps.
-
-        Returns:
-            TRAIN if the next step may be taken, or the run is over; WAIT if the mailbox has to become newer than the
-            returned version first.
-        """
-        box, slice_s = self.mailbox, self._slice_s()
-        behind = len(box.updates) + (self._merging is not None)
-        until_s = self._training.clock() + slice_s * max(1, behind)  # so that merges keep up with the rounds
-        while not (self.finished or (self._leaves and self.drained)):
-            box.raise_if_failed()
-            if self._merging is not None:
-                if self.continue_merge(until_s):
-                    continue  # nothing may be left to take part for
-                self._copy_ahead(slice_s)
-                break
-            with box.condition:  # read together: the round may build on an update that is not merged yet
-                ready = box.updates[0] if box.updates else None
-                opened, ended, version = box.pending_round, box.run_end, box.version
-                rejected, box.rejected_round = box.rejected_round, None
-            if ended is not None and ready is None:
-                self.finished, self.run_end = True, ended
-                break
-            if rejected is not None:
-                self._cycle.on_snapshot_rejected(rejected)
-            if ready is None and self.engine.run_finished:
-                return Action.WAIT, version  # further steps would be lost
-            update = None if ready is None else ready.update
-            announced = None if opened is None else opened.announcement
-            match self._cycle.next_action(update, announced, self._training.clock()):
-                case Action.TRAIN:
-                    self._copy_ahead(slice_s)
-                    break
-                case Action.MERGE:
-                    self._merging = self._merge()
-                case Action.SNAPSHOT:
-                    assert opened is not None
-                    self._snapshot(opened)
-                case Action.WAIT:
-                    return Action.WAIT, version
-        self._left_at = self._training.clock()
-        return Action.TRAIN, box.version
-
-    def _slice_s(self) -> float:
-        """How long a merge, or a copy, may take now. No limit where training waits for it, or runs are reproducible."""
-        if not self.merges_incrementally or self._cycle.overlap_steps is not None or self._cycle.in_final_round:
-            return math.inf
-        return max(MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION * (self._training.clock() - self._left_at))
-
-    def continue_merge(self, deadline_s: float = math.inf) -> bool:
-        """Go on with a merge that has begun, by one slice at least, until that time. Returns whether none is left."""
-        merging, self._merging = self._merging, None  # none for callbacks, which may ask for the model
-        if merging is None:
-            return True
-        self._until_s = deadline_s
-        for _ in merging:
-            self._merging = merging
-            return False
-        return True
-
-    def _is_time(self) -> bool:
-        """Whether the next step may not wait any longer."""
-        return self._training.clock() >= self._until_s
+        """Whether rounds have included all local progress since `start_drain`, or the run has finished."""
+        return self.finished or (self._drain is not None and self._drain.is_drained)
 
     @property
     def is_fully_merged(self) -> bool:
-        """Whether there is nothing to merge."""
-        return not self.mailbox.updates and self._merging is None
+        """Whether the model includes every update that has arrived."""
+        return not self.mailbox.updates and self._merge_in_progress is None
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is nothing to do at step boundaries until something arrives."""
-        return (
-            self._cycle.is_automatic
-            and self.mailbox.is_empty
-            and not self.communicator.prefetch_requests
-            and self._merging is None
+        """Whether `advance` has nothing to do until the I/O thread delivers something, however many steps are taken."""
+        has_work = self._merge_in_progress is not None or bool(self.communicator.prefetch_requests)
+        return self._schedule.is_automatic and self.mailbox.is_empty and not has_work
+
+    # --- Start and end --------------------------------------------------------------------------------------
+
+    def start_training(self, overrides: SyncOverrides) -> None:
+        """Start the sync schedule. Raises ConfigError if the run's method is unknown or forbids the overrides."""
+        config = self.communicator.status.config
+        assert config is not None
+        check_sync_overrides(self.communicator.method, overrides)
+        self._schedule = make_sync_schedule(
+            overrides, config.local_steps, config.sync_interval_s, config.overlap_steps, self._stats.clock()
         )
+        if self._schedule.is_automatic:
+            self.communicator.enable_prefetch(overrides.sync_interval_s)
+
+    def stop_stepping(self) -> None:
+        """Contribute to every further round immediately, because the worker takes no more steps."""
+        self._schedule.drain()
+        self.communicator.disable_prefetch()
+
+    def start_drain(self, *, leave_when_drained: bool) -> None:
+        """Stop stepping, and contribute the remaining local progress over the following rounds.
+
+        Args:
+            leave_when_drained: Whether to stop taking part once all progress is sent. Pass False if the worker stays
+                connected, because rounds would wait for it.
+        """
+        self.stop_stepping()
+        self._drain = DrainTracker(self._flat_model.layout.num_parameters, leave_when_drained=leave_when_drained)
+
+    def load_final_model(self) -> None:
+        """Load the final global model, unless the run lets each worker keep its own."""
+        run_end = self.run_end
+        if run_end is not None and run_end.vector is not None and run_end.buffers is not None:
+            self._flat_model.load_parameters(run_end.vector)
+            self._flat_model.load_buffers(run_end.buffers)
+
+    def free_final_model(self) -> None:
+        """Free the host copy of the final global model. Call this only after the connection has closed."""
+        if self.run_end is not None and self.run_end.vector is not None:
+            self.run_end = self.mailbox.run_end = None
+            self.communicator.free_global_model()
+
+    # --- Between two steps ----------------------------------------------------------------------------------
+
+    def record_step(self) -> None:
+        self._schedule.on_step()
+        self.copier.on_step()
+
+    def advance(self) -> tuple[Action, int]:
+        """Merge the updates and take the snapshots that are due before the next step.
+
+        Returns:
+            An action and a mailbox version. The action is TRAIN if the next step may be taken or the run has finished.
+            It is WAIT if the caller must first wait until the mailbox is newer than the returned version.
+        """
+        mailbox = self.mailbox
+        schedule = self._schedule
+        clock = self._stats.clock
+        slice_s = self.time_slicer.slice_s(schedule)
+        # Allow one time slice per waiting update, so that merging keeps up with the rounds.
+        backlog = len(mailbox.updates) + (self._merge_in_progress is not None)
+        deadline_s = clock() + slice_s * max(1, backlog)
+        while not (self.finished or (self._drain is not None and self._drain.leave_when_drained and self.drained)):
+            mailbox.raise_if_failed()
+            if self._merge_in_progress is not None:
+                if self.continue_merge(deadline_s):
+                    continue
+                self.copier.prefetch(slice_s, schedule, is_merging=True)
+                break
+            with mailbox.condition:  # Read atomically: the open round may build on an update that is not merged yet.
+                prepared = mailbox.updates[0] if mailbox.updates else None
+                pending = mailbox.pending_round
+                run_end = mailbox.run_end
+                version = mailbox.version
+                rejected_round, mailbox.rejected_round = mailbox.rejected_round, None
+            if run_end is not None and prepared is None:
+                self.run_end = run_end
+                self.finished = True
+                break
+            if rejected_round is not None:
+                schedule.on_snapshot_rejected(rejected_round)
+            if prepared is None and self.communicator.status.run_finished:
+                return Action.WAIT, version  # The final model is on its way and would overwrite further steps.
+            update = None if prepared is None else prepared.update
+            announcement = None if pending is None else pending.announcement
+            match schedule.next_action(update, announcement, clock()):
+                case Action.TRAIN:
+                    self.copier.prefetch(slice_s, schedule, is_merging=False)
+                    break
+                case Action.MERGE:
+                    self._merge_in_progress = self._merge_next_update()
+                case Action.SNAPSHOT:
+                    assert pending is not None
+                    self._snapshot(pending)
+                case Action.WAIT:
+                    return Action.WAIT, version
+        self.time_slicer.step_started_s = clock()
+        return Action.TRAIN, mailbox.version
+
+    def continue_merge(self, deadline_s: float = math.inf) -> bool:
+        """Run the merge in progress until `deadline_s`, for at least one block, and return whether it is complete."""
+        # Clear the attribute first, because a callback at the end of the merge may call this method again.
+        merge, self._merge_in_progress = self._merge_in_progress, None
+        if merge is None:
+            return True
+        self.time_slicer.deadline_s = deadline_s
+        for _ in merge:
+            self._merge_in_progress = merge
+            return False
+        return True
 
     def merge_pending(self) -> int:
-        """Merge all waiting updates, regardless of the pace; returns the version of the mailbox, which is then
-        empty."""
+        """Merge all waiting updates regardless of the schedule, and return the version of the emptied mailbox."""
         while True:
             self.continue_merge()
             with self.mailbox.condition:
-                ready = self.mailbox.updates[0] if self.mailbox.updates else None
-                version = self.mailbox.version
-            if ready is None:
-                return version
-            self._merging = self._merge()
+                if not self.mailbox.updates:
+                    return self.mailbox.version
+            self._merge_in_progress = self._merge_next_update()
 
-    def _snapshot(self, opened: PendingRound) -> None:
-        box, plan, cycle = self.mailbox, opened.announcement.plan, self._cycle
-        with box.condition:
-            if box.pending_round is opened:
-                box.pending_round = None
-        if plan.kind.ends_training and self.capture_local_values is not None and self.last_local_values is None:
-            self.last_local_values = self.capture_local_values()
-        copy = self._view.gather(opened.selection, self.engine.array_pool, self.engine.anchor_reader(plan))
-        statistics = self._take_buffers()
-        self.communicator.submit_snapshot(
-            Snapshot(
-                opened.announcement,
-                copy,
-                statistics,
-                cycle.steps_since_merge,
-                cycle.last_overlap_steps,
-                self._training.steps,
-            )
-        )
-        self._snapshot_steps = cycle.steps_since_merge
-        cycle.on_snapshot(plan)
-        if self._unsent is not None:
-            self._going_out = opened.announcement.indexer
-        self._snapshot_s = self._training.elapsed_s
-
-    def _take_buffers(self) -> HostCopy:
-        """Return a copy of the buffers as the last step left them.
-
-        A merge replaces the buffers by their mean, and it comes before the next copy. If rounds are as frequent as
-        steps, BatchNorm statistics would never leave the worker, so the merge keeps the values that it overwrites.
-        """
-        buffers = self._overwritten_buffers or self._view.copy_buffers()
-        self._overwritten_buffers = None
-        self._has_fresh_buffers = False
-        return buffers
-
-    def _copy_ahead(self, slice_s: float) -> None:
-        """Copy the coordinates of the rounds that will be answered before the next boundary, or go on with that."""
-        self._until_s = self._training.clock() + slice_s
-        self._copying, self._copied_at = self._copying or self._copy(), self._copied_at + 1
-        for _ in self._copying:
-            return
-        self._copying, self._copied_at = None, 0
-
-    def _copy(self) -> Iterator[None]:
-        """Copy for one round with pauses in which steps may be taken, since each coordinate is averaged by itself. Or
-        for several without pauses, as far as there is time."""
-        wanted, merged = self.communicator.prefetch_requests, self.mailbox.num_merged - (self._merging is not None)
-        copies: dict[RoundPlan, HostCopy | None] = {}
-        for plan, selected in wanted.items():
-            if copies and self._is_time():
-                break
-            copies[plan] = copy = HostCopy(selected.size, self.engine.array_pool, self.engine.anchor_reader(plan))
-            yield from self._view.gather_incrementally(selected, copy, lambda: len(wanted) == 1 and self._is_time())
-        if wanted:
-            steps, overlap, statistics = self._training.steps, self._cycle.last_overlap_steps, self._take_buffers()
-            copied = StagedSnapshot(
-                copies, statistics, merged, steps, overlap, self._training.elapsed_s, self._copied_at
-            )
-            self.communicator.submit_staged_snapshot(copied)
-
-    def _merge(self) -> Iterator[None]:
-        """Apply the first update to the model, and remove it from the mailbox; with pauses in which steps may be
-        taken."""
-        started = self._training.clock()
+    def _snapshot(self, pending: PendingRound) -> None:
         with self.mailbox.condition:
-            ready = self.mailbox.updates.popleft()
-        observer, update = self._hooks.observer, ready.update
+            if self.mailbox.pending_round is pending:
+                self.mailbox.pending_round = None
+        self.copier.take_snapshot(pending, self._schedule)
+        self._reporter.record_snapshot(self._schedule.steps_since_merge)
+        self._schedule.on_snapshot(pending.announcement.plan)
+        if self._drain is not None:
+            self._drain.on_snapshot(pending.announcement.indexer)
+
+    def _merge_next_update(self) -> Iterator[None]:
+        """Remove the oldest update from the mailbox and apply it. Yield whenever the loop should take a step."""
+        clock = self._stats.clock
+        started_s = clock()
+        with self.mailbox.condition:
+            prepared = self.mailbox.updates.popleft()
+        update = prepared.update
+        observer = self._reporter.hooks.observer
         if observer is not None:
             observer.before_merge(update)
-        if isinstance(update, CatchUpUpdate) and update.long_absence:
-            self._rejoin_after_absence(ready)
-        elif not (isinstance(update, CatchUpUpdate | CorrectionUpdate) and self.method.ignores_catch_up):
-            overwritten = isinstance(update, ResetUpdate) or (
-                isinstance(update, AggregateUpdate) and update.plan.kind is RoundKind.FINAL
-            )
-            # Steps taken in the middle of overwriting would be half lost.
-            for _ in self._view.update_incrementally(
-                ready.selection, ready.apply_to, lambda: not overwritten and self._is_time()
-            ):
-                paused = self._training.clock()
-                yield
-                started += self._training.clock() - paused
-            if overwritten:
-                self._view.shadow_weights.reset_to_model(self._view.storages)
+        for _ in self._update_parameters(prepared):
+            paused_s = clock()
+            yield
+            started_s += clock() - paused_s
         match update:
             case AggregateUpdate(plan=plan):
                 self.round = plan.round
                 if not plan.kind.ends_training:
-                    self.last_local_values = None  # the run goes on, perhaps from before its end
-            case CorrectionUpdate(indices) if self._unsent is not None:
-                self._unsent[slice(None) if indices is None else indices] = True
-            case ResetUpdate(buffers=statistics) if statistics is not None:
-                self._view.load_buffers(statistics)
-                self._has_fresh_buffers, self._overwritten_buffers = False, None
-                self._training.restart_progress()
+                    self.copier.last_local_values = None  # A recovery may have returned to before the final round.
+            case CorrectionUpdate(indices) if self._drain is not None:
+                self._drain.mark_unsent(indices)
+            case ResetUpdate(buffers=buffers) if buffers is not None:
+                self._flat_model.load_buffers(buffers)
+                self.copier.discard_buffers()
+                self._stats.restart_progress()
             case ResetUpdate():
                 log.info(
-                    "%s goes on from the consensus, which may hold the progress that it had not sent: that is left out",
-                    self.engine.name,
+                    "worker %s was reset to the global model; its unsent progress was discarded to avoid counting it "
+                    "twice",
+                    self.communicator.status.name,
                 )
-            case RoundResolved(round_):
-                self._settle(round_)
+            case RoundResolved(round_number):
+                self._resolve_snapshot(round_number)
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
-            if self._has_fresh_buffers:
-                self._overwritten_buffers = self._take_buffers()
-            self._view.load_buffers(update.buffers, only_changed=True)
+            self.copier.save_buffers()
+            self._flat_model.load_buffers(update.buffers, only_changed=True)
         if observer is not None:
             observer.after_merge(update)
         if isinstance(update, AggregateUpdate):
-            own = update.contributed and self._settle(update.plan.round, update)
-            if ready.staged_snapshot is not None:
-                self._note_copies(ready.staged_snapshot)
-            self._note_round(ready, update, own, self._training.clock() - started)
+            self._finish_round(prepared, update, started_s)
 
-    def _settle(self, round_: int, average: AggregateUpdate | None = None) -> bool:
-        """The outcome of the snapshots up to this round is known; returns whether one was in flight."""
-        own = self._cycle.on_round_resolved(round_, self._training.clock())
-        if own and self._unsent is not None and self._going_out is not None:
-            if average is not None and average.fully_included:
-                self._unsent[self._going_out if average.covered_indexer is None else average.covered_indexer] = False
-            self._going_out = None
-        return own
+    def _update_parameters(self, prepared: PreparedUpdate) -> Iterator[None]:
+        """Apply an update to the parameters. Yield whenever the time slice has run out."""
+        update = prepared.update
+        model = self._flat_model
+        if isinstance(update, CatchUpUpdate) and update.long_absence:
+            beta = rejoin_by_projection(model, prepared)
+            log.info("%s is back after a long absence (projection beta %.3f)", self.communicator.status.name, beta)
+            return
+        if isinstance(update, CatchUpUpdate | CorrectionUpdate) and self.communicator.method.ignores_catch_up:
+            return
+        is_final = isinstance(update, AggregateUpdate) and update.plan.kind is RoundKind.FINAL
+        overwrites = is_final or isinstance(update, ResetUpdate)
+        # Never pause while overwriting, because a step in between would be partially lost.
+        yield from model.update_incrementally(
+            prepared.selection, prepared.apply_to, lambda: not overwrites and self.time_slicer.is_past_deadline()
+        )
+        if overwrites:
+            model.shadow_weights.reset_to_model(model.storages)
 
-    def _note_copies(self, taken: StagedSnapshot) -> None:
-        """A contribution that was made from copies is merged."""
-        self._snapshot_s, self._cycle.last_overlap_steps = taken.elapsed_s, self._training.steps - taken.steps
-        self._snapshot_steps, self._copied_steps = max(0, taken.steps - self._copied_steps), taken.steps
+    def _resolve_snapshot(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:
+        """Record that all rounds up to `round_number` have ended. Return whether a snapshot was waiting for that."""
+        was_in_flight = self._schedule.on_round_resolved(round_number, self._stats.clock())
+        if was_in_flight and self._drain is not None:
+            self._drain.on_snapshot_resolved(aggregate)
+        return was_in_flight
 
-    def _rejoin_after_absence(self, ready: PreparedUpdate) -> None:
-        """x = c + u − β(c − a), so that progress that other workers have made too is not added twice."""
-        dot = norm = 0.0
-        for live, piece, here in self._view.read_chunks(ready.selection):
-            anchor, gain = ready.anchor_and_delta(piece, here)
-            gain = gain.double()  # on the host, since not all devices have float64
-            dot += float(((live.cpu() - anchor).double() * gain).sum())
-            norm += float(gain.square().sum())
-        beta = projection(dot, norm)
+    def _finish_round(self, prepared: PreparedUpdate, aggregate: AggregateUpdate, merge_started_s: float) -> None:
+        """Update the schedule after an aggregate was merged, and call the user's callbacks."""
+        has_snapshot = aggregate.contributed and self._resolve_snapshot(aggregate.plan.round, aggregate)
+        staged = prepared.staged_snapshot
+        if staged is not None:
+            self._schedule.last_overlap_steps = self._stats.steps - staged.steps
+            self._reporter.record_staged_snapshot(staged)
+        overlap_steps = self._schedule.last_overlap_steps if has_snapshot else None
+        merge_s = self._stats.clock() - merge_started_s
+        self._reporter.report(prepared, self.communicator.status, overlap_steps, merge_s)
 
-        def rejoined(live: Tensor, piece: int, here: slice) -> Tensor:
-            anchor, gain = (copy_to_device(each, live.device) for each in ready.anchor_and_delta(piece, here))
-            return anchor + gain * (1 - beta) + (live - anchor)
 
-        self._view.update_values(ready.selection, rejoined)
-        log.info("%s is back after a long absence (projection beta %.3f)", self.engine.name, beta)
+def rejoin_by_projection(flat_model: FlatModel, catch_up: PreparedUpdate) -> float:
+    """Merge the global model after a long absence without counting twice what other workers have learned as well.
 
-    def _note_round(self, ready: PreparedUpdate, average: AggregateUpdate, own: bool, merge_s: float) -> None:
-        training, plan, shard = self._training, average.plan, self.engine.shard.index
-        waits = training.pop_waits() if shard == 0 else ()
-        if self._hooks.on_round is not None:
-            record = RoundRecord(
-                round=plan.round,
-                kind=plan.kind.name.lower(),
-                steps=training.steps,
-                local_steps=self._snapshot_steps if own else 0,
-                overlap_steps=self._cycle.last_overlap_steps if own else 0,
-                snapshot_s=self._snapshot_s if own else None,
-                received_s=training.elapsed_at(ready.ready_s),
-                merged_s=training.elapsed_s,
-                merge_s=merge_s,
-                waited_s=sum(end - start for start, end in waits),
-                waits=waits,
-                included=average.sent is not None,
-                bytes_up=self.engine.bytes_up,
-                bytes_down=self.engine.bytes_down,
-                distance=ready.distance,
-                shard=shard,
-            )
-            self._hooks.on_round(record)
-        every = 0 if self.engine.config is None else self.engine.config.eval_every
-        due = every > 0 and plan.round % every == 0 and not (plan.kind.ends_training or plan.kind.is_async)
-        if due and self._hooks.on_evaluation is not None and shard == 0:
-            self._hooks.on_evaluation(plan.round)
+    With the old global model a, the new global model c and the unsent local progress u, the model becomes
+    c + u - beta * (c - a), where beta is the projection coefficient of u onto c - a.
+
+    Returns:
+        The coefficient beta.
+    """
+    dot_product = squared_norm = 0.0
+    for local_values, indexer_number, chunk in flat_model.read_chunks(catch_up.selection):
+        anchor, delta = catch_up.anchor_and_delta(indexer_number, chunk)
+        delta = delta.double()  # On the host, because some devices do not support float64.
+        dot_product += float(((local_values.cpu() - anchor).double() * delta).sum())
+        squared_norm += float(delta.square().sum())
+    beta = projection(dot_product, squared_norm)
+
+    def rejoin(local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
+        anchor, delta = catch_up.anchor_and_delta(indexer_number, chunk)
+        anchor = copy_to_device(anchor, local_values.device)
+        delta = copy_to_device(delta, local_values.device)
+        return anchor + delta * (1 - beta) + (local_values - anchor)
+
+    flat_model.update_values(catch_up.selection, rejoin)
+    return beta
 
 
 def check_sync_overrides(method: Method, overrides: SyncOverrides) -> None:
-    """Raises ConfigError if the method does not allow this worker's pace."""
-    for name, own in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
-        fixed = method.required_config()
-        if own is not None and name in fixed and own != fixed[name]:
-            raise ConfigError(f"{name.replace('_', ' ')} {own}: method {method.name} has {fixed[name]}")
+    """Raise ConfigError if an override contradicts a setting that the method requires."""
+    required = method.required_config()
+    for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
+        if value is not None and name in required and value != required[name]:
+            raise ConfigError(f"{name} must be {required[name]} for method {method.name}, got {value}")
 
 
 def make_sync_schedule(
@@ -498,25 +424,24 @@ def make_sync_schedule(
     overlap_steps: int | None,
     now: float,
 ) -> SyncSchedule:
-    """Combine a worker's pace with the server's. Raises ConfigError for an invalid one."""
+    """Create a schedule from the server's settings and a worker's overrides. Raises ConfigError if it is invalid."""
 
-    def chosen(own: int | str | None, offered: int | None, what: str) -> int | None:
-        if own is None:
-            return offered
-        if own == "auto":
+    def resolve(override: int | str | None, server_value: int | None, name: str) -> int | None:
+        if override is None:
+            return server_value
+        if override == "auto":
             return None
-        if not isinstance(own, Integral) or own < 0:
-            raise ConfigError(f"{what} {own!r} is neither a number of steps nor auto")
-        return int(own)
+        if not isinstance(override, Integral) or override < 0:
+            raise ConfigError(f"{name} must be an integer >= 0 or 'auto', got {override!r}")
+        return int(override)
 
-    local_steps = chosen(overrides.local_steps, local_steps, "local steps")
-    overlap_steps = chosen(overrides.overlap_steps, overlap_steps, "overlap steps")
+    local_steps = resolve(overrides.local_steps, local_steps, "local_steps")
+    overlap_steps = resolve(overrides.overlap_steps, overlap_steps, "overlap_steps")
     if local_steps == 0 and overlap_steps == 0:
         raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
-    if overrides.sync_interval_s is None:
-        return SyncSchedule(
-            local_steps, DEFAULT_SYNC_INTERVAL_S if sync_interval_s is None else sync_interval_s, overlap_steps, now
-        )
-    if not isinstance(overrides.sync_interval_s, int | float) or not 0 <= overrides.sync_interval_s < math.inf:
-        raise ConfigError(f"sync_interval_s must be a finite number of seconds >= 0, got {overrides.sync_interval_s!r}")
-    return SyncSchedule(local_steps, overrides.sync_interval_s, overlap_steps, now)
+    interval_s = overrides.sync_interval_s
+    if interval_s is None:
+        interval_s = DEFAULT_SYNC_INTERVAL_S if sync_interval_s is None else sync_interval_s
+    elif not isinstance(interval_s, int | float) or not 0 <= interval_s < math.inf:
+        raise ConfigError(f"sync_interval_s must be a finite number of seconds >= 0, got {interval_s!r}")
+    return SyncSchedule(local_steps, interval_s, overlap_steps, now)

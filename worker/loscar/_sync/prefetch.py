@@ -1,7 +1,7 @@
-"""Contributions from values that were copied at the last step boundary.
+"""Contributes to rounds from model values that were copied in advance, so that no round waits for a training step.
 
-A model's values change only between two steps. So a worker can answer a round as soon as it opens, from what it copied
-at the last boundary, and no round waits for a step. The training thread makes the copies, the loop uses them.
+The model changes only in optimizer steps, so a copy that was made after the last step is still current when a round
+opens. The training thread makes the copies. The I/O thread, which runs this module, requests and sends them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 
-from loscar._sync.mailbox import PendingRound, Snapshot, StagedSnapshot
+from loscar._sync.mailbox import CopyRequest, PendingRound, Snapshot, StagedSnapshot
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan
@@ -19,40 +19,77 @@ from loscar_core.worker.effects import AggregateUpdate, ModelUpdate, RoundOpened
 from loscar_core.worker.machine import WorkerEngine
 
 MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.25
-"""Rounds per step from which on copies are made for rounds that are not open yet. With fewer, most would be made in
-vain, and a round loses little by waiting for the boundary."""
+"""Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""
 
-INITIAL_SNAPSHOT_TIMEOUT_S, MIN_SNAPSHOT_TIMEOUT_S = 1.0, 0.05
-"""How long a round waits for a boundary while the length of a step is unknown, and at least where steps are short."""
+INITIAL_SNAPSHOT_TIMEOUT_S = 1.0
+"""How long a round waits for the current step to end while the duration of a step is still unknown."""
+
+MIN_SNAPSHOT_TIMEOUT_S = 0.05
+"""Lower limit of that wait once the duration of a step is known."""
 
 
 def can_prefetch(plan: RoundPlan) -> bool:
-    """Whether a round can be answered from copies. They lack the averages of the rounds before it, so it must have
-    other coordinates than these."""
+    """Return whether a round can use values that were copied before it opened.
+
+    Such a copy lacks the aggregates of the rounds in between, so consecutive rounds must select different coordinates.
+    """
     return not plan.kind.ends_training and plan.selection.selector.is_cyclic
 
 
 @lru_cache(maxsize=64)
-def canonical_sweep_plan(plan: RoundPlan, dimension: int, rounds_ahead: int = 0) -> RoundPlan:
-    """The round of the first sweep that has the same coordinates as the round that comes so much later."""
-    first = (plan.round + rounds_ahead - 1) % sweep_length(dimension, plan.count) + 1
-    return replace(plan, round=first, kind=RoundKind.TRAIN)
+def canonical_sweep_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int = 0) -> RoundPlan:
+    """Return the plan of the round in the first sweep that selects the same coordinates as `plan.round + rounds_ahead`.
+
+    The result serves as a key that is equal for all rounds with the same coordinates.
+    """
+    round_in_sweep = (plan.round + rounds_ahead - 1) % sweep_length(num_parameters, plan.count) + 1
+    return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN)
+
+
+class RoundRateEstimator:
+    """Estimates the duration of an optimizer step and the number of rounds that open during one."""
+
+    def __init__(self) -> None:
+        self._rounds_since_step = 0
+        self._rounds_per_step = 0.0
+        self._step_s = INITIAL_SNAPSHOT_TIMEOUT_S / 2
+
+    def record_round(self) -> None:
+        self._rounds_since_step += 1
+
+    def record_steps(self, num_steps: int, duration_s: float) -> None:
+        """Update the estimates after `num_steps` steps that took `duration_s` seconds in total."""
+        self._step_s = duration_s / num_steps
+        self._rounds_per_step += 0.5 * (self._rounds_since_step / num_steps - self._rounds_per_step)
+        self._rounds_since_step = 0
+
+    @property
+    def rounds_to_prefetch(self) -> int:
+        """Number of future rounds to copy values for, enough to last through the next step."""
+        return 0 if self._rounds_per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH else int(self._rounds_per_step) + 2
+
+    def snapshot_timeout_s(self, steps_per_copy: int) -> float:
+        """Return how long an open round may wait for a copy. If rounds are frequent, it does not wait at all."""
+        if self._rounds_per_step >= MIN_ROUNDS_PER_STEP_TO_PREFETCH:
+            return 0.0
+        return max(MIN_SNAPSHOT_TIMEOUT_S, (1 + steps_per_copy) * self._step_s)
 
 
 class SnapshotPrefetcher:
-    """Answers rounds from copies: decides what to copy, and when; belongs to the loop.
+    """Decides which coordinates the training thread copies in advance, and contributes them when their round opens.
 
     Args:
-        engine: the worker's half of the protocol.
-        flat_model: the model; only prepares selections.
-        contribute: takes a contribution.
-        defer_to_training_thread: leaves a round to the training thread, since copies do not suit it.
-        call_later: calls a function after so many seconds.
-        sync_interval_s: a pause of this worker's own before it answers a round, instead of the server's.
+        engine: The worker's protocol state machine.
+        flat_model: The model, which is used only to prepare selections.
+        contribute: Sends a snapshot.
+        defer_to_training_thread: Passes on a round that cannot use prefetched values.
+        call_later: Schedules a function after a delay in seconds.
+        sync_interval_s: Seconds between the opening of a round and the contribution, or None for the server's value.
 
     Attributes:
-        prefetch_requests: what to copy at the next boundary.
-        used_snapshots: by round, the copies that this worker has contributed from, without their values.
+        prefetch_requests: The coordinates to copy after the current step. Replaced, never modified, because the
+            training thread reads it.
+        used_snapshots: For each recent round number, the staged snapshot that was contributed, without its values.
     """
 
     def __init__(
@@ -64,143 +101,148 @@ class SnapshotPrefetcher:
         call_later: Callable[[float, Callable[[], None]], object],
         sync_interval_s: float | None,
     ) -> None:
-        self.prefetch_requests: dict[RoundPlan, PreparedSelection] = {}
+        self.prefetch_requests: dict[RoundPlan, CopyRequest] = {}
         self.used_snapshots: dict[int, StagedSnapshot] = {}
         self._engine = engine
-        self._view = flat_model
+        self._flat_model = flat_model
         self._contribute = contribute
-        self._leave = defer_to_training_thread
-        self._later = call_later
-        self._interval_s = sync_interval_s
-        self._round: PendingRound | None = None  # the open one, unless it was left to the training thread
-        self._waiting: RoundOpened | None = None  # the same, while it waits for copies
-        self._copies: StagedSnapshot | None = None
-        self._newer: list[tuple[int, RoundPlan | None]] = []  # updates that the copies lack; None may change anything
-        self._selected: dict[RoundPlan, PreparedSelection] = {}
-        self._opened = 0  # rounds opened since the last step with copies
-        self._per_step = 0.0  # the same for a usual step
-        self._step_s = INITIAL_SNAPSHOT_TIMEOUT_S / 2
+        self._defer_to_training_thread = defer_to_training_thread
+        self._call_later = call_later
+        self._sync_interval_s = sync_interval_s
+        self._open_round: PendingRound | None = None  # None if the round was deferred to the training thread.
+        self._awaiting_copy: RoundOpened | None = None  # The open round, while its contribution is due but unsent.
+        self._staged: StagedSnapshot | None = None
+        # Sequence numbers and plans of the updates that `_staged` lacks. A plan of None may affect any coordinate.
+        self._missed_updates: list[tuple[int, RoundPlan | None]] = []
+        self._selections: dict[RoundPlan, PreparedSelection] = {}
+        self._rate = RoundRateEstimator()
 
     @property
-    def _dimension(self) -> int:
+    def _num_parameters(self) -> int:
         return self._engine.layout.num_parameters
 
-    @property
-    def _patience_s(self) -> float:
-        """How long a round waits for this worker's next copies before it is answered without progress."""
-        boundaries = 1 if self._copies is None else self._copies.num_step_boundaries
-        return (
-            0.0
-            if self._per_step >= MIN_ROUNDS_PER_STEP_TO_PREFETCH
-            else max(MIN_SNAPSHOT_TIMEOUT_S, (1 + boundaries) * self._step_s)
-        )
-
     def prepare_selection(self, plan: RoundPlan, indices: Indexer | None = None) -> PreparedSelection:
-        """A round's coordinates, prepared for gathers; `where` if they are known."""
-        plan = canonical_sweep_plan(plan, self._dimension)
-        found = self._selected.get(plan)
-        if found is None:
-            if not plan.equals_except_round(next(iter(self._selected), plan)):
-                self._selected = {}  # rounds have another size or value type now: each would keep a sweep's indices
+        """Return the cached selection for a round's coordinates. Pass `indices` if they are already known."""
+        plan = canonical_sweep_plan(plan, self._num_parameters)
+        selection = self._selections.get(plan)
+        if selection is None:
+            if not plan.equals_except_round(next(iter(self._selections), plan)):
+                self._selections = {}  # The density or wire dtype has changed, so the cached selections are obsolete.
             config = self._engine.config
             assert config is not None
-            known = plan.indexer(config.seed, self._dimension) if indices is None else indices
-            found = self._selected[plan] = self._view.select_round(plan, known, config.seed)
-        return found
+            if indices is None:
+                indices = plan.indexer(config.seed, self._num_parameters)
+            selection = self._selections[plan] = self._flat_model.select_round(plan, indices, config.seed)
+        return selection
 
-    def on_round_open(self, pending_round: PendingRound) -> None:
-        """A round is open: answer it once its pause is over. Only ordinary rounds have one."""
-        self._round, pause_s = pending_round, 0.0
-        if pending_round.announcement.plan.kind.is_regular:
-            pause_s = pending_round.announcement.pause_s if self._interval_s is None else self._interval_s
-        if pause_s > 0:
-            self._later(pause_s, lambda: self._answer(pending_round))
+    def on_round_open(self, pending: PendingRound) -> None:
+        """Schedule the contribution to a new round: after the sync interval for a regular round, otherwise now."""
+        self._open_round = pending
+        delay_s = 0.0
+        if pending.announcement.plan.kind.is_regular:
+            delay_s = pending.announcement.pause_s if self._sync_interval_s is None else self._sync_interval_s
+        if delay_s > 0:
+            self._call_later(delay_s, lambda: self._on_contribution_due(pending))
         else:
-            self._answer(pending_round)
+            self._on_contribution_due(pending)
 
     def cancel_round(self) -> PendingRound | None:
-        """Answer nothing more. Returns the open round, which may not be answered yet."""
-        found, self._round, self._waiting = self._round, None, None
-        return found
-
-    def _answer(self, found: PendingRound) -> None:
-        if self._round is not found:
-            return
-        opened = found.announcement
-        if not can_prefetch(opened.plan):
-            self._round = None
-            self._leave(found)
-            return
-        self._waiting = None if opened.contributed else opened
-        self._opened += 1
-        self.used_snapshots = {
-            round_: copies for round_, copies in self.used_snapshots.items() if round_ >= opened.plan.round - 1
-        }
-        self._use_copies()
-        self._want(opened.plan)
-        self._later(self._patience_s, lambda: self._give_up(opened))
+        """Stop handling the open round and return it. The worker may or may not have contributed to it."""
+        pending = self._open_round
+        self._open_round = self._awaiting_copy = None
+        return pending
 
     def on_update(self, sequence_number: int, update: ModelUpdate) -> None:
-        """An update for the model was delivered; `number` counts all of them."""
+        """Record that the staged copies lack a newly queued update, which also ends the open round.
+
+        Args:
+            sequence_number: Total number of updates queued so far, including this one.
+            update: The queued update.
+        """
         if isinstance(update, AggregateUpdate) and can_prefetch(update.plan):
-            plan = canonical_sweep_plan(update.plan, self._dimension)
-            self._newer = [*(newer for newer in self._newer if newer[1] != plan), (sequence_number, plan)]
+            plan = canonical_sweep_plan(update.plan, self._num_parameters)
+            self._missed_updates = [missed for missed in self._missed_updates if missed[1] != plan]
+            self._missed_updates.append((sequence_number, plan))
         elif not isinstance(update, RoundResolved):
-            self._newer.append((sequence_number, None))
-        self.cancel_round()  # that round is over
+            self._missed_updates.append((sequence_number, None))
+        self.cancel_round()
 
     def on_staged_snapshot(self, staged: StagedSnapshot) -> None:
-        """New copies are here."""
-        before, self._copies = self._copies, staged
-        if before is not None and staged.steps > before.steps:
-            steps = staged.steps - before.steps
-            self._step_s = (staged.elapsed_s - before.elapsed_s) / steps
-            self._per_step += 0.5 * (self._opened / steps - self._per_step)
-            self._opened = 0
-        self._newer = [newer for newer in self._newer if newer[0] > staged.num_merged]
-        opened = self._waiting
-        self._use_copies()
-        if opened is not None:
-            self._want(opened.plan)
+        """Store new copies from the training thread, and contribute from them if a round is waiting."""
+        previous, self._staged = self._staged, staged
+        if previous is not None and staged.steps > previous.steps:
+            self._rate.record_steps(staged.steps - previous.steps, staged.elapsed_s - previous.elapsed_s)
+        self._missed_updates = [missed for missed in self._missed_updates if missed[0] > staged.num_merged]
+        announcement = self._awaiting_copy
+        self._contribute_if_staged()
+        if announcement is not None:
+            self._request_copies(announcement.plan)
 
-    def _give_up(self, opened: RoundOpened) -> None:
-        """No boundary has come in time: contribute without progress, if the round still waits."""
-        if self._waiting is not opened:
+    def _on_contribution_due(self, pending: PendingRound) -> None:
+        if self._open_round is not pending:
             return
-        self._waiting, copies = None, self._copies
-        if copies is None:
-            self._contribute(Snapshot(opened, None, None, 0, 0, 0))
+        announcement = pending.announcement
+        plan = announcement.plan
+        if not can_prefetch(plan):
+            self._open_round = None
+            self._defer_to_training_thread(pending)
             return
-        self.used_snapshots[opened.plan.round] = replace(copies, values={})
-        self._contribute(Snapshot(opened, None, copies.buffers, 0, copies.overlap_steps, copies.steps))
+        self._awaiting_copy = None if announcement.contributed else announcement
+        self._rate.record_round()
+        self.used_snapshots = {
+            number: staged for number, staged in self.used_snapshots.items() if number >= plan.round - 1
+        }
+        self._contribute_if_staged()
+        self._request_copies(plan)
+        steps_per_copy = 1 if self._staged is None else self._staged.num_step_boundaries
+        self._call_later(self._rate.snapshot_timeout_s(steps_per_copy), lambda: self._on_timeout(announcement))
 
-    def _use_copies(self) -> None:
-        """Contribute to the round that waits, if its coordinates are copied."""
-        opened, copies = self._waiting, self._copies
-        if opened is None or copies is None:
+    def _on_timeout(self, announcement: RoundOpened) -> None:
+        """Send an empty contribution if the round still has no copy, so that a long step does not delay it."""
+        if self._awaiting_copy is not announcement:
             return
-        plan = canonical_sweep_plan(opened.plan, self._dimension)
-        newer = [known for _, known in self._newer]
-        if plan not in copies.values or any(known is None or not known.equals_except_round(plan) for known in newer):
+        self._awaiting_copy = None
+        staged = self._staged
+        if staged is None:
+            self._contribute(Snapshot(announcement, None, None, local_steps=0, overlap_steps=0, total_steps=0))
             return
-        before = max((taken.steps for taken in self.used_snapshots.values()), default=copies.steps)
-        self._waiting, self.used_snapshots[opened.plan.round] = None, replace(copies, values={})
-        copy, copies.values[plan] = copies.values[plan], None  # its memory becomes the contribution's
-        # If these coordinates had their turn since the copies were made, these hold nothing new.
-        values = None if plan in newer else copy
+        self.used_snapshots[announcement.plan.round] = replace(staged, values={})
+        self._contribute(Snapshot(announcement, None, staged.buffers, 0, staged.overlap_steps, staged.steps))
+
+    def _contribute_if_staged(self) -> None:
+        """Contribute to the waiting round if a usable copy of its coordinates is staged."""
+        announcement = self._awaiting_copy
+        staged = self._staged
+        if announcement is None or staged is None:
+            return
+        plan = canonical_sweep_plan(announcement.plan, self._num_parameters)
+        missed_plans = [missed for _, missed in self._missed_updates]
+        is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
+        if is_outdated or plan not in staged.values:
+            return
+        previous_steps = max((used.steps for used in self.used_snapshots.values()), default=staged.steps)
+        self._awaiting_copy = None
+        self.used_snapshots[announcement.plan.round] = replace(staged, values={})
+        # If these coordinates were in a round since the copy was made, the copy holds no new progress.
+        values = None if plan in missed_plans else staged.values[plan]
+        staged.values[plan] = None  # The contribution takes over the memory.
+        local_steps = staged.steps - previous_steps
         self._contribute(
-            Snapshot(opened, values, copies.buffers, copies.steps - before, copies.overlap_steps, copies.steps)
+            Snapshot(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
         )
 
-    def _want(self, plan: RoundPlan) -> None:
-        """Choose what to copy at the next boundary: for the open round, if it still waits, and for those that will open
-        before the boundary after that."""
-        ahead = 0 if self._per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH else int(self._per_step) + 2
-        if limits_prefetch := self._engine.memory_policy.limits_prefetch:
-            ahead = min(ahead, int(MAX_COPY_FRACTION_PER_STEP * sweep_length(self._dimension, plan.count)))
-        turns = [
-            canonical_sweep_plan(plan, self._dimension, later) for later in range(self._waiting is None, ahead + 1)
-        ]
-        self.prefetch_requests = {each: self.prepare_selection(each) for each in turns}
-        if limits_prefetch:  # of others the prepared selections of a whole sweep are kept
-            self._selected = dict(self.prefetch_requests)
+    def _request_copies(self, plan: RoundPlan) -> None:
+        """Request copies for the open round, if it still needs one, and for the rounds expected during the next step."""
+        engine = self._engine
+        num_parameters = self._num_parameters
+        rounds_ahead = self._rate.rounds_to_prefetch
+        limits_prefetch = engine.memory_policy.limits_prefetch
+        if limits_prefetch:
+            rounds_ahead = min(rounds_ahead, int(MAX_COPY_FRACTION_PER_STEP * sweep_length(num_parameters, plan.count)))
+        first = 1 if self._awaiting_copy is None else 0
+        plans = [canonical_sweep_plan(plan, num_parameters, offset) for offset in range(first, rounds_ahead + 1)]
+        self.prefetch_requests = {
+            key: CopyRequest(self.prepare_selection(key), engine.array_pool, engine.anchor_reader(key)) for key in plans
+        }
+        if limits_prefetch:  # Otherwise the selections of a full sweep stay cached.
+            self._selections = {key: request.selection for key, request in self.prefetch_requests.items()}

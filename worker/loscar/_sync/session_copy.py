@@ -1,4 +1,4 @@
-"""What a copy of a session is."""
+"""The placeholder that results from copying or pickling a session."""
 
 from __future__ import annotations
 
@@ -10,12 +10,9 @@ from loscar_core.errors import SessionFailedError
 
 @dataclass(frozen=True, slots=True)
 class DetachedSession:
-    """What a session was when it was copied or pickled, as libraries do with the callbacks of a trained model.
+    """A few properties of a `Session` at the time it was copied or pickled, without its connection or model.
 
-    It has no connection and no model, and takes part in no run.
-
-    Attributes:
-        name, run_name, steps, round, progress, finished: see `Session`.
+    Training libraries copy and pickle their callbacks, which may hold a session.
     """
 
     name: str
@@ -25,13 +22,9 @@ class DetachedSession:
     progress: float | None
     finished: bool
 
-    @property
-    def should_stop(self) -> bool:
-        return self.finished
-
     def step(self, *_: Any, **__: Any) -> NoReturn:
-        """Raises SessionFailedError: join again to train on."""
+        """Raise SessionFailedError, because a copy cannot take part in the run."""
         raise SessionFailedError(f"this is a copy of {self.name}'s session, which takes part in no run: join again")
 
     def close(self, *_: Any) -> None:
-        """There is nothing to leave."""
+        """Do nothing, because a copy has no connection."""

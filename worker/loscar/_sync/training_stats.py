@@ -1,4 +1,7 @@
-"""Records a worker's training: steps, run time, waits and losses."""
+"""Tracks a worker's steps, run time, waits and losses.
+
+The training thread writes these values. The I/O thread reads them for its heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -10,27 +13,84 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from loscar._sync.status import WorkerStatus
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.worker.machine import WorkerEngine
 
 MAX_PENDING_LOSSES = 64
 
 
-class TrainingStats:
-    """The log of one worker's training; written by the training thread, and shared by the halves of a session.
-
-    Args:
-        clock: seconds, monotonic.
+class LossMeter:
+    """Averages the recent training losses without making either thread wait for a GPU.
 
     Attributes:
-        clock: see above.
-        steps: optimizer steps taken.
-        idle_s: seconds in which training waited for the service.
-        overhead_s: seconds that the training thread spent on averaging, without waits.
-        draining: whether the worker takes no more steps, and waits for the run's end.
-        loss: the training loss of the last report, on a GPU of the one before; None at first.
+        mean: Mean of the most recently collected losses, or None before the first.
+    """
+
+    def __init__(self) -> None:
+        self.mean: float | None = None
+        self._pending: deque[Tensor | float] = deque(maxlen=MAX_PENDING_LOSSES)
+        self._host_copy: HostCopy | None = None
+
+    def add(self, loss: Tensor | float) -> None:
+        """Queue the loss of one step. A tensor is copied on its device, because CUDA graphs reuse its memory."""
+        self._pending.append(loss.detach().float().mean() if isinstance(loss, Tensor) else float(loss))
+
+    def collect(self) -> None:
+        """Start copying the queued losses to the host, and update `mean` if the copy is complete."""
+        if self._host_copy is None and self._pending:
+            # Take a fixed number, because the training thread may keep appending.
+            losses = [self._pending.popleft() for _ in range(len(self._pending))]
+            if not any(isinstance(loss, Tensor) for loss in losses):
+                self.mean = float(np.array(losses, np.float32).mean(dtype=float))
+                return
+            device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")
+            tensors = [torch.as_tensor(loss, dtype=torch.float32, device=device) for loss in losses]
+            self._host_copy = HostCopy(len(losses), ArrayPool())
+            self._host_copy.add(torch.stack(tensors), slice(None))
+        if self._host_copy is not None and self._host_copy.is_ready:
+            self.mean = float(self._host_copy.values().mean(dtype=float))
+            self._host_copy = None
+
+
+class ProgressEstimator:
+    """Estimates the completed fraction of the run, extrapolating the server's clock between two rounds."""
+
+    def __init__(self, get_status: Callable[[], WorkerStatus], clock: Callable[[], float]) -> None:
+        self._get_status = get_status
+        self._clock = clock
+        self._progress: float | None = None
+        self._server_elapsed_s = math.nan
+        self._seen_at_s = 0.0  # Local time at which `_server_elapsed_s` was first seen.
+
+    def estimate(self, steps: int) -> float | None:
+        """Return a fraction that never decreases until `reset`, or None if the run has no set end."""
+        status = self._get_status()
+        if status.elapsed_s != self._server_elapsed_s:
+            self._server_elapsed_s = status.elapsed_s
+            self._seen_at_s = self._clock()
+        # The run's clock stops while there is no server, so do not extrapolate then.
+        extrapolated_s = 0.0 if status.plan is None else self._clock() - self._seen_at_s
+        progress = status.run_progress(status.elapsed_s + extrapolated_s, max(steps, status.global_steps))
+        if progress is not None:
+            self._progress = max(self._progress or 0.0, progress)
+        return self._progress
+
+    def reset(self) -> None:
+        self._progress = None
+
+
+class TrainingStats:
+    """The counters and timers of one worker.
+
+    Attributes:
+        clock: Returns monotonic time in seconds.
+        steps: Number of optimizer steps taken.
+        idle_s: Seconds for which the training thread waited for a server.
+        overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
+        draining: Whether the worker has stopped training and waits for the end of the run.
+        losses: The recent training losses.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -39,121 +99,93 @@ class TrainingStats:
         self.idle_s = 0.0
         self.overhead_s = 0.0
         self.draining = False
-        self.loss: float | None = None
-        self._first: WorkerEngine | None = None  # shard 0's, once the run has begun
-        self._t0 = 0.0
+        self.losses = LossMeter()
+        self._progress: ProgressEstimator | None = None  # Set when training starts.
+        self._clock_at_run_start_s = 0.0
         self._joined_s = 0.0
-        self._progress: float | None = None
-        self._elapsed_s, self._elapsed_at_s = math.nan, 0.0  # the run's clock, and when this thread saw it
         self._ended_s: float | None = None
-        self._losses: deque[Tensor | float] = deque(maxlen=MAX_PENDING_LOSSES)
-        self._read: HostCopy | None = None  # losses on their way to the host
         self._waits: list[tuple[float, float]] = []
-        self._waited_at_step = -1
+        self._last_wait_step = -1
 
-    def start_training(self, engine: WorkerEngine) -> None:
-        """Training begins; `engine` is that of shard 0."""
-        self._first = engine
-        self._joined_s = max(0.0, engine.elapsed_s)
-        self._t0 = self.clock() - self._joined_s
+    def start_training(self, get_status: Callable[[], WorkerStatus]) -> None:
+        """Start the timers. `get_status` must describe the server that decides when the run ends."""
+        self._joined_s = max(0.0, get_status().elapsed_s)
+        self._clock_at_run_start_s = self.clock() - self._joined_s
+        self._progress = ProgressEstimator(get_status, self.clock)
 
     def end_training(self) -> None:
-        """The run is over."""
+        """Stop the timers at the end of the run."""
         self._ended_s = self.elapsed_s
 
     @property
     def started(self) -> bool:
-        """Whether the run has started for this worker."""
-        return self._first is not None
+        return self._progress is not None
 
     @property
     def elapsed_s(self) -> float:
-        """Seconds of run time; those before this worker joined count."""
-        if not self.started:
+        """Seconds since the start of the run, including the time before this worker joined."""
+        if self._progress is None:
             return 0.0
-        return self.elapsed_at(self.clock()) if self._ended_s is None else self._ended_s
+        return self.clock() - self._clock_at_run_start_s if self._ended_s is None else self._ended_s
 
     def elapsed_at(self, clock_s: float) -> float:
-        """Seconds of run time at a time of the clock."""
-        return clock_s - self._t0
+        """Convert a reading of `clock` to seconds since the start of the run."""
+        return clock_s - self._clock_at_run_start_s
 
     @property
     def idle_fraction(self) -> float:
-        """Share of this worker's run time in which the training thread waited for the service."""
-        own = self.elapsed_s - self._joined_s
-        return self.idle_s / own if own > 0 else 0.0
+        """Fraction of the time since this worker joined that the training thread spent waiting for a server."""
+        member_s = self.elapsed_s - self._joined_s
+        return self.idle_s / member_s if member_s > 0 else 0.0
 
     @property
     def progress(self) -> float | None:
-        """See `BaseSession.progress`; for the training thread only."""
-        first = self._first
-        if first is None or first.config is None:
+        """Completed fraction of the run, or None if the run has no set end. Only the training thread may read it."""
+        if self._progress is None:
             return 0.0
-        if self._ended_s is not None:
-            return 1.0
-        if first.elapsed_s != self._elapsed_s:
-            self._elapsed_s, self._elapsed_at_s = first.elapsed_s, self.clock()
-        # The run's clock stands still while there is no server, so this one does, too.
-        since_s = 0.0 if first.plan is None else self.clock() - self._elapsed_at_s
-        steps = max(self.steps, first.global_steps)
-        now = first.run_progress(self._elapsed_s + since_s, steps)
-        if now is not None:
-            self._progress = max(self._progress or 0.0, now)
-        return self._progress
+        return self._progress.estimate(self.steps) if self._ended_s is None else 1.0
 
     def restart_progress(self) -> None:
-        """Let `progress` decrease once, since the run was rolled back or extended."""
-        self._progress = None
-
-    def report_loss(self, loss: Tensor | float) -> None:
-        """A step's training loss, for the next report. Nobody waits for a tensor's value, and the tensor is not kept:
-        CUDA graphs use its memory again."""
-        self._losses.append(loss.detach().float().mean() if isinstance(loss, Tensor) else float(loss))
+        """Let `progress` decrease once, because the run was rolled back or extended."""
+        if self._progress is not None:
+            self._progress.reset()
 
     def record_wait(self, waited_s: float) -> None:
-        """The training thread has waited for the service."""
+        """Record a wait that has just ended. Waits without a step in between are combined into one interval."""
         ended_s = self.elapsed_s
-        if self._waits and self._waited_at_step == self.steps:
-            self._waits[-1] = (self._waits[-1][0], ended_s)  # continues the last wait
+        if self._waits and self._last_wait_step == self.steps:
+            self._waits[-1] = (self._waits[-1][0], ended_s)
         else:
             self._waits.append((ended_s - waited_s, ended_s))
-        self._waited_at_step = self.steps
+        self._last_wait_step = self.steps
         self.idle_s += waited_s
 
     def pop_waits(self) -> tuple[tuple[float, float], ...]:
-        """(from, to) of the waits since the last call, in run time."""
+        """Return the start and end, in run time, of each wait since the previous call."""
         waits, self._waits = tuple(self._waits), []
         return waits
 
-    def _read_losses(self) -> None:
-        """Without a wait for a GPU, which may be many steps behind the training thread."""
-        if self._read is None and self._losses:
-            losses = [self._losses.popleft() for _ in range(len(self._losses))]  # more may come meanwhile
-            if not any(isinstance(loss, Tensor) for loss in losses):
-                self.loss = float(np.array(losses, np.float32).mean(dtype=float))
-                return
-            device = losses[-1].device if isinstance(losses[-1], Tensor) else torch.device("cpu")
-            self._read = HostCopy(len(losses), ArrayPool())
-            read = [torch.as_tensor(loss, dtype=torch.float32, device=device) for loss in losses]
-            self._read.add(torch.stack(read), slice(None))
-        if self._read is not None and self._read.is_ready:
-            self.loss, self._read = float(self._read.values().mean(dtype=float)), None
+    def make_report(self, status: WorkerStatus, *, is_primary: bool = True) -> WorkerReport:
+        """Build the report for a heartbeat. Called on the I/O thread.
 
-    def make_report(self, engine: WorkerEngine) -> WorkerReport:
-        """A heartbeat's figures; called on the event loop."""
-        if engine.shard.index == 0:
-            self._read_losses()
-        ledger = engine.contribution_log
+        Args:
+            status: The protocol state for the server that receives the heartbeat.
+            is_primary: Whether that server decides when the run ends. No other server may learn that the worker has
+                finished, or it could end its part of the run too early.
+        """
+        if is_primary:
+            self.losses.collect()
+        traffic = status.traffic
         return WorkerReport(
             self.steps,
-            self.loss,
+            self.losses.mean,
             self.idle_s,
             self.elapsed_s,
-            ledger.sent,
-            ledger.included,
-            ledger.deferred,
-            engine.bytes_up,
-            engine.bytes_down,
-            done=self.draining and engine.shard.index == 0,  # further shards end after shard 0
+            traffic.sent,
+            traffic.included,
+            traffic.deferred,
+            traffic.bytes_up,
+            traffic.bytes_down,
+            done=self.draining and is_primary,
             overhead_s=self.overhead_s,
         )

@@ -20,8 +20,9 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from loscar._attach.loaders import DataLoaderSplitter
 from loscar._join import join
 from loscar._runner.checkpoint import save_worker_checkpoint
+from loscar._sync.participant import DRAIN_TIMEOUT_S
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
-from loscar.session import DRAIN_TIMEOUT_S, Session
+from loscar.session import Session
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")

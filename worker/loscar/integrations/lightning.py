@@ -12,7 +12,6 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 
 from loscar._attach.loaders import DataLoaderSplitter
-from loscar._group_session import MultiRankSession
 from loscar._join import join
 from loscar._torch.metadata import dataset_metadata, tokenizer_metadata
 from loscar.session import Session
@@ -149,7 +148,7 @@ class LoscarCallback(Callback):
     def _can_save(self) -> bool:
         """Whether there is a session state to save. A finished session and a closed multi-rank session have none."""
         session = self.session
-        return not (session is None or session.finished or (isinstance(session, MultiRankSession) and session.closed))
+        return not (session is None or session.finished or (session._ranks is not None and session.closed))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for Lightning's checkpoint, or an empty dict if there is none."""

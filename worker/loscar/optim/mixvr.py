@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-from loscar._sync.base_session import BaseSession
+from loscar._sync.shards import ShardedSync
 from loscar._torch.flat_model import iter_wrapped_modules
 from loscar.session import Session
 from loscar_core.errors import ConfigError, InterruptedRunError, RejectedError, ServerLostError
@@ -183,7 +183,7 @@ class MixVR(torch.optim.Optimizer):
         except (InterruptedRunError, ServerLostError) as error:  # The next `session.step` raises this error.
             log.debug("%s: %s", session.name, error)
 
-    def prepare_sync(self, session: BaseSession) -> Tensor | None:
+    def prepare_sync(self, session: Session | ShardedSync) -> Tensor | None:
         """Update d for a new round, and return the vector to average, or None if no all-reduce is due.
 
         The vector is w followed by d: float32 of shape (2 * num_parameters,). `synchronize` calls this method.
@@ -192,7 +192,8 @@ class MixVR(torch.optim.Optimizer):
             return None
         is_first_sync = self._round is None
         self._round = session.round
-        self._average_over_ranks = session.average_over_ranks
+        if isinstance(session, Session):  # A simulated worker has a single rank.
+            self._average_over_ranks = session._average_over_ranks
         group = self.param_groups[0]
         if is_first_sync:
             if not isinstance(session.method, MixVr):

@@ -1,0 +1,291 @@
+"""Lets several `torch.distributed` ranks act as one worker: rank 0 takes part in the run, and the others mirror it.
+
+All ranks make the same session calls between the same steps. Rank 0 executes each call and broadcasts the outcome. If
+the call changed the model, rank 0 also broadcasts the complete model. That is half the traffic of one step of
+DistributedDataParallel, and it keeps the ranks bitwise identical.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from zlib import crc32
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from loscar._sync.participant import Participant
+from loscar._torch.flat_model import FlatModel, iter_wrapped_modules
+from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
+from loscar_core.protocol.layout import require_same_layout
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+T = TypeVar("T")
+
+FOLLOWER_TIMEOUT = timedelta(days=365)
+"""How long the other ranks wait for rank 0, which may itself be waiting for the run to start or end."""
+
+NUM_CHECKSUM_SAMPLES = 4096
+"""Approximate number of values per storage that are compared to check that all ranks have the same model."""
+
+SHORT_MESSAGE_BYTES = 2048
+"""Size of the fixed buffer in which small outcomes are broadcast."""
+
+BROADCAST_PROPERTIES = (
+    *("name", "slot", "run_id", "run_name", "end_marker", "method"),
+    *("joined_at_start", "started", "draining", "in_final_round", "finished"),
+    *("steps", "loss", "round", "position", "progress", "elapsed_s", "idle_s", "idle_fraction", "overhead_s"),
+    *("contributions", "bytes_up", "bytes_down", "reconnects", "connected", "rtt_s"),
+)
+"""The session properties that rank 0 sends to all ranks after each call."""
+
+
+def multi_rank_split_error() -> ConfigError:
+    """Return the error for an attempt to let the server split the data for a worker with several ranks."""
+    return ConfigError("the server cannot split the data for several processes that are one worker").with_hint(
+        "split the data with torch's DistributedSampler, or make each rank a separate worker with "
+        "join(process_group=None)"
+    )
+
+
+def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | None) -> ProcessGroup | None:
+    """Return the group of processes that form one worker, or None if this process is a worker by itself.
+
+    Args:
+        model: The model, possibly wrapped in DistributedDataParallel.
+        process_group: A group, None, or "auto" for the group of DistributedDataParallel or else the default group.
+
+    Raises:
+        ConfigError: If DistributedDataParallel uses a different group, or if torchrun started several processes but
+            `torch.distributed` is not initialized.
+    """
+    ddp = next((module for module in iter_wrapped_modules(model) if isinstance(module, DistributedDataParallel)), None)
+    ddp_group: Any = None if ddp is None else ddp.process_group
+    group: Any = process_group
+    if isinstance(process_group, str):
+        if process_group != "auto":
+            raise ConfigError(f"process_group must be a process group, None or 'auto', got {process_group!r}")
+        group = ddp_group or (dist.group.WORLD if dist.is_available() else None)
+        uses_torchrun = dist.is_available() and dist.is_torchelastic_launched()
+        if group is None and uses_torchrun and os.environ["WORLD_SIZE"] != "1":
+            raise ConfigError("torchrun has started several processes, but there is no process group").with_hint(
+                "call torch.distributed.init_process_group() before joining, to make them one worker; with "
+                "join(process_group=None) each is a worker of its own"
+            )
+    if ddp_group is not None and ddp_group.size() > 1 and group is not ddp_group:
+        raise ConfigError(
+            "process_group= is not the group over which DistributedDataParallel averages the gradients"
+        ).with_hint("leave out process_group=, or join with a model that is not wrapped")
+    return group if group is not None and group.size() > 1 else None
+
+
+class _Outcome(NamedTuple):
+    """What rank 0 broadcasts after a call."""
+
+    description: str
+    error: LoscarError | None = None
+    result: Any = None
+    model_changed: bool = False
+    properties: Mapping[str, Any] = {}
+
+
+class RankBroadcast:
+    """Executes session calls on rank 0, and gives every rank the result and the resulting model.
+
+    Args:
+        process_group: The ranks that form the worker. All of them must create this object.
+        flat_model: This rank's model.
+        timeout_s: How long to wait for the other ranks to create theirs.
+
+    Attributes:
+        participant: Rank 0's participant after `join`. None on the other ranks.
+        properties: The `BROADCAST_PROPERTIES` as of the last call. They are equal on all ranks, so a training loop
+            takes the same branches everywhere.
+        closed: Whether `close` was called on this rank.
+
+    Raises:
+        ConfigError: If not all ranks arrive in time.
+        ModelMismatchError: If the models of the ranks have different layouts.
+    """
+
+    def __init__(self, process_group: ProcessGroup, flat_model: FlatModel, timeout_s: float) -> None:
+        self.participant: Participant | None = None
+        self.properties = SimpleNamespace()
+        self.closed = False
+        self._process_group = process_group
+        self._ranks = dist.get_process_group_ranks(process_group)
+        self._is_leader = dist.get_rank() == self._ranks[0]
+        self._flat_model = flat_model
+        self._broadcast_version: list[int] = []  # The `_model_version` that the other ranks have.
+        # The first group only checks that all ranks arrive in time. Neither group is ever destroyed: PyTorch names a
+        # group by the number of existing groups, so a later group would get a name that is in use.
+        try:
+            for timeout in (timedelta(seconds=timeout_s), FOLLOWER_TIMEOUT):
+                # Use gloo, so that control messages never wait for a GPU.
+                self._cpu_group = dist.new_group(self._ranks, timeout, "gloo", use_local_synchronization=True)
+        except RuntimeError as error:
+            raise ConfigError(
+                f"rank {dist.get_rank()} joins, but not all ranks of its worker do: {str(error).splitlines()[0]}"
+            ).with_hint(
+                "call join on all ranks; with join(process_group=None), each rank is a worker of its own"
+            ) from None
+        layouts: list[Any] = [None] * len(self._ranks)
+        dist.all_gather_object(layouts, flat_model.layout, self._cpu_group)
+        for layout in layouts:
+            require_same_layout(layouts[0], layout)
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether collective calls are still possible. A script may destroy its process group before the session."""
+        return not self.closed and dist.is_initialized()
+
+    def join(self, join_run: Callable[[], Participant]) -> None:
+        """Call `join_run` on rank 0, and give all ranks the initial model."""
+
+        def join_as_leader() -> None:
+            self.participant = join_run()
+            self.participant.unflattens_on_close = False  # The model may be broadcast until `close`.
+            self.participant.client.disable_time_slicing()  # Every time slice would cost a broadcast of the model.
+
+        self._run_on_leader("join", join_as_leader)
+
+    def call(self, description: str, function: Callable[[Participant], T]) -> T:
+        """Call `function` with rank 0's participant, and return its result or raise its error on every rank.
+
+        Args:
+            description: Name of the call. Ranks that pass a different name than rank 0 raise ConfigError.
+            function: The operation to execute.
+        """
+
+        def call_as_leader() -> T:
+            assert self.participant is not None
+            return function(self.participant)
+
+        return self._run_on_leader(description, call_as_leader)
+
+    def step(self, loss: Tensor | float | None) -> None:
+        """Count an optimizer step. After 0, 1, 2, 4, 8, ... steps, also check that all ranks have the same model."""
+        steps = self.properties.steps
+        compares_models = steps & (steps - 1) == 0
+        description = f"step with model {self._checksum():08x}" if compares_models else "step"
+        self.call(description, lambda participant: participant.step(loss))
+
+    def restore_final_model(self, *, keep_parameters: bool) -> None:
+        """Undo changes to the model since the end of the run, on all ranks."""
+
+        def restore(participant: Participant) -> None:
+            if participant.restore_final_model(keep_parameters=keep_parameters):
+                self._broadcast_version = []
+
+        if self.is_usable:
+            self.call("the end", restore)
+
+    def all_reduce(self, tensor: Tensor, label: str | None, timeout_s: float, at_least: int) -> Tensor:
+        """Average a tensor over the ranks, and then over the workers of the run."""
+        self.call("all_reduce", lambda _: None)  # Detect a rank that makes another call before the sum would hang.
+        total = tensor.detach().cpu().to(torch.float64, copy=True)  # Some devices do not support float64.
+        dist.all_reduce(total, group=self._cpu_group)
+        rank_mean = (total / len(self._ranks)).to(tensor.dtype)
+        mean = self.call("all_reduce", lambda leader: leader.all_reduce(rank_mean, label, timeout_s, at_least))
+        return mean.to(tensor.device)
+
+    def average(self, tensors: Iterable[Tensor]) -> None:
+        """Replace each tensor in place by its mean over the ranks."""
+        for tensor in tensors:
+            dist.all_reduce(tensor, group=self._process_group)
+            tensor /= len(self._ranks)
+
+    def close(self) -> None:
+        """Give each parameter its own memory again, and reject further calls."""
+        if not self.closed:
+            self._flat_model.unflatten()
+        self.closed = True
+
+    def _run_on_leader(self, description: str, function: Callable[[], T]) -> T:
+        if self.closed:
+            raise SessionFailedError("the session was closed")
+        outcome = self._broadcast_outcome(self._execute(description, function) if self._is_leader else None)
+        if description != outcome.description:
+            raise ConfigError(
+                f"rank {dist.get_rank()} calls {description}, but rank {self._ranks[0]} {outcome.description}"
+            ).with_hint(
+                "all ranks of a worker make the same calls with the same model: wrap it in DistributedDataParallel; "
+                "with join(process_group=None), each rank is a worker of its own"
+            )
+        if outcome.error is not None:
+            raise outcome.error
+        vars(self.properties).update(outcome.properties)
+        if outcome.model_changed:
+            self._broadcast_model()
+        result: T = outcome.result
+        return result
+
+    def _execute(self, description: str, function: Callable[[], object]) -> _Outcome:
+        """Call `function` on rank 0 and capture its outcome."""
+        try:
+            result = function()
+        except LoscarError as error:
+            return _Outcome(description, error)
+        except Exception as error:  # A user's callback may raise an error that cannot be pickled.
+            wrapped = SessionFailedError(f"rank {self._ranks[0]}: {error!r}")
+            wrapped.__cause__ = error
+            return _Outcome(description, wrapped)
+        except BaseException as error:  # After Ctrl+C, for example, the other ranks would otherwise wait forever.
+            self._broadcast_outcome(_Outcome(description, InterruptedRunError(f"rank {self._ranks[0]}: {error!r}")))
+            raise
+        assert self.participant is not None
+        properties = {name: getattr(self.participant.client, name) for name in BROADCAST_PROPERTIES}
+        model_changed = self._broadcast_version != self._model_version(properties["round"])
+        return _Outcome(description, result=result, model_changed=model_changed, properties=properties)
+
+    def _broadcast_outcome(self, outcome: _Outcome | None) -> _Outcome:
+        """Return rank 0's outcome on every rank. The other ranks pass None.
+
+        A small outcome, as after most steps, is sent in one fixed-size buffer, which is four times faster than
+        `broadcast_object_list`.
+        """
+        pickled = pickle.dumps(outcome)
+        if len(pickled) > SHORT_MESSAGE_BYTES:
+            pickled = pickle.dumps(None)
+        buffer = bytearray(pickled.ljust(SHORT_MESSAGE_BYTES, b"\0"))
+        dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), self._ranks[0], self._cpu_group)
+        received: list[Any] = [pickle.loads(buffer)]
+        if received[0] is None:
+            received = [outcome]
+            dist.broadcast_object_list(received, self._ranks[0], self._cpu_group)
+        return outcome or received[0]  # Rank 0 keeps the original, whose error has a traceback.
+
+    def _model_version(self, round_number: int) -> list[int]:
+        """Return a value that changes whenever the session, but not an optimizer, changes the model.
+
+        It includes the round number because a round may change only the buffers.
+        """
+        return [round_number, *self._flat_model.versions]
+
+    def _broadcast_model(self) -> None:
+        model = self._flat_model
+        model.reattach_parameters()
+        model.shadow_weights.scan(model.storages, wait=True)  # Waiting makes the result equal on all ranks.
+        for storage in (*model.storages, *model.shadow_weights.tensors):
+            self._broadcast_tensor(storage)
+        model.broadcast_buffers(self._broadcast_tensor)
+        self._broadcast_version = self._model_version(self.properties.round)
+
+    def _broadcast_tensor(self, tensor: Tensor) -> None:
+        dist.broadcast(tensor, self._ranks[0], self._cpu_group if tensor.device.type == "cpu" else self._process_group)
+
+    def _checksum(self) -> int:
+        """Return the CRC-32 of a sample of the parameters. This waits for the GPU."""
+        samples = []
+        for storage in self._flat_model.storages:
+            stride = 1 + storage.numel() // NUM_CHECKSUM_SAMPLES
+            samples.append(storage[::stride].float().cpu())
+        return crc32(torch.cat(samples).numpy().data)

@@ -1,0 +1,100 @@
+"""Calls the user's callbacks after each merged round. Runs in the training thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from loscar._sync.mailbox import PreparedUpdate, StagedSnapshot
+from loscar._sync.observer import Observer
+from loscar._sync.status import WorkerStatus
+from loscar._sync.training_stats import TrainingStats
+from loscar.round_record import RoundRecord
+from loscar_core.worker.effects import AggregateUpdate
+
+
+@dataclass(frozen=True, slots=True)
+class SessionHooks:
+    """The callbacks of a session.
+
+    Attributes:
+        on_round: Called with a record of every merged round.
+        on_evaluation: Called with the round number after every `eval_every`-th round was merged.
+        observer: Notified of every contribution and every update of the model.
+    """
+
+    on_round: Callable[[RoundRecord], None] | None = None
+    on_evaluation: Callable[[int], None] | None = None
+    observer: Observer | None = None
+
+
+class RoundReporter:
+    """Remembers the timing of the latest snapshot, and reports it together with the round's merge.
+
+    Args:
+        stats: The worker's step count, run time and waits.
+        hooks: The callbacks to call.
+        server_index: Value of `RoundRecord.shard`.
+        reports_waits: Whether the records include the training thread's waits. Only one reporter of a session may.
+    """
+
+    def __init__(self, stats: TrainingStats, hooks: SessionHooks, server_index: int, *, reports_waits: bool) -> None:
+        self.hooks = hooks
+        self._stats = stats
+        self._server_index = server_index
+        self._reports_waits = reports_waits
+        self._snapshot_s: float | None = None
+        self._local_steps = 0
+        self._steps_at_staged_snapshot = 0
+
+    def record_snapshot(self, local_steps: int) -> None:
+        """Record that a snapshot was taken just now, `local_steps` steps after the previous merge."""
+        self._local_steps = local_steps
+        self._snapshot_s = self._stats.elapsed_s
+
+    def record_staged_snapshot(self, staged: StagedSnapshot) -> None:
+        """Record that the round being merged used a prefetched snapshot."""
+        self._snapshot_s = staged.elapsed_s
+        self._local_steps = max(0, staged.steps - self._steps_at_staged_snapshot)
+        self._steps_at_staged_snapshot = staged.steps
+
+    def report(self, merged: PreparedUpdate, status: WorkerStatus, overlap_steps: int | None, merge_s: float) -> None:
+        """Call the callbacks for an aggregate that was just merged.
+
+        Args:
+            merged: The aggregate.
+            status: The current protocol state.
+            overlap_steps: Steps between the snapshot and the merge, or None if the worker took no snapshot.
+            merge_s: Seconds for which the merge blocked the training thread.
+        """
+        aggregate = merged.update
+        assert isinstance(aggregate, AggregateUpdate)
+        plan = aggregate.plan
+        stats = self._stats
+        waits = stats.pop_waits() if self._reports_waits else ()
+        if self.hooks.on_round is not None:
+            has_snapshot = overlap_steps is not None
+            record = RoundRecord(
+                round=plan.round,
+                kind=plan.kind.name.lower(),
+                steps=stats.steps,
+                local_steps=self._local_steps if has_snapshot else 0,
+                overlap_steps=overlap_steps or 0,
+                snapshot_s=self._snapshot_s if has_snapshot else None,
+                received_s=stats.elapsed_at(merged.ready_s),
+                merged_s=stats.elapsed_s,
+                merge_s=merge_s,
+                waited_s=sum(end - start for start, end in waits),
+                waits=waits,
+                included=aggregate.sent is not None,
+                bytes_up=status.traffic.bytes_up,
+                bytes_down=status.traffic.bytes_down,
+                distance=merged.distance,
+                shard=self._server_index,
+            )
+            self.hooks.on_round(record)
+        if self.hooks.on_evaluation is None or plan.kind.ends_training or plan.kind.is_async:
+            return
+        eval_every = 0 if status.config is None else status.config.eval_every
+        if eval_every > 0 and plan.round % eval_every == 0:
+            self.hooks.on_evaluation(plan.round)

@@ -1,0 +1,127 @@
+"""Copies values out of the model between two optimizer steps. Runs in the training thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from loscar._sync.communicator import Communicator
+from loscar._sync.mailbox import CopyRequest, PendingRound, Snapshot, StagedSnapshot
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.host_copy import HostCopy
+from loscar_core.protocol.replica import Floats
+from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.worker.sync_schedule import SyncSchedule
+
+
+class SnapshotCopier:
+    """Takes snapshots of the model, for open rounds or in advance, and submits them to the I/O thread.
+
+    Attributes:
+        capture_local_values: If set, this function is called before the snapshot for the final round.
+        last_local_values: The result of `capture_local_values`, or None if it was not called.
+    """
+
+    def __init__(self, flat_model: FlatModel, communicator: Communicator, stats: TrainingStats) -> None:
+        self.capture_local_values: Callable[[], Floats] | None = None
+        self.last_local_values: Floats | None = None
+        self._flat_model = flat_model
+        self._communicator = communicator
+        self._stats = stats
+        self._prefetch_in_progress: Iterator[None] | None = None
+        self._num_step_boundaries = 0  # Over which the prefetch in progress has been spread so far.
+        self._deadline_s = 0.0  # At which that prefetch must pause.
+        self._has_fresh_buffers = False  # Whether a step has changed the buffers since they were last copied.
+        self._saved_buffers: HostCopy | None = None
+
+    def on_step(self) -> None:
+        self._has_fresh_buffers = True
+        self._saved_buffers = None
+
+    def save_buffers(self) -> None:
+        """Keep the buffers of the last step for the next snapshot, because a merge is about to overwrite them.
+
+        If rounds are as frequent as steps, a merge precedes every snapshot. Without this copy, the running means of
+        BatchNorm layers would then never leave the worker.
+        """
+        if self._has_fresh_buffers:
+            self._saved_buffers = self._take_buffers()
+
+    def discard_buffers(self) -> None:
+        """Forget the buffers of the last step, because the run was rolled back."""
+        self._has_fresh_buffers = False
+        self._saved_buffers = None
+
+    def take_snapshot(self, pending: PendingRound, schedule: SyncSchedule) -> None:
+        """Copy the coordinates of the open round and submit them."""
+        is_first_final_round = pending.announcement.plan.kind.ends_training and self.last_local_values is None
+        if is_first_final_round and self.capture_local_values is not None:
+            self.last_local_values = self.capture_local_values()
+        request = pending.request
+        snapshot = Snapshot(
+            pending.announcement,
+            values=self._flat_model.gather(request.selection, request.array_pool, request.read_anchor),
+            buffers=self._take_buffers(),
+            local_steps=schedule.steps_since_merge,
+            overlap_steps=schedule.last_overlap_steps,
+            total_steps=self._stats.steps,
+        )
+        self._communicator.submit_snapshot(snapshot)
+
+    def prefetch(self, time_slice_s: float, schedule: SyncSchedule, *, is_merging: bool) -> None:
+        """Start or continue copying the coordinates that the I/O thread has requested in advance.
+
+        Args:
+            time_slice_s: Seconds after which copying pauses until the next call.
+            schedule: Provides the step counts that are sent with the copies.
+            is_merging: Whether the model holds a partially merged update.
+        """
+        if self._prefetch_in_progress is None:
+            requests = self._communicator.prefetch_requests
+            if not requests:
+                return
+            num_merged = self._communicator.mailbox.num_merged - (1 if is_merging else 0)
+            self._prefetch_in_progress = self._copy_incrementally(requests, num_merged, schedule)
+            self._num_step_boundaries = 0
+        self._num_step_boundaries += 1
+        self._deadline_s = self._stats.clock() + time_slice_s
+        for _ in self._prefetch_in_progress:
+            return
+        self._prefetch_in_progress = None
+
+    def _copy_incrementally(
+        self, requests: Mapping[RoundPlan, CopyRequest], num_merged: int, schedule: SyncSchedule
+    ) -> Iterator[None]:
+        """Copy the requested coordinates and submit them. Yield whenever the training loop should take a step.
+
+        A single request may be spread over several steps, because each coordinate is averaged independently. Several
+        requests are copied without yielding, and those that do not fit into the time slice are skipped.
+        """
+
+        def is_past_deadline() -> bool:
+            return self._stats.clock() >= self._deadline_s
+
+        copies: dict[RoundPlan, HostCopy | None] = {}
+        for plan, request in requests.items():
+            if copies and is_past_deadline():
+                break
+            copies[plan] = copy = HostCopy(request.selection.size, request.array_pool, request.read_anchor)
+            yield from self._flat_model.gather_incrementally(
+                request.selection, copy, lambda: len(requests) == 1 and is_past_deadline()
+            )
+        staged = StagedSnapshot(
+            values=copies,
+            buffers=self._take_buffers(),
+            num_merged=num_merged,
+            steps=self._stats.steps,
+            overlap_steps=schedule.last_overlap_steps,
+            elapsed_s=self._stats.elapsed_s,
+            num_step_boundaries=self._num_step_boundaries,
+        )
+        self._communicator.submit_staged_snapshot(staged)
+
+    def _take_buffers(self) -> HostCopy:
+        """Return a copy of the buffers as the last step left them."""
+        buffers = self._saved_buffers or self._flat_model.copy_buffers()
+        self.discard_buffers()
+        return buffers
