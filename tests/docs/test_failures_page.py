@@ -106,6 +106,6 @@ def test_quotations_are_what_the_program_says() -> None:
 
 def test_what_nobody_says_is_noticed() -> None:
     texts = said()
-    assert is_said("connection to … lost (…): training on, reconnecting", texts)
+    assert is_said("connection to … lost (…): training continues while reconnecting", texts)
     for wrong in ("connection to … gone (…): training on", "suspend", "… … (…)"):
         assert not is_said(wrong, texts), wrong

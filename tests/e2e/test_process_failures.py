@@ -372,7 +372,7 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
         closed = [json.loads(line) for line in (tmp_path / f"{i}.jsonl").read_text().splitlines()]
         assert closed[-1]["round"] == 81
         assert closed[-1]["kind"] == "final"
-        assert process.err.count("training on, reconnecting") == 1
+        assert process.err.count("training continues while reconnecting") == 1
         assert process.err.count("connected again") == 1
         assert "Traceback" not in process.err
 

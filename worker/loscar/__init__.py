@@ -1,4 +1,4 @@
-"""Train one model on many unequal machines, joined by slow and unreliable links.
+"""Train one model on many heterogeneous machines over slow and unreliable connections.
 
     import loscar
     with loscar.join("server:50051", model) as session:
@@ -7,7 +7,7 @@
             session.step(loss=loss)
             if session.finished: break
 
-Importing this package is fast. torch and gRPC are imported with what needs them.
+Importing this package is fast. PyTorch and gRPC are imported only when a name that needs them is first used.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ __all__ = [
 ]
 
 
-_LATER = {
+_LAZY_MODULES = {
     "RoundRecord": "round_record",
     "Session": "session",
     "attach": "_attach.attach",
@@ -85,15 +85,15 @@ _LATER = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _LATER:
+    if name not in _LAZY_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return getattr(import_module(f"loscar.{_LATER[name]}"), name)
+        return getattr(import_module(f"loscar.{_LAZY_MODULES[name]}"), name)
     except ModuleNotFoundError as error:
         if error.name != "torch":
             raise
-        text = f"loscar.{name} needs PyTorch: pip install 'loscar[worker]'"
-        raise ModuleNotFoundError(text, name="torch") from None
+        message = f"loscar.{name} needs PyTorch: pip install 'loscar[worker]'"
+        raise ModuleNotFoundError(message, name="torch") from None
 
 
 def __dir__() -> list[str]:

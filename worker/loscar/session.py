@@ -48,7 +48,7 @@ class Session:
     merges the averages of all workers into the model between two steps.
 
     When a `with` block ends normally, the session calls `finish` and then `close`. If the run has no set end
-    (`--rounds`, `--duration` or `--max-steps`), it calls `drain` instead of `finish`. After an exception it only closes.
+    (`--rounds`, `--duration` or `--max-steps`), it calls `drain` instead of `finish`. After an error, it only closes.
 
     If several ranks form one worker, all of them must call `step`, `all_reduce`, `global_model`, `state_dict`, `drain`
     and `finish`, and leave the `with` block, in the same order. A rank that deviates raises ConfigError. On all ranks,

@@ -27,7 +27,7 @@ def test_a_lost_connection_and_its_return_are_seen_beside_a_progress_bar(process
     script = processes.python("-c", SCRIPT, first.address)
     script.says("it/s")
     first.signal(signal.SIGKILL)
-    script.says("training on, reconnecting")
+    script.says("training continues while reconnecting")
     processes.server("--run-name", "seen", listen=first.address)
     assert script.wait() == 0, script.err
     shown = [line.rpartition("\r")[2] for line in script.err.split("\n")]

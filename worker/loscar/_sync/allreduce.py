@@ -1,4 +1,4 @@
-"""The worker's side of `Session.all_reduce`. The event loop owns a call; the training thread waits for its future."""
+"""The worker's side of `Session.all_reduce`. The I/O thread owns a call; the training thread waits for its future."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class AllReduce:
         self._mean = bytearray()
 
     def next_chunk(self, max_bytes: int) -> AllReduceChunk | None:
-        """Take the next chunk to upload, or return None if the whole tensor was sent."""
+        """Take the next chunk to upload, or return None if the entire tensor was sent."""
         chunk = self._values[self._sent : self._sent + max(1, max_bytes // self._values.itemsize)]
         if chunk.size == 0:
             return None

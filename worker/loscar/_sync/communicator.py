@@ -142,7 +142,7 @@ class Communicator:
         """Let the I/O thread contribute from prefetched copies, starting with the next round.
 
         Args:
-            sync_interval_s: Seconds between the opening of a round and the contribution, or None for the server's value.
+            sync_interval_s: Seconds from a round's opening to the contribution, or None for the server's value.
         """
         self._prefetcher = SnapshotPrefetcher(
             self._engine,

@@ -1,7 +1,7 @@
-"""One worker's connection: keeps a stream to a server open, feeds the engine and sends its messages.
+"""Keeps a gRPC stream to one server open, passes its messages to the protocol engine, and sends the engine's messages.
 
-Everything here runs on one event loop, which several connections may share. After a broken stream a new channel is made
-to the next address, with exponential back-off and jitter. Errors that a retry cannot mend are raised.
+Everything here runs on the I/O thread. When a stream breaks, the connection opens a new channel to the next address,
+with exponential backoff and jitter. It raises the errors that a retry cannot fix.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ R = TypeVar("R")
 log = logging.getLogger("loscar.worker")
 
 _JITTER = random.Random()
-"""A separate generator, since reconnecting must not change the random numbers of a training loop."""
+"""A separate generator, so that reconnecting does not change the random numbers of the training loop."""
 
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 10.0
@@ -86,18 +86,18 @@ DEFAULT_LEASE_S = 15.0
 LEAVE_FLUSH_TIMEOUT_S = 5.0
 MIN_WAIT_S = 0.05
 PROBE_TIMEOUT_S = 5.0
-"""How long a new process waits for what the other addresses say."""
+"""How long a new worker waits for the status of the servers at its other addresses."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionOptions:
-    """Where to connect and how long to try.
+    """Where a worker connects, and how long it keeps trying.
 
     Attributes:
-        servers: HOST:PORT or tickets, tried in turn.
-        security: token and certificates.
-        connect_timeout_s: how long to try before the first welcome.
-        server_timeout_s: how long to try after a connection was lost.
+        servers: Addresses (HOST:PORT) or join URLs, which are tried in turn.
+        security: The token and certificates.
+        connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
+        server_timeout_s: Seconds to keep trying after a connection was lost.
     """
 
     servers: tuple[str, ...]
@@ -106,20 +106,84 @@ class ConnectionOptions:
     server_timeout_s: float = 600.0
 
 
-class Connection:
-    """Runs an engine against a server until the run ends, the worker leaves, or trying again is pointless.
-
-    Args:
-        engine: the worker's half of the protocol; touched by this object's event loop only.
-        options: where and how long.
-        make_report: returns the worker's figures for heartbeats.
+class RetryPolicy:
+    """Decides how long to wait between connection attempts and when to give up, and logs the failures.
 
     Attributes:
-        servers: the addresses, tried in turn; any thread may replace them, for the next connection.
-        target: the one that was tried last.
-        connected: a server has welcomed this worker on a stream that is still open.
-        rtt_s: of the last heartbeat that was answered; None before.
-        data_cursors: this worker's part of the data sets, told with the heartbeats.
+        num_connections: Number of streams on which a server has accepted the worker.
+    """
+
+    def __init__(self, options: ConnectionOptions) -> None:
+        self.num_connections = 0
+        self._options = options
+        self._logged_error: type[LoscarError] | None = None
+        self.restart()
+
+    def restart(self) -> None:
+        """Start the timeout and the backoff from the beginning."""
+        self._started_s = time.monotonic()
+        self._backoff_s = INITIAL_BACKOFF_S
+
+    def on_connected(self) -> None:
+        self.num_connections += 1
+        self._logged_error = None
+        if self.num_connections > 1:
+            log.warning("connected again")  # At the same level as the message about the lost connection.
+
+    @property
+    def remaining_s(self) -> float:
+        """Seconds until the worker gives up."""
+        return self._started_s + self._timeout_s - time.monotonic()
+
+    @property
+    def _timeout_s(self) -> float:
+        return self._options.server_timeout_s if self.num_connections else self._options.connect_timeout_s
+
+    def on_failure(self, cause: LoscarError, target: str, servers: Sequence[str]) -> float:
+        """Log a failed attempt at `target` unless it repeats the last one, and return the seconds until the next.
+
+        Raises:
+            LoscarError: If the timeout has expired.
+        """
+        addresses = ", ".join(servers)
+        timeout_s = self._timeout_s
+        remaining_s = self.remaining_s
+        if self.num_connections:
+            if remaining_s <= 0:
+                raise ServerLostError(f"no server at {addresses} for {timeout_s:g} s: {cause}")
+            if self._logged_error is None:
+                log.warning("connection to %s lost (%s): training continues while reconnecting", target, cause)
+            elif self._logged_error is not type(cause):
+                log.warning("cannot reconnect to %s yet (%s): training continues while reconnecting", target, cause)
+        else:
+            was_rejected = isinstance(cause, RejectedError)
+            if remaining_s <= 0:
+                if was_rejected:
+                    raise cause
+                raise ConnectError(f"no server at {addresses} within {timeout_s:g} s: {cause}").with_hint(cause.hint)
+            if self._logged_error is None:
+                problem = "not accepted by the server at" if was_rejected else "no server at"
+                log.warning("%s %s yet (%s): trying for %g s", problem, addresses, cause, timeout_s)
+        self._logged_error = type(cause)
+        delay_s = min(self._backoff_s * _JITTER.uniform(0.5, 1.5), remaining_s)
+        self._backoff_s = min(MAX_BACKOFF_S, self._backoff_s * 2)
+        return delay_s
+
+
+class Connection:
+    """Connects a protocol engine to a server until the run ends, the worker leaves, or reconnecting fails.
+
+    Args:
+        engine: The worker's protocol state machine. Only this connection's event loop may use it.
+        options: Addresses, credentials and timeouts.
+        make_report: Returns the worker's counters for a heartbeat.
+
+    Attributes:
+        servers: The addresses to try in turn. Any thread may replace them, which affects the next attempt.
+        connected: Whether a server has accepted the worker on a stream that is still open.
+        rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
+        download_progress: Received fraction of the snapshot or aggregate in transfer, as of the last heartbeat.
+        data_cursors: The worker's data assignments, which the heartbeats report and refill.
     """
 
     def __init__(
@@ -127,44 +191,43 @@ class Connection:
     ) -> None:
         self.engine = engine
         self.servers = options.servers
-        self.target = options.servers[0]
         self.connected = False
         self.rtt_s: float | None = None
         self.download_progress = 0.0
         self.data_cursors = DataCursorTable()
-        self._options = options
+        self._security = options.security
+        self._retry = RetryPolicy(options)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
-        self._report = make_report
+        self._make_report = make_report
         self._outbox: Outbox | None = None
         self._leaving = asyncio.Event()
-        self._welcomes = 0
         self._all_reduce: AllReduce | None = None
         self._run_ended = False
-        self._reported: type[LoscarError] | None = None  # why there is no server, as the log last said
 
     @property
     def reconnects(self) -> int:
-        """The number of reconnections."""
-        return max(0, self._welcomes - 1)
+        """Number of successful connections after the first."""
+        return max(0, self._retry.num_connections - 1)
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes that were not sent yet. Any thread may call it."""
+        """Number of bytes that are queued for sending. Any thread may read it."""
         outbox = self._outbox
         return 0 if outbox is None else outbox.queued_bytes
 
-    # --- called by the session (on the loop) ----------------------------------------------------------------
+    # --- Sending --------------------------------------------------------------------------------------------
 
     def send(self, messages: Iterable[WorkerMessage]) -> None:
-        """Queue messages for the server; they are dropped while there is none."""
+        """Queue messages for the server, or drop them if no stream is open."""
         for message in messages:
             self._send(message)
 
     def send_heartbeat(self) -> None:
         if self._outbox is not None:
             self.download_progress = self.engine.download_progress
-            beat = self.engine.make_heartbeat(time.monotonic_ns(), self._figures())
-            self._send(replace(beat, data=self.data_cursors.make_report(beat.timestamp_ns)))
+            report = replace(self._make_report(), rtt_s=self.rtt_s)
+            heartbeat = self.engine.make_heartbeat(time.monotonic_ns(), report)
+            self._send(replace(heartbeat, data=self.data_cursors.make_report(heartbeat.timestamp_ns)))
 
     def start_all_reduce(self, call: AllReduce) -> None:
         """Start a call in place of any unfinished one. It is sent on every new stream until its reply has arrived."""
@@ -184,13 +247,10 @@ class Connection:
             if self._all_reduce.future.done():
                 self._all_reduce = None
 
-    def _figures(self) -> WorkerReport:
-        return replace(self._report(), rtt_s=self.rtt_s)
-
     def leave(self, reason: Reason, detail: str = "") -> None:
-        """Tell the server that the worker leaves, and end `run`."""
+        """Notify the server that the worker is leaving, and make `run` return."""
         if self._outbox is not None and not self._outbox.closing:
-            self.data_cursors.on_disconnect()  # so that this heartbeat tells all that is trained
+            self.data_cursors.on_disconnect()  # Lets the last heartbeat report all trained samples.
             self.send_heartbeat()
             self._send(Leave(reason, detail))
             self._outbox.close(None)
@@ -200,113 +260,92 @@ class Connection:
         if isinstance(message, StopRun) and self.engine.welcome is not None and self.engine.welcome.stop_denied:
             self.send_heartbeat()  # The server accepts the request if the reported steps have reached --max-steps.
         if self._outbox is not None:
-            round_ = message.round if isinstance(message, Contribution) else None
+            round_number = message.round if isinstance(message, Contribution) else None
             payload: bytes | LazyMessage
             if isinstance(message, SnapshotChunk):
-                payload = LazyMessage(len(message.values), partial(self._encode, message, self._outbox.rate_meter))
+                payload = LazyMessage(
+                    len(message.values), partial(self._encode_snapshot_chunk, message, self._outbox.rate_meter)
+                )
             elif isinstance(message, Contribution):
                 payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
             else:
                 payload = encode_worker_message(message)
-            urgent = isinstance(message, Heartbeat) and self.connected  # none may overtake the hello
-            self._outbox.put(payload, urgent=urgent, round_=round_)
+            urgent = isinstance(message, Heartbeat) and self.connected  # Nothing may overtake the hello.
+            self._outbox.put(payload, urgent=urgent, round_=round_number)
 
-    def _encode(self, chunk: SnapshotChunk, rate: RateMeter) -> bytes:
+    def _encode_snapshot_chunk(self, chunk: SnapshotChunk, rate: RateMeter) -> bytes:
         return encode_worker_message(chunk.compressed() if rate.is_slow else chunk)
 
-    # --- the loop -------------------------------------------------------------------------------------------
+    # --- Streams --------------------------------------------------------------------------------------------
 
     async def run(self, deliver: Callable[[Sequence[WorkerEffect]], None]) -> None:
-        """Stay connected until `leave` is called.
+        """Stay connected, reconnecting as necessary, until `leave` is called.
 
         Args:
-            deliver: called with the effects of each message.
+            deliver: Called with the engine's effects for each message, and with no effects when a stream ends.
 
         Raises:
-            ConnectError: no server answered within `connect_timeout_s`.
-            RejectedError: the server was full all the time, or the slot is taken.
-            ServerLostError: none came back within `server_timeout_s`.
-            LoscarError: the server refused this worker for good.
+            ConnectError: If no server replied within `connect_timeout_s`.
+            RejectedError: If the server was full for all that time, or the requested slot is taken.
+            ServerLostError: If no server was reachable within `server_timeout_s` of losing the connection.
+            LoscarError: If the server rejected this worker permanently.
         """
         self._deliver = deliver
-        since, pause_s, attempt = time.monotonic(), INITIAL_BACKOFF_S, 0
+        retry = self._retry
+        retry.restart()
+        attempt = 0
         while not self._leaving.is_set():
-            servers = self.servers  # another thread may replace them
-            self.target = servers[attempt % len(servers)]
-            self.engine.has_other_servers, self.engine.is_fallback_address = len(servers) > 1, self.target != servers[0]
-            attempt, welcomes = attempt + 1, self._welcomes
+            servers = self.servers  # Another thread may replace the attribute.
+            target = servers[attempt % len(servers)]
+            self.engine.has_other_servers = len(servers) > 1
+            self.engine.is_fallback_address = target != servers[0]
+            attempt += 1
+            earlier_connections = retry.num_connections
             cause: LoscarError = ConnectError("the server ended the stream")
             try:
-                await self._one_stream(max(MIN_WAIT_S, since + self._limit_s - time.monotonic()))
+                await self._run_stream(target, max(MIN_WAIT_S, retry.remaining_s))
             except LoscarError as error:
-                if not may_retry(error, has_joined=welcomes > 0):
+                if not may_retry(error, has_joined=earlier_connections > 0):
                     raise
                 cause = error
             if self._leaving.is_set():
                 return
-            if self._welcomes > welcomes:
-                since, pause_s = time.monotonic(), INITIAL_BACKOFF_S
-            left_s = since + self._limit_s - time.monotonic()
-            self._report_missing(cause, left_s)
+            if retry.num_connections > earlier_connections:
+                retry.restart()
+            delay_s = retry.on_failure(cause, target, self.servers)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._leaving.wait(), min(pause_s * _JITTER.uniform(0.5, 1.5), left_s))
-            pause_s = min(MAX_BACKOFF_S, pause_s * 2)
+                await asyncio.wait_for(self._leaving.wait(), delay_s)
 
-    @property
-    def _limit_s(self) -> float:
-        """How long the server may be missing."""
-        return self._options.server_timeout_s if self._welcomes else self._options.connect_timeout_s
-
-    def _report_missing(self, cause: LoscarError, left_s: float) -> None:
-        """Log that there is no server, once per reason; raise an error if the time is over."""
-        where, limit_s = ", ".join(self.servers), self._limit_s
-        if self._welcomes:
-            if left_s <= 0:
-                raise ServerLostError(f"no server at {where} for {limit_s:g} s: {cause}")
-            if self._reported is None:
-                log.warning("connection to %s lost (%s): training on, reconnecting", self.target, cause)
-            elif self._reported is not type(cause):
-                log.warning("not back at %s yet (%s): training on, reconnecting", self.target, cause)
-        else:
-            refused = isinstance(cause, RejectedError)
-            if left_s <= 0:
-                missed = ConnectError(f"no server at {where} within {limit_s:g} s: {cause}").with_hint(cause.hint)
-                raise cause if refused else missed
-            if self._reported is None:
-                what = "not taken by the server at" if refused else "no server at"
-                log.warning("%s %s yet (%s): trying for %g s", what, where, cause, limit_s)
-        self._reported = type(cause)
-
-    async def _one_stream(self, patience_s: float) -> None:
-        """Run one stream, on its own channel, from hello to end. Raises the error that ended it, unless this worker
-        left.
+    async def _run_stream(self, target: str, welcome_timeout_s: float) -> None:
+        """Run one stream on a new channel. Raise the error that ended it, unless this worker left.
 
         Args:
-            patience_s: how long to wait for the server's first message.
+            target: The address or join URL to connect to.
+            welcome_timeout_s: How long to wait for the server's first message.
         """
-        if (
-            self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE
-        ):  # the hello needs them, and heartbeats of other sessions go on
+        if self.engine.layout.num_parameters > CHECKSUM_BLOCK_SIZE:
+            # The hello needs the checksums. Compute them in a thread, so that other sessions' heartbeats continue.
             await asyncio.to_thread(self.engine.anchor.checksums)
-        for address in self.target.split(","):  # of a ticket there may be several
+        for address in target.split(","):  # A join URL may list several addresses.
             await register_server_address(*parse_address(address, "server"))
-        opened, metadata = await self._connect()
-        call = opened.stream_stream(TRAIN_METHOD)(metadata=metadata)
+        channel, metadata = await self._connect(target)
+        call = channel.stream_stream(TRAIN_METHOD)(metadata=metadata)
         outbox = self._outbox = Outbox()
         self._send(self.engine.make_hello())
         tasks = [
-            asyncio.create_task(self._read(call, min(patience_s, DEFAULT_LEASE_S)), name="read"),
+            asyncio.create_task(self._read(call, min(welcome_timeout_s, DEFAULT_LEASE_S)), name="read"),
             asyncio.create_task(self._write(call, outbox), name="write"),
-            asyncio.create_task(self._beat(), name="heartbeat"),
+            asyncio.create_task(self._send_heartbeats(), name="heartbeat"),
         ]
         leaving = asyncio.create_task(self._leaving.wait(), name="leaving")
         try:
             await asyncio.wait([*tasks, leaving], return_when=asyncio.FIRST_COMPLETED)
-            reached = opened.get_state() is grpc.ChannelConnectivity.READY  # the hello may be there, or nearly
-            if outbox.closing and (self.connected or reached):
-                # The server ends the stream once it has read our last message; cancelling now could lose that.
+            # Once the channel is ready, the server may have received the hello even if it has not replied yet.
+            is_ready = channel.get_state() is grpc.ChannelConnectivity.READY
+            if outbox.closing and (self.connected or is_ready):
+                # The server ends the stream once it has read the last message, which canceling could lose.
                 await asyncio.wait(set(tasks[:2]), timeout=LEAVE_FLUSH_TIMEOUT_S)
-            await self._raise_cause(call, tasks)
+            await self._raise_stream_error(tasks)
         finally:
             self._outbox = None
             self.connected = False
@@ -319,67 +358,68 @@ class Connection:
                 task.cancel()
             await asyncio.gather(*tasks, leaving, return_exceptions=True)
             call.cancel()
-            await opened.close()
+            await channel.close()
 
-    async def _connect(self) -> ChannelAndMetadata:
-        """`connect`, which takes a while with a ticket, and after a look at the other addresses; unless this worker
-        leaves."""
+    async def _connect(self, target: str) -> ChannelAndMetadata:
+        """Probe the other servers if necessary, and open a channel. Raises ConnectError if the worker leaves first."""
 
-        async def look_and_connect() -> ChannelAndMetadata:
-            has_to_look = self.engine.has_never_contributed and len(self.servers) > 1
-            self.engine.probed_position = await self._look_around() if has_to_look else None
-            return await connect(self.target, self._options.security)
+        async def probe_and_connect() -> ChannelAndMetadata:
+            must_probe = self.engine.has_never_contributed and len(self.servers) > 1
+            self.engine.probed_position = await self._probe_other_servers(target) if must_probe else None
+            return await connect(target, self._security)
 
-        connecting = asyncio.create_task(look_and_connect(), name="connect")
+        connecting = asyncio.create_task(probe_and_connect(), name="connect")
         leaving = asyncio.create_task(self._leaving.wait(), name="leaving")
         try:
             await asyncio.wait({connecting, leaving}, return_when=asyncio.FIRST_COMPLETED)
             if connecting.done():
                 return connecting.result()
-            raise ConnectError("left before there was a connection")
+            raise ConnectError("the worker left before it was connected")
         finally:
             connecting.cancel()
             leaving.cancel()
 
-    async def _look_around(self) -> Position | None:
-        """Where the run is at the other addresses, see `Hello.probed_position`."""
-        others = [self._running_at(server) for server in self.servers if server != self.target]
+    async def _probe_other_servers(self, target: str) -> Position | None:
+        """Return the latest position of this run on any server but `target`, or None if a server is unreachable."""
+        others = [self._probe_position(server) for server in self.servers if server != target]
         try:
             return max(await asyncio.wait_for(asyncio.gather(*others), PROBE_TIMEOUT_S))
-        except (LoscarError, grpc.RpcError, OSError):  # a time-out is an OSError
+        except (LoscarError, grpc.RpcError, OSError):  # TimeoutError is an OSError.
             return None
 
-    async def _running_at(self, server: str) -> Position:
-        opened, metadata = await connect(server, self._options.security)
-        async with opened:
-            ask = opened.unary_unary(STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
-            reply = await ask(pb.StatusRequest(), metadata=metadata, timeout=PROBE_TIMEOUT_S)
-            is_other = self.engine.run_id not in (b"", reply.run_id)
-            return Position() if is_other else position_from_pb(reply.running)
+    async def _probe_position(self, server: str) -> Position:
+        channel, metadata = await connect(server, self._security)
+        async with channel:
+            get_status = channel.unary_unary(
+                STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString
+            )
+            reply = await get_status(pb.StatusRequest(), metadata=metadata, timeout=PROBE_TIMEOUT_S)
+            is_other_run = self.engine.run_id not in (b"", reply.run_id)
+            return Position() if is_other_run else position_from_pb(reply.running)
 
-    async def _raise_cause(self, call: Any, tasks: list[asyncio.Task[None]]) -> None:
-        reading, writing, beating = tasks
+    async def _raise_stream_error(self, tasks: list[asyncio.Task[None]]) -> None:
+        reading, writing, heartbeats = tasks
         if self._leaving.is_set():
             return
         if writing.done() and not reading.done():
-            # A failed write only says that the stream is over; the reader knows why.
+            # A failed write does not reveal why the stream ended. Wait for the reader, which gets the status.
             await asyncio.wait({reading}, timeout=LEAVE_FLUSH_TIMEOUT_S)
-        for task in (reading, beating, writing):
+        for task in (reading, heartbeats, writing):
             if task.done():
                 task.result()
 
-    async def _read(self, call: Any, silence_s: float) -> None:
+    async def _read(self, call: Any, timeout_s: float) -> None:
         while True:
             read = asyncio.ensure_future(call.read())
             try:
-                # Not wait_for: cancelling a read would cancel the whole call.
-                done, _ = await asyncio.wait({read}, timeout=silence_s)
+                # Avoid `wait_for`, because canceling a read would cancel the entire call.
+                done, _ = await asyncio.wait({read}, timeout=timeout_s)
             except asyncio.CancelledError:
                 read.cancel()
                 raise
             if not done:
                 read.cancel()
-                raise ConnectError(f"nothing heard from the server for {silence_s:g} s")
+                raise ConnectError(f"no message from the server for {timeout_s:g} s")
             try:
                 data = read.result()
             except grpc.RpcError as error:
@@ -387,40 +427,38 @@ class Connection:
             except asyncio.CancelledError:
                 raise ConnectError("the call was cancelled") from None
             if data is grpc.aio.EOF:
-                await self._ended(call)
+                await self._raise_final_status(call)
                 return
-            if await self._take(call, data):
+            if await self._on_data(call, data):
                 return
-            del done, read, data  # a message may be as large as the model
+            del done, read, data  # A message may be as large as the model.
             if self.engine.welcome is not None:
-                silence_s = self.engine.welcome.lease_s
+                timeout_s = self.engine.welcome.lease_s
 
-    async def _take(self, call: Any, data: bytes) -> bool:
-        """Process a message; returns whether the server has ended the membership."""
-        for message in await self._accept(call, decode_server_messages, data):
+    async def _on_data(self, call: Any, data: bytes) -> bool:
+        """Process one gRPC message, and return whether the server has ended the worker's membership."""
+        for message in await self._call_or_leave(call, decode_server_messages, data):
             if isinstance(message, AllReduceResult):
                 self._on_all_reduce_result(message)
                 continue
-            effects = await self._accept(call, self.engine.on_message, message)
-            if isinstance(message, Welcome) and not self.connected:  # after a recovery there is another one
-                self.connected, self._reported = True, None
-                self._welcomes += 1
+            effects = await self._call_or_leave(call, self.engine.on_message, message)
+            if isinstance(message, Welcome) and not self.connected:  # A recovery sends a second welcome.
+                self.connected = True
+                self._retry.on_connected()
                 self._send_all_reduce_chunk()
-                if self._welcomes > 1:
-                    log.warning("connected again")  # whoever has read of the loss has to read this too
-            if self._carry_out(effects):
+            if self._apply_effects(effects):
                 return True
         return False
 
-    def _carry_out(self, effects: Sequence[WorkerEffect]) -> bool:
-        """Send the messages among the effects, and deliver the others; returns the same as `_take`."""
+    def _apply_effects(self, effects: Sequence[WorkerEffect]) -> bool:
+        """Handle and deliver the engine's effects. Return whether the server has ended the membership."""
         for effect in effects:
             match effect:
                 case SendMessage(message):
                     self._send(message)
-                case HeartbeatAcked(stamp_ns, data):
-                    self.rtt_s = (time.monotonic_ns() - stamp_ns) / 1e9
-                    if self.data_cursors.on_reply(stamp_ns, data):
+                case HeartbeatAcked(timestamp_ns, data):
+                    self.rtt_s = (time.monotonic_ns() - timestamp_ns) / 1e9
+                    if self.data_cursors.on_reply(timestamp_ns, data):
                         self.send_heartbeat()
                 case AggregateUpdate(plan=plan) if self._outbox is not None:
                     self._outbox.discard_through_round(plan.round)
@@ -432,21 +470,21 @@ class Connection:
         for effect in effects:
             match effect:
                 case GoodbyeReceived(goodbye):
-                    self._dismissed(goodbye)
+                    self._on_goodbye(goodbye)
                     return True
         return False
 
-    async def _accept(self, call: Any, take: Callable[[T], R], what: T) -> R:
-        """Call `take`. If its error ends this worker's membership, tell the server before raising it."""
+    async def _call_or_leave(self, call: Any, function: Callable[[T], R], argument: T) -> R:
+        """Return `function(argument)`. If it raises a permanent error, notify the server before propagating it."""
         try:
-            return take(what)
+            return function(argument)
         except LoscarError as error:
             if not may_retry(error):
-                await self._go(error, call)
+                await self._leave_with_error(error, call)
             raise
 
-    async def _go(self, error: LoscarError, call: Any) -> None:
-        """Leave with a reason, since after a broken connection the server would wait for this worker."""
+    async def _leave_with_error(self, error: LoscarError, call: Any) -> None:
+        """Leave explicitly, because after a mere disconnect the server would wait for this worker to return."""
         reason = Reason.DIVERGED if isinstance(error, ReplicaDivergedError) else Reason.FAILED
         if self._outbox is not None:
             self._send(Leave(reason, str(error)))
@@ -455,11 +493,11 @@ class Connection:
         await asyncio.wait({ended}, timeout=LEAVE_FLUSH_TIMEOUT_S)
         ended.cancel()
 
-    async def _ended(self, call: Any) -> None:
+    async def _raise_final_status(self, call: Any) -> None:
         code = await call.code()
         raise from_status(code, await call.details() or "the server ended the stream")
 
-    def _dismissed(self, goodbye: Goodbye) -> None:
+    def _on_goodbye(self, goodbye: Goodbye) -> None:
         if goodbye.reason in RECONNECT_REASONS:
             raise ConnectError(goodbye.detail or goodbye.reason.value)
         if goodbye.reason is Reason.SUPERSEDED:
@@ -476,9 +514,9 @@ class Connection:
             await outbox.write_all(call.write, lambda _: None, on_drained)
             await call.done_writing()
         except (grpc.RpcError, asyncio.InvalidStateError):
-            return  # the reader learns why
+            return  # The reader raises the error.
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             welcome = self.engine.welcome
             await asyncio.sleep(welcome.heartbeat_s if welcome else DEFAULT_HEARTBEAT_S)
@@ -486,14 +524,15 @@ class Connection:
 
 
 def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
-    """Whether a worker connects again after this error.
+    """Return whether a worker should try to connect again after this error.
 
     Args:
-        has_joined: whether it was a member of the run, and so holds the run's state.
+        error: The error that ended the stream.
+        has_joined: Whether the worker was already a member of the run, and therefore holds a replica of its state.
     """
     # If this server has an earlier term, the right one may be at another address (R4).
     if error.retriable or isinstance(error, RoundMismatchError):
         return True
-    # A server that was restarted with another run, model, token or certificate may be restarted once more.
-    others = (AuthenticationError, VersionMismatchError, ModelMismatchError, RunMismatchError)
-    return has_joined and isinstance(error, others) and not isinstance(error, JoinUrlRevokedError)
+    # A server that was restarted with another run, model, token or certificate by mistake may be restarted correctly.
+    mismatches = (AuthenticationError, VersionMismatchError, ModelMismatchError, RunMismatchError)
+    return has_joined and isinstance(error, mismatches) and not isinstance(error, JoinUrlRevokedError)

@@ -1,10 +1,10 @@
-"""The background event loop of a worker process, on its own thread.
+"""The I/O thread of a worker process, which runs an asyncio event loop.
 
-gRPC's asyncio needs a single event loop per process, so all sessions of a process share this one. The first session
-starts it; it stops when the process exits.
+gRPC supports only one event loop per process, so all sessions share this one. The first session starts it, and it stops
+when the process exits.
 
-A forked child (of a DataLoader, for example) inherits the connections. It closes them at once, since otherwise a server
-would not notice its parent's death. It also inherits gRPC's objects, but not the threads that these need to be freed.
+A forked child, such as a DataLoader worker, inherits the sockets to the servers. It closes them immediately, because a
+server would otherwise not notice when the parent dies.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import threading
 
 import uvloop
 
-_STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 
 
 class EventLoopThread:
@@ -40,7 +40,7 @@ class EventLoopThread:
         """Stop the loop and join its thread. Does nothing in a forked child, which has neither."""
         if os.getpid() == self.pid and self._thread.is_alive():
             self.loop.call_soon_threadsafe(self.loop.stop)
-            self._thread.join(_STOP_S)
+            self._thread.join(STOP_TIMEOUT_S)
 
 
 _lock = threading.Lock()
@@ -48,7 +48,7 @@ _shared: EventLoopThread | None = None
 
 
 def get_shared_loop() -> asyncio.AbstractEventLoop:
-    """The process's loop, started if necessary; a forked child gets a new one."""
+    """Return the process's event loop, and start it if necessary. A forked child gets a new loop."""
     global _shared
     with _lock:
         if _shared is None or _shared.pid != os.getpid():
@@ -56,36 +56,36 @@ def get_shared_loop() -> asyncio.AbstractEventLoop:
         return _shared.loop
 
 
-_connected_to: set[tuple[str, int]] = set()
+_server_addresses: set[tuple[str, int]] = set()
 
 
 async def register_server_address(host: str, port: int) -> None:
-    """Remember the address of a server, whose connections a forked child has to close."""
-    with contextlib.suppress(OSError):  # connecting will report the error
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        _connected_to.update((str(address[0]), int(address[1])) for *_, address in found)
+    """Remember a server's IP addresses, so that a forked child can recognize and close the sockets to it."""
+    with contextlib.suppress(OSError):  # The connection attempt reports the error.
+        results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        _server_addresses.update((str(address[0]), int(address[1])) for *_, address in results)
 
 
-def _let_go() -> None:
-    """In a forked child: leave gRPC's objects alone, and close its copies of the connections to servers.
+def _close_inherited_sockets() -> None:
+    """Close a forked child's copies of the sockets to the servers.
 
-    The descriptors' numbers stay in use, since the child's copy of gRPC may still close them.
+    The descriptors are redirected to /dev/null rather than freed, because the child's copy of gRPC may close them too.
     """
-    if not _connected_to:
+    if not _server_addresses:
         return
-    gc.freeze()  # to collect what the parent has left of gRPC would crash this process
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for number in map(int, os.listdir("/dev/fd")):
-        with contextlib.suppress(OSError):  # not a socket, or not connected
-            inherited = socket.socket(fileno=number)
+    gc.freeze()  # Collecting the parent's gRPC objects would crash, because their threads do not exist here.
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with contextlib.suppress(OSError):  # The descriptor is not a connected socket.
+            inherited = socket.socket(fileno=descriptor)
             try:
-                internet = inherited.family in (socket.AF_INET, socket.AF_INET6)
-                host, port = inherited.getpeername()[:2] if internet else ("", 0)
+                is_ip = inherited.family in (socket.AF_INET, socket.AF_INET6)
+                host, port = inherited.getpeername()[:2] if is_ip else ("", 0)
             finally:
                 inherited.detach()
-            if (host.removeprefix("::ffff:"), port) in _connected_to:
-                os.dup2(nothing, number, inheritable=False)
-    os.close(nothing)
+            if (host.removeprefix("::ffff:"), port) in _server_addresses:
+                os.dup2(devnull, descriptor, inheritable=False)
+    os.close(devnull)
 
 
-os.register_at_fork(after_in_child=_let_go)
+os.register_at_fork(after_in_child=_close_inherited_sockets)

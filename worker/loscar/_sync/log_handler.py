@@ -1,4 +1,4 @@
-"""Log lines on standard error, beside the progress bars of others."""
+"""Writes log lines to standard error without corrupting tqdm progress bars."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from contextlib import nullcontext
 
 
 class TqdmLogHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Writes to standard error. Bars of tqdm make room for each line, and come back below it."""
+    """Writes to standard error. It clears any tqdm progress bars first and redraws them below the line."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.stream = sys.stderr  # as it is now: a notebook or a test replaces it
-        bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
-        with nullcontext() if bars is None else bars.external_write_mode(self.stream):
+        self.stream = sys.stderr  # Notebooks and tests replace it at run time.
+        tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+        with nullcontext() if tqdm is None else tqdm.external_write_mode(self.stream):
             super().emit(record)
 
 

@@ -78,7 +78,7 @@ class TimeSlicer:
         self._clock = clock
 
     def slice_s(self, schedule: SyncSchedule) -> float:
-        """Return the length of a time slice. It is unlimited in the final round and with a fixed number of overlap steps."""
+        """Return the length of a time slice. It is unlimited in the final round and with fixed overlap steps."""
         if not self.enabled or schedule.overlap_steps is not None or schedule.in_final_round:
             return math.inf
         return max(MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION * (self._clock() - self.step_started_s))

@@ -13,14 +13,14 @@ class Observer(Protocol):
     """Observes a worker. The worker waits until each method returns."""
 
     def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
-        """Called on the event loop after a contribution was taken, and before any of it is sent."""
+        """Called on the I/O thread after a contribution was encoded, and before any of it is sent."""
 
     def before_merge(self, update: ModelUpdate) -> None:
         """Called in the training thread before an update is applied to the model.
 
-        An `AggregateUpdate` or `CatchUpUpdate` has no arrays, unless it ends a long absence. Of several averages of the same
-        coordinates that wait, the last one changes the model for all.
+        The arrays of an `AggregateUpdate` or `CatchUpUpdate` are empty, except for a catch-up after a long absence. If
+        several aggregates of the same coordinates were queued, the last one applies their combined change.
         """
 
     def after_merge(self, update: ModelUpdate) -> None:
-        """Called in the training thread after that."""
+        """Called in the training thread after an update was applied to the model."""

@@ -84,7 +84,7 @@ class SnapshotPrefetcher:
         contribute: Sends a snapshot.
         defer_to_training_thread: Passes on a round that cannot use prefetched values.
         call_later: Schedules a function after a delay in seconds.
-        sync_interval_s: Seconds between the opening of a round and the contribution, or None for the server's value.
+        sync_interval_s: Seconds from a round's opening to the contribution, or None for the server's value.
 
     Attributes:
         prefetch_requests: The coordinates to copy after the current step. Replaced, never modified, because the
@@ -232,7 +232,7 @@ class SnapshotPrefetcher:
         )
 
     def _request_copies(self, plan: RoundPlan) -> None:
-        """Request copies for the open round, if it still needs one, and for the rounds expected during the next step."""
+        """Request copies for the open round, if it needs one, and for the rounds expected during the next step."""
         engine = self._engine
         num_parameters = self._num_parameters
         rounds_ahead = self._rate.rounds_to_prefetch

@@ -1,6 +1,6 @@
 """Presents the servers of a run as one, when the model is split into shards with one server each.
 
-Every shard has its own rounds, `ModelSync` and connection. Shard 0 is the primary: its server assigns the worker's slot,
+Every shard has its own rounds, `ModelSync` and connection. Shard 0 is the primary: its server assigns the slot,
 splits the data, runs all-reduces, and decides when the run ends. A run with one server has a single shard. This module
 runs in the training thread.
 """
