@@ -87,14 +87,14 @@ docs: $(VENV)/docs.stamp
 bench: $(VENV)/bench.stamp
 	status=0; for script in commands/cli_start.py worker/session_overhead.py worker/training_thread.py \
 		worker/training_throughput.py server/goodput.py server/averaging.py \
-		"server/averaging.py --params 250e3 --rounds 100" links/link_payload.py links/wire.py links/value_types.py \
-		links/topk.py server/shards.py memory/large_model.py commands/main_job.py "learning/a9a.py --download" \
-		races/gain.py; do \
+		"server/averaging.py --params 250e3 --rounds 100" links/link_payload.py links/index_coding.py links/wire_dtypes.py \
+		links/topk.py server/shards.py memory/large_model.py commands/default_run.py "learning/a9a.py --download" \
+		speedup/loss_gain.py; do \
 		$(BIN)/python benchmarks/$$script || status=1; done; $(BIN)/python benchmarks/summary.py; exit $$status
 
 # The speedup over the fastest machine; about three CPU hours without recorded runs. ARGS="--data-dir DIR" finds CIFAR-10.
 speedup: $(VENV)/dev.stamp
-	$(BIN)/python benchmarks/races/speedup.py $(ARGS)
+	$(BIN)/python benchmarks/speedup/speedup.py $(ARGS)
 
 # Measure loss per byte for all wire dtypes and selections (15 minutes). Needs CIFAR-10 in the data directory.
 convergence: $(VENV)/dev.stamp

@@ -3,7 +3,7 @@
     python benchmarks/_bare_transfer.py [--host HOST]         serve; says its port, ends with its standard input
     python benchmarks/_bare_transfer.py [--host HOST] --from PORT --bytes N
 
-`large_model.py` and `fat_line.py` start both. The second prints the seconds from making the channel to having all bytes
+`large_model.py` and `high_bandwidth.py` start both. The second prints the seconds from making the channel to having all bytes
 in one array.
 """
 

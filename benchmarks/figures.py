@@ -41,19 +41,19 @@ def figures() -> str:
             f"main job (`loscar run`, seeds 0–{seeds - 1}): consensus test accuracy",
             f"≥ {job['targets']['accuracy_min']}",
             f"{job['accuracy_min']:.4f} at worst, {job['accuracy_mean']:.4f} on average",
-            "main_job",
+            "default_run",
         ),
         row(
             "main job: share of the run in which a training thread waited for the service",
             f"≤ {job['targets']['idle_fraction_max']:.0%}",
             f"{job['idle_fraction_max']:.2%} (and {job['overhead_fraction_max']:.2%} inside `session.step()`)",
-            "main_job",
+            "default_run",
         ),
         row(
             "main job: payload that a worker sends",
             "",
             f"{max(up) / 1000:.1f} kB/s at most",
-            "main_job",
+            "default_run",
         ),
         row(
             f"a9a, 8 workers of unequal speed, density .25, 100 ms (seeds 0–{len(a9a['runs']) - 1}): "

@@ -18,13 +18,13 @@ BENCHMARK_RANGES = (
     (4.0, 1.8, 2.6),
     (8.0, 2.0, 3.3),
 )
-"""Sum of a fleet's squared relative speeds, with bounds of the speedups that benchmarks/races/speedup.py has measured
+"""Sum of a fleet's squared relative speeds, with bounds of the speedups that benchmarks/speedup/speedup.py has measured
 near it. The squares predict the speedup better than the total speed does. A test compares the bounds with the results.
 """
 
 BENCHMARK_SYNC_STEPS, NO_GAIN_SYNC_STEPS = 25.0, 350.0
 """Steps between two averages of a coordinate: up to the first number the ranges apply, and at the second number
-benchmarks/races/real_sizes.py found no gain."""
+benchmarks/speedup/large_models.py found no gain."""
 
 MIN_USEFUL_SPEEDUP = 1.1
 

@@ -1,4 +1,4 @@
-"""The race of `benchmarks/races/gain.py`, short and small: that it still fits the session, the server and the links."""
+"""The race of `benchmarks/speedup/loss_gain.py`, short and small: that it still fits the session, the server and the links."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paths import ROOT
 def test_two_machines_race_against_one(tmp_path: Path) -> None:
     out = tmp_path / "race.json"
     flags = ["--workers", "2", "--seconds", "4", "--step", "200ms", "--text", str(ROOT / "docs" / "cli.md")]
-    command = [sys.executable, str(ROOT / "benchmarks" / "races" / "gain.py"), *flags, "--output", str(out)]
+    command = [sys.executable, str(ROOT / "benchmarks" / "speedup" / "loss_gain.py"), *flags, "--output", str(out)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert out.exists(), done.stderr
     result = json.loads(out.read_text(encoding="utf-8"))

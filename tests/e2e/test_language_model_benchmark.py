@@ -1,4 +1,4 @@
-"""`benchmarks/races/language_model.py`, short: that it still fits `loscar run`, and that all three ways learn."""
+"""`benchmarks/speedup/language_model.py`, short: that it still fits `loscar run`, and that all three ways learn."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paths import ROOT
 
 def result_of(out: Path, *flags: str) -> dict[str, Any]:
     """What the benchmark writes, with 20 steps of two workers on a short text."""
-    command = [sys.executable, str(ROOT / "benchmarks" / "races" / "language_model.py"), "--output", str(out)]
+    command = [sys.executable, str(ROOT / "benchmarks" / "speedup" / "language_model.py"), "--output", str(out)]
     command += ["--steps", "20", "--workers", "2", "--diloco-steps", "10", "--megabytes", "0.2", *flags]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -20,7 +20,7 @@ fi
 mkdir -p runs
 status=0
 "$python" -m pytest -W default tests/unit/worker/test_devices.py || status=1
-PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}" "$python" benchmarks/races/language_model.py --size large \
+PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}" "$python" benchmarks/speedup/language_model.py --size large \
     --device "$device" --workers 2 --batch 8 --steps 200 --megabytes 20 \
     --link rtt=50ms,rate=1gbit --output runs/gpu.json "$@" || status=1
 exit $status

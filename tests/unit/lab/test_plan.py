@@ -13,7 +13,7 @@ import pytest
 from paths import ROOT
 
 from benchmarks import figures
-from benchmarks.races import speedup
+from benchmarks.speedup import speedup
 from loscar.tasks import load_task
 from loscar_cli import options
 from loscar_cli.main import build_parser, main

@@ -351,7 +351,7 @@ def bucket(listen: str, folder: str) -> None:
 
 def forgather(listen: str, machines: str, seed: str, folder: str) -> None:
     """forgather's server, which begins with the first model of the race."""
-    from benchmarks.races._racer import new_model
+    from benchmarks.speedup._gpt_worker import new_model
 
     diloco, checkpoints = map(importlib.import_module, ("forgather.ml.diloco", "forgather.ml.sharded_checkpoint"))
     host, port = listen.split(":")

@@ -4,8 +4,8 @@ Explicit indices, chosen at random as the hardest case for their coding: million
 one after the other, each the median of several turns (target: at least 40 M/s), and the size against the entropy bound
 log2 C(d, K) (target: at most 1.1 times it).
 
-    python benchmarks/links/wire.py                     half a minute on one core
-    python benchmarks/links/wire.py --params 1e8
+    python benchmarks/links/index_coding.py                     half a minute on one core
+    python benchmarks/links/index_coding.py --params 1e8
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ links. The fastest machine is trained without LOSCAR.
 Every run is recorded as soon as it ends and is not repeated, so the benchmark can be interrupted. Delete
 benchmarks/results/speedup.json to measure everything again, which takes about three CPU hours.
 
-    python benchmarks/races/speedup.py --data-dir DIR               DIR contains CIFAR-10
-    python benchmarks/races/speedup.py --tasks gpt --seeds 0 --fleets "1, 0.1"
-    python benchmarks/races/speedup.py --systems ""                 only rebuild the tables and the chart
+    python benchmarks/speedup/speedup.py --data-dir DIR               DIR contains CIFAR-10
+    python benchmarks/speedup/speedup.py --tasks gpt --seeds 0 --fleets "1, 0.1"
+    python benchmarks/speedup/speedup.py --systems ""                 only rebuild the tables and the chart
 
 To measure `previous`, copy this script and benchmarks/_fleet.py into a checkout of that commit, and run it there with
 `--systems previous --output FILE`, where FILE is this checkout's result file.
@@ -43,9 +43,9 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
-from benchmarks.races._racer import rate_at
-from benchmarks.races.real_sizes import sizes_of
-from benchmarks.races.virtual_race import Characters
+from benchmarks.speedup._gpt_worker import rate_at
+from benchmarks.speedup.large_models import sizes_of
+from benchmarks.speedup.loss_gain_simulated import Characters
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.cifar10 import Cifar10
 from loscar.tasks.models import ResNet
@@ -121,7 +121,7 @@ class Lora(Task):
     def __init__(self, _: Path | None) -> None:
         from transformers import AutoTokenizer
 
-        from benchmarks.races.language_model import pretrained
+        from benchmarks.speedup.language_model import pretrained
 
         sources = sorted(Path(os.__file__).parent.glob("[a-f]*.py"))
         text = " ".join("".join(path.read_text(encoding="utf-8") for path in sources).split())

@@ -6,12 +6,12 @@ host of its own, behind a link with a rate and a delay, which carries whatever t
 the race the machines' models are kept, and afterwards their average is tested. Idle is the share of the steps that a
 machine could have taken alone and did not. Steps that took too long say how busy this machine was.
 
-    sudo python benchmarks/races/race.py                                half an hour; records the result
-    sudo python benchmarks/races/race.py --systems hivemind             the same for one system; the others' are kept
-    sudo python benchmarks/races/race.py --link rtt=100ms,rate=5mbit    another race, kept beside the first
-    sudo python benchmarks/races/race.py --lose 0.4,0.6                 machine 1 is gone for a fifth of the time
-    sudo python benchmarks/races/race.py --slowdown 1,4,10,10           a fleet with one fast machine
-    python benchmarks/races/gain.py                                     without root: LOSCAR and one machine alone
+    sudo python benchmarks/speedup/compare_systems.py                                half an hour; records the result
+    sudo python benchmarks/speedup/compare_systems.py --systems hivemind             the same for one system; the others' are kept
+    sudo python benchmarks/speedup/compare_systems.py --link rtt=100ms,rate=5mbit    another race, kept beside the first
+    sudo python benchmarks/speedup/compare_systems.py --lose 0.4,0.6                 machine 1 is gone for a fifth of the time
+    sudo python benchmarks/speedup/compare_systems.py --slowdown 1,4,10,10           a fleet with one fast machine
+    python benchmarks/speedup/loss_gain.py                                     without root: LOSCAR and one machine alone
 
 It needs Linux, and for the others `pip install 'loscar[race]'`. GradientMail and forgather need Python 3.12, a
 MinIO on the PATH with `pip install 'gradientmail[s3]'`, and forgather's src folder on the PYTHONPATH.
@@ -41,11 +41,11 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
-from benchmarks._race_network import Network
-from benchmarks.races._race_machine import Lane
-from benchmarks.races._race_systems import SYSTEMS, Seat
-from benchmarks.races._racer import BATCH, loss_of, new_model, split, windows_of
-from benchmarks.races.gain import WINDOWS, reached_s, symbols
+from benchmarks._netns import Network
+from benchmarks.speedup._gpt_worker import BATCH, loss_of, new_model, split, windows_of
+from benchmarks.speedup._system_worker import Lane
+from benchmarks.speedup._systems import SYSTEMS, Seat
+from benchmarks.speedup.loss_gain import WINDOWS, reached_s, symbols
 from loscar_cli.options import parse_slowdowns
 from loscar_netem.link_spec import LinkSpec, parse_links
 
@@ -119,7 +119,7 @@ class Race:
             str(self._scratch / f"{number}.npz"),
             started,
         )
-        return self._start(number + 1, [str(Path(__file__).with_name("_race_machine.py")), json.dumps(asdict(lane))])
+        return self._start(number + 1, [str(Path(__file__).with_name("_system_worker.py")), json.dumps(asdict(lane))])
 
     @staticmethod
     def _said(process: subprocess.Popen[str]) -> Any:

@@ -6,7 +6,7 @@ blocking with equal N, and overlapped with equal N beside it; the same seed and 
 the median of the pairs, overlapped `auto` needs at most half of the blocking run's time to the target loss, and no
 worker waits for 3 % of its time.
 
-    python benchmarks/papers/claim_unequal.py      about four minutes
+    python benchmarks/papers/claim_heterogeneous.py      about four minutes
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Four workers, the last of them half as fast, behind links of 20 Mbit/s and 100 m
 of the coordinates as float32, a quarter of a second after the last round. Target: no task loses half a point of
 accuracy.
 
-    python benchmarks/learning/automatic.py --data-dir DIR      a few minutes
+    python benchmarks/learning/auto_tuning.py --data-dir DIR      a few minutes
 """
 
 from __future__ import annotations

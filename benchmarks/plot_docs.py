@@ -1,7 +1,7 @@
 """The pictures of the documentation, from real runs of `loscar run` on this machine.
 
-    python benchmarks/pictures.py                  draw all of them into docs/pictures/; about three minutes
-    python benchmarks/pictures.py --only timeline  one of them
+    python benchmarks/plot_docs.py                  draw all of them into docs/pictures/; about three minutes
+    python benchmarks/plot_docs.py --only timeline  one of them
 
 `timeline.png`: what the training threads did and what was in flight, LOSCAR beside blocking, over the same slow link.
 `losses.png`: the loss against time, overlapped, overwriting and blocking, at two densities over another slow link.

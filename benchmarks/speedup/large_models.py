@@ -12,10 +12,10 @@ settings itself. The ways of averaging, each with the learning rate that is best
     streaming   Streaming DiLoCo (arXiv 2501.18512): eight fragments in four bits, each after 100 steps or when the link
                 has time for it; training goes on, and a fragment becomes half the average and half the machine's own
 
-    python benchmarks/races/real_sizes.py --seeds 0,1                                        124 million over 20 Mbit/s
-    python benchmarks/races/real_sizes.py --ways agreement                   keeps what was recorded of the other ways
-    python benchmarks/races/real_sizes.py --params 1e9 --link rtt=50ms,rate=200mbit --machines 8 --output eight.json
-    python benchmarks/races/real_sizes.py --grid                   other numbers of machines, models and links, one seed
+    python benchmarks/speedup/large_models.py --seeds 0,1                                        124 million over 20 Mbit/s
+    python benchmarks/speedup/large_models.py --ways agreement                   keeps what was recorded of the other ways
+    python benchmarks/speedup/large_models.py --params 1e9 --link rtt=50ms,rate=200mbit --machines 8 --output eight.json
+    python benchmarks/speedup/large_models.py --grid                   other numbers of machines, models and links, one seed
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks import _bench
-from benchmarks.races._racer import new_model
-from benchmarks.races.gain import reached_s
-from benchmarks.races.virtual_race import EVALUATED, Characters, Curve, simulated, steps_of
+from benchmarks.speedup._gpt_worker import new_model
+from benchmarks.speedup.loss_gain import reached_s
+from benchmarks.speedup.loss_gain_simulated import EVALUATED, Characters, Curve, simulated, steps_of
 from loscar._runner.trainer import Trainer
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode

@@ -1,6 +1,6 @@
 """One machine of the race: trains a small GPT with one of the systems, at the speed that it is told.
 
-    python benchmarks/races/_race_machine.py LANE        LANE: the fields of `Lane` as JSON
+    python benchmarks/speedup/_system_worker.py LANE        LANE: the fields of `Lane` as JSON
 
 It says when it has joined, and starts when it is told the time. At the end it writes the models that it had at the
 marks. In a race that loses a machine, one that fails without it stands still with the model that it has.
@@ -20,8 +20,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.races._race_systems import SYSTEMS, Alone, Seat
-from benchmarks.races._racer import flat, loss_of, new_model, rate_at, split, windows_of
+from benchmarks.speedup._gpt_worker import flat, loss_of, new_model, rate_at, split, windows_of
+from benchmarks.speedup._systems import SYSTEMS, Alone, Seat
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ thread spent more than 3 % of the run waiting for the service (`idle_fraction`).
 waits for the final round only; what the service costs it besides is the time inside `session.step()`: that is shown
 too (`overhead_fraction`).
 
-    python benchmarks/commands/main_job.py                    five seeds, about four minutes
-    python benchmarks/commands/main_job.py --seeds 0,1
+    python benchmarks/commands/default_run.py                    five seeds, about four minutes
+    python benchmarks/commands/default_run.py --seeds 0,1
 """
 
 from __future__ import annotations

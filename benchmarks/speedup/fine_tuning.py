@@ -6,8 +6,8 @@ suffice for four machines. The text is the code of the Python packages on this m
 rate, the best for one machine, and take the same time, with the server's own choice of all settings. The share of steps
 that took too long says how busy this machine was.
 
-    sudo python benchmarks/races/fine_tuning.py                       half an hour
-    sudo python benchmarks/races/fine_tuning.py --kinds lora          the other kind's recorded result is kept
+    sudo python benchmarks/speedup/fine_tuning.py                       half an hour
+    sudo python benchmarks/speedup/fine_tuning.py --kinds lora          the other kind's recorded result is kept
 
 It needs Linux, `loscar[huggingface]`, and 20 GB of memory for all weights.
 """
@@ -32,11 +32,11 @@ from torch import nn
 
 import loscar
 from benchmarks import _bench
-from benchmarks._race_network import Network
-from benchmarks.races._race_systems import LOSCAR
-from benchmarks.races._racer import loss_of, rate_at, split, windows_of
-from benchmarks.races.gain import reached_s
-from benchmarks.races.language_model import pretrained, write_text
+from benchmarks._netns import Network
+from benchmarks.speedup._gpt_worker import loss_of, rate_at, split, windows_of
+from benchmarks.speedup._systems import LOSCAR
+from benchmarks.speedup.language_model import pretrained, write_text
+from benchmarks.speedup.loss_gain import reached_s
 from loscar_lab.report import plots
 from loscar_netem.link_spec import parse_links
 

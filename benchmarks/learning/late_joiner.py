@@ -5,7 +5,7 @@ joins, with the consensus, the others' learning rate and an empty optimizer stat
 others are averaged without it for some steps, and then what it has learned meanwhile is kept or dropped. For comparison
 it gets the others' optimizer state, or does not come. The results are test losses of the consensus, some steps later.
 
-    python benchmarks/learning/newcomer.py --data-dir DIR      three minutes on one core
+    python benchmarks/learning/late_joiner.py --data-dir DIR      three minutes on one core
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Which way of averaging learns most? Small models in one process, with links and rounds as events in virtual time.
 
 Four workers, the last of them at half the others' speed, train a GPT of some 116,000 parameters on the text of
-`gain.py`, for 150 virtual seconds with steps of 200 ms. Nothing of the product takes part but its value types, so that
+`loss_gain.py`, for 150 virtual seconds with steps of 200 ms. Nothing of the product takes part but its value types, so that
 an idea is tried in a few lines and minutes. All runs have the same first model and the same test.
 
-    python benchmarks/races/ideas.py
+    python benchmarks/speedup/averaging_variants.py
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks import _bench
-from benchmarks.races._racer import BATCH, CONTEXT, LEAST_RATE, SYMBOLS, WARM_UP, loss_of, split, windows_of
-from benchmarks.races.gain import WINDOWS, symbols
+from benchmarks.speedup._gpt_worker import BATCH, CONTEXT, LEAST_RATE, SYMBOLS, WARM_UP, loss_of, split, windows_of
+from benchmarks.speedup.loss_gain import WINDOWS, symbols
 from loscar.tasks.models import Gpt
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode, payload_size
 
@@ -151,7 +151,7 @@ class Worker:
         self.up_free_s = self.down_free_s = 0.0
 
     def step(self, now_s: float) -> None:
-        """Learn from one batch, with the learning rate of `_racer.py`."""
+        """Learn from one batch, with the learning rate of `_gpt_worker.py`."""
         done = now_s / SECONDS
         cosine = LEAST_RATE + (1 - LEAST_RATE) * (1 + math.cos(math.pi * done)) / 2
         self._optimizer.param_groups[0]["lr"] = self._way.lr * cosine * min(1.0, done / WARM_UP)

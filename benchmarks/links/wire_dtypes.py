@@ -5,7 +5,7 @@ decoded, and how long that takes against a copy of the same values. Each figure 
 copy, the coding and the decoding of one message follow one another. Target: int4 and int2 at 200 M/s in messages of
 65,536 values.
 
-    python benchmarks/links/value_types.py                half a minute
+    python benchmarks/links/wire_dtypes.py                half a minute
 """
 
 from __future__ import annotations

@@ -8,10 +8,10 @@ process trains alone beside them. All have the same first model, schedule, learn
 The gain is the difference in test loss after that time, between the machine alone and the average of the four models.
 Steps that took longer than they should say how busy this machine was: with more than some 5 %, measure again.
 
-    python benchmarks/races/gain.py                                        three minutes; records the result
-    python benchmarks/races/gain.py --check                                compares with the recorded one instead
-    python benchmarks/races/gain.py --seconds 300 --step 400ms --link rtt=100ms,rate=10mbit   at half speed, as recorded
-    python benchmarks/races/gain.py --seconds 15 --output /tmp/gain.json --server "--density 0.2 --wire-dtype int8"
+    python benchmarks/speedup/loss_gain.py                                        three minutes; records the result
+    python benchmarks/speedup/loss_gain.py --check                                compares with the recorded one instead
+    python benchmarks/speedup/loss_gain.py --seconds 300 --step 400ms --link rtt=100ms,rate=10mbit   at half speed, as recorded
+    python benchmarks/speedup/loss_gain.py --seconds 15 --output /tmp/gain.json --server "--density 0.2 --wire-dtype int8"
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ import uvloop
 from torch import nn
 
 from benchmarks import _bench
-from benchmarks.races._racer import MARKS, SYMBOLS, Lane, loss_of, new_model, split, windows_of
+from benchmarks.speedup._gpt_worker import MARKS, SYMBOLS, Lane, loss_of, new_model, split, windows_of
 from loscar_core.units import read_duration
 from loscar_netem.link_spec import LinkSpec, parse_links
 from loscar_netem.proxy import LinkFarm, LinkProxy
@@ -134,7 +134,9 @@ class Race:
             str(self._text),
             str(self._scratch / f"{number}.npy"),
         )
-        return await self._start(sys.executable, str(Path(__file__).with_name("_racer.py")), json.dumps(asdict(lane)))
+        return await self._start(
+            sys.executable, str(Path(__file__).with_name("_gpt_worker.py")), json.dumps(asdict(lane))
+        )
 
     async def run(self, seed: int) -> dict[str, Any]:
         """The figures of a race; the models are in the folder. Raises RuntimeError if a process fails."""

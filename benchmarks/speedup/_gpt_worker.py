@@ -1,6 +1,6 @@
-"""One machine of `benchmarks/races/gain.py`: a small GPT learns characters, with steps as long as it is told.
+"""One machine of `benchmarks/speedup/loss_gain.py`: a small GPT learns characters, with steps as long as it is told.
 
-    python benchmarks/races/_racer.py LANE        LANE: the fields of `Lane` as JSON
+    python benchmarks/speedup/_gpt_worker.py LANE        LANE: the fields of `Lane` as JSON
 
 It prints a line when its clock starts, and its figures as JSON at the end. Without a server it trains alone, from the
 first line of its standard input on.

@@ -8,7 +8,7 @@ such a line. The same with larger buffers, and over a short way:
     a worker      joins a run whose model has as many bytes; with all that it does before and after they travel
     four shards   the same with four servers on one host, and so four connections
 
-    sudo python benchmarks/links/fat_line.py             four minutes, needs root, and both cores for itself
+    sudo python benchmarks/links/high_bandwidth.py             four minutes, needs root, and both cores for itself
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from benchmarks import _bare_transfer, _bench
-from benchmarks._race_network import Network
+from benchmarks._netns import Network
 from loscar_netem.link_spec import parse_links
 
 BARE = _bare_transfer.__file__

@@ -1,11 +1,11 @@
-"""The race of `race.py` in virtual time: what unequal machines behind slow links learn together, against one alone.
+"""The race of `compare_systems.py` in virtual time: what unequal machines behind slow links learn together, against one alone.
 
 State machines, protocol, links and gradients are real; only the time is not. So the result does not depend on how busy
 this machine is. The server chooses density, value type and pace itself.
 
-    python benchmarks/races/virtual_race.py                          some ten minutes of two cores; records the result
-    python benchmarks/races/virtual_race.py --check                  compares with the recorded one instead
-    python benchmarks/races/virtual_race.py --link rtt=50ms,rate=2mbit --output /tmp/thin.json
+    python benchmarks/speedup/loss_gain_simulated.py                          some ten minutes of two cores; records the result
+    python benchmarks/speedup/loss_gain_simulated.py --check                  compares with the recorded one instead
+    python benchmarks/speedup/loss_gain_simulated.py --link rtt=50ms,rate=2mbit --output /tmp/thin.json
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ import torch
 from torch import nn
 
 from benchmarks import _bench
-from benchmarks.races._racer import new_model, rate_at, split, windows_of
-from benchmarks.races.gain import KEPT, race_parser, reached_s, symbols
+from benchmarks.speedup._gpt_worker import new_model, rate_at, split, windows_of
+from benchmarks.speedup.loss_gain import KEPT, race_parser, reached_s, symbols
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.protocol.config import RunConfig
 from loscar_core.units import read_duration

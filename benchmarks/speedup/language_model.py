@@ -1,8 +1,8 @@
 """A language model on real text, trained by several workers over slow links, and in two other ways on as many tokens.
 
-    python benchmarks/races/language_model.py                             writes Python after some minutes on two cores
-    python benchmarks/races/language_model.py --from openai-community/gpt2    the same with a pretrained model
-    python benchmarks/races/language_model.py --size large --device cuda --link rtt=50ms,rate=100mbit --price 2
+    python benchmarks/speedup/language_model.py                             writes Python after some minutes on two cores
+    python benchmarks/speedup/language_model.py --from openai-community/gpt2    the same with a pretrained model
+    python benchmarks/speedup/language_model.py --size large --device cuda --link rtt=50ms,rate=100mbit --price 2
 
 The text is the code of the Python packages on this machine, without comments and docstrings; byte-pair encoding makes
 tokens of it, with the pretrained model's own vocabulary if there is one. The first way is `loscar run`, whose workers
@@ -223,7 +223,7 @@ def ring(size: int, times: int, links: Sequence[LinkSpec]) -> dict[str, float]:
 
 def with_loscar(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     """`loscar run`; its folder is `run`."""
-    flags = {"task": "benchmarks.races.language_model:Text", "data-dir": folder, "max-steps": options.steps}
+    flags = {"task": "benchmarks.speedup.language_model:Text", "data-dir": folder, "max-steps": options.steps}
     flags |= {"slowdown": 1, "step-time": 0, "eval-every": options.eval_every, "batch-size": options.batch}
     flags |= {name: getattr(options, name) for name in ("workers", "link", "device", "lr")}
     summary = _bench.run_summary([f"--{name}={value}" for name, value in flags.items()], folder / "run")
