@@ -22,7 +22,7 @@ import importlib
 import inspect
 import pkgutil
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -32,15 +32,16 @@ from processes import Processes, Server
 
 import loscar
 
-WITHOUT_EXAMPLES = (
-    "loscar.attach",
-    "loscar.lr_scheduler",
-    "loscar.integrations",
-    "loscar.methods",
-    "loscar.optim",
-    "loscar.tasks",
-)
+WITHOUT_EXAMPLES = ("loscar.methods",)
 """Prefixes of the public names whose examples are not checked."""
+
+INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.tasks\.(?!models$).*")
+"""Modules that users do not import. Their public names are exported by a parent package."""
+
+INTEGRATIONS = {"huggingface": ("transformers", "accelerate"), "lightning": ("lightning",), "peft": ("peft",)}
+"""The libraries that each module of `loscar.integrations` needs. Slow tests run their examples."""
+
+MIXVR_SERVER_FLAGS = ("--min-workers", "1", "--rounds", "1000000", "--method", "mixvr")
 
 SERVER_FLAGS = ("--run-name", "demo", "--min-workers", "1", "--rounds", "1000000", "--local-steps", "2")
 
@@ -48,7 +49,8 @@ SERVER_FLAGS = ("--run-name", "demo", "--min-workers", "1", "--rounds", "1000000
 def public_objects() -> Iterator[tuple[str, Any]]:
     """Yield the public classes and functions of `loscar` and its public submodules, and the members of `Session`."""
     names = [info.name for info in pkgutil.walk_packages(loscar.__path__, "loscar.")]
-    public = [name for name in names if "._" not in name and not name.startswith(WITHOUT_EXAMPLES)]
+    integrations = {f"loscar.integrations.{name}" for name in INTEGRATIONS}
+    public = [name for name in names if name not in integrations and not INTERNAL_MODULES.fullmatch(name)]
     modules = [loscar, *map(importlib.import_module, public)]
     seen = set()
     for module in modules:
@@ -94,24 +96,24 @@ def make_namespace(address: str) -> dict[str, Any]:
     }
 
 
-def test_every_public_name_has_an_example_that_runs(
-    processes: Processes, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+def run_examples(objects: Iterable[tuple[str, Any]], processes: Processes) -> None:
+    """Run the example of each object, and fail if one is missing or gives a different output."""
     failures: list[str] = []
     server: Server | None = None
-    for name, value in public_objects():
-        if name.startswith(WITHOUT_EXAMPLES):
-            continue
+    for name, value in objects:
         examples = doctest.DocTestParser().get_examples(inspect.getdoc(value) or "")
         if not examples:
             failures.append(f"{name} has no example\n")
             continue
         source = "".join(example.source for example in examples)
+        if name == "loscar.optim.MixVR":
+            server = processes.server(*MIXVR_SERVER_FLAGS)
         server = server or processes.server(*SERVER_FLAGS)
         namespace = make_namespace(server.address)
         with ExitStack() as stack:
-            if re.search(r"\bsession\b", source) and not re.search(r"\bas session\b|^ *session = ", source, re.M):
+            if re.search(r"(?<!\.)\bsession\b", source) and not re.search(
+                r"\bas session\b|^ *session = ", source, re.M
+            ):
                 namespace["session"] = loscar.join(server.address, namespace["model"], name="w0")
                 stack.callback(namespace["session"].close)
             test = doctest.DocTest(examples, namespace, name, None, None, None)
@@ -119,3 +121,24 @@ def test_every_public_name_has_an_example_that_runs(
         if re.search(r"\b(address|finish|stop_run)\b", source):
             server = None  # The example may have ended the run.
     assert not failures, "".join(failures)
+
+
+def test_every_public_name_has_an_example_that_runs(
+    processes: Processes, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_examples((item for item in public_objects() if not item[0].startswith(WITHOUT_EXAMPLES)), processes)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(200)
+@pytest.mark.filterwarnings("ignore:.*does not have many workers", "ignore:.*LeafSpec:FutureWarning")
+@pytest.mark.parametrize("integration", INTEGRATIONS)
+def test_integration_example_runs(
+    integration: str, processes: Processes, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for library in INTEGRATIONS[integration]:
+        pytest.importorskip(library, reason=f"{library} is not installed")
+    monkeypatch.chdir(tmp_path)
+    module = importlib.import_module(f"loscar.integrations.{integration}")
+    run_examples(((f"{module.__name__}.{name}", getattr(module, name)) for name in module.__all__), processes)
