@@ -87,7 +87,6 @@ from loscar_core.worker.reconcile import PredecessorState, discard_progress, las
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.round import WorkerRound, make_worker_round
 from loscar_core.worker.run_state import JoinedRun, RunProgress
-from loscar_core.worker.unsent_steps import UnsentSteps
 
 
 class WorkerEngine:
@@ -171,10 +170,6 @@ class WorkerEngine:
     def slot(self) -> int:
         return self._membership.slot
 
-    @slot.setter
-    def slot(self, value: int) -> None:
-        self._membership.slot = value
-
     @property
     def predecessor_may_be_active(self) -> bool:
         return self._membership.predecessor_may_be_active
@@ -183,17 +178,9 @@ class WorkerEngine:
     def run_id(self) -> bytes:
         return self._run.run_id
 
-    @run_id.setter
-    def run_id(self, value: bytes) -> None:
-        self._run.run_id = value
-
     @property
     def accepts_any_run(self) -> bool:
         return self._run.accepts_any_run
-
-    @accepts_any_run.setter
-    def accepts_any_run(self, value: bool) -> None:
-        self._run.accepts_any_run = value
 
     @property
     def welcome(self) -> Welcome | None:
@@ -234,10 +221,6 @@ class WorkerEngine:
     @property
     def message_bytes(self) -> int:
         return self._builder.message_bytes
-
-    @message_bytes.setter
-    def message_bytes(self, value: int) -> None:
-        self._builder.message_bytes = value
 
     @property
     def bytes_up(self) -> int:
@@ -803,39 +786,3 @@ class WorkerEngine:
         """Make `vector`, the model's flat float32 parameters, the anchor and return the messages that upload it."""
         self.anchor.restore_initial_vector(vector)
         return snapshot_chunks(self.anchor, SnapshotKind.INITIAL_MODEL, self.sizes.snapshot_chunk_size)
-
-    @property
-    def unsent_steps(self) -> UnsentSteps:
-        return self._builder.unsent_steps
-
-    @property
-    def ready_withheld(self) -> bool:
-        return self._membership._withholds_ready
-
-    @ready_withheld.setter
-    def ready_withheld(self, value: bool) -> None:
-        self._membership._withholds_ready = value
-
-    @property
-    def has_other_servers(self) -> bool:
-        return self._route.has_other_servers
-
-    @has_other_servers.setter
-    def has_other_servers(self, value: bool) -> None:
-        self._route = replace(self._route, has_other_servers=value)
-
-    @property
-    def is_fallback_address(self) -> bool:
-        return self._route.is_fallback_address
-
-    @is_fallback_address.setter
-    def is_fallback_address(self, value: bool) -> None:
-        self._route = replace(self._route, is_fallback_address=value)
-
-    @property
-    def probed_position(self) -> Position | None:
-        return self._route.probed_position
-
-    @probed_position.setter
-    def probed_position(self, value: Position | None) -> None:
-        self._route = replace(self._route, probed_position=value)

@@ -104,7 +104,8 @@ class ConnectionRunner:
             finished_run_marker=request.seen_end_marker,
             array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )
-        self._engine.ready_withheld = withhold_ready
+        if withhold_ready:
+            self._engine.withhold_ready()
         self._loop = get_shared_loop()
         self.connection: Connection = Connection(
             self._engine, options, lambda: make_report(self.communicator.publish_status())
@@ -145,9 +146,9 @@ class ConnectionRunner:
             for spec, fingerprint in zip(run_layout.frozen, frozen_fingerprints, strict=True)
         )
         require_same_layout(replace(run_layout, frozen=frozen), engine.layout)
-        engine.layout = run_layout
+        engine.set_layout(run_layout)
         import_worker(engine, saved)
-        engine.unsent_steps.restart(steps)
+        engine.start_counting_steps(steps)
         self.communicator.publish_status()
         return engine.anchor.buffers
 
@@ -159,9 +160,7 @@ class ConnectionRunner:
         """
         if same_member_as is not None:
             engine = self._engine
-            engine.run_id = same_member_as.run_id
-            engine.accepts_any_run = False
-            engine.slot = same_member_as.slot
+            engine.pin_run(same_member_as.run_id, same_member_as.slot)
         self._task = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
 
     # --- Afterward ------------------------------------------------------------------------------------------

@@ -182,7 +182,7 @@ class Communicator:
 
     def free_global_model(self) -> None:
         """Free the engine's replica of the global model. Call this only after the connection has closed."""
-        self._engine.anchor.vector = EMPTY_ARRAY
+        self._engine.release_anchor()
 
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 

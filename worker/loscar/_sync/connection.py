@@ -297,8 +297,7 @@ class Connection:
         while not self._leaving.is_set():
             servers = self.servers  # Another thread may replace the attribute.
             target = servers[attempt % len(servers)]
-            self.engine.has_other_servers = len(servers) > 1
-            self.engine.is_fallback_address = target != servers[0]
+            self.engine.set_addresses(has_other_servers=len(servers) > 1, is_fallback_address=target != servers[0])
             attempt += 1
             earlier_connections = retry.num_connections
             cause: LoscarError = ConnectError("the server ended the stream")
@@ -365,7 +364,7 @@ class Connection:
 
         async def probe_and_connect() -> ChannelAndMetadata:
             must_probe = self.engine.has_never_contributed and len(self.servers) > 1
-            self.engine.probed_position = await self._probe_other_servers(target) if must_probe else None
+            self.engine.set_probed_position(await self._probe_other_servers(target) if must_probe else None)
             return await connect(target, self._security)
 
         connecting = asyncio.create_task(probe_and_connect(), name="connect")
@@ -507,7 +506,7 @@ class Connection:
 
     async def _write(self, call: Any, outbox: Outbox) -> None:
         def on_drained() -> None:
-            self.engine.message_bytes = outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes)
+            self.engine.set_message_bytes(outbox.rate_meter.max_message_bytes(self.engine.sizes.message_bytes))
             self._send_all_reduce_chunk()
 
         try:
