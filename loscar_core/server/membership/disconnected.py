@@ -60,7 +60,7 @@ class DisconnectedWorkers:
     def on_round_opened(self, workers: Collection[Member], round_: int, now: float) -> None:
         """Update the absences when the round after `round_` opens, given all connected `workers`.
 
-        Active members and workers that have not reconnected in time are forgotten. If any worker has returned, the count
+        Active members and workers that did not reconnect in time are forgotten. If any worker has returned, the count
         of rounds restarts for the remaining ones, since the returned worker's progress was made alongside them.
         """
         expected = self.return_deadlines(now)

@@ -34,7 +34,7 @@ class Voters:
     size: int
 
     def count_votes(self, members: Collection[Member], limit: Position) -> int:
-        """Return how many of `members` hold a vote. A restarted process must not have found the run at `limit` or later."""
+        """Return how many of `members` hold a vote according to `can_vote_for` with this `limit`."""
         candidates = [(self.incarnations.get(member.name), member) for member in members]
         return sum(
             incarnation is not None and can_vote_for(incarnation, member, limit) for incarnation, member in candidates

@@ -1,4 +1,4 @@
-"""Tracks terms. Every server process opens a new term, which distinguishes its rounds from those of other servers (R4)."""
+"""Tracks terms. Each server process opens a new term to distinguish its rounds from those of other servers (R4)."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class TermTracker:
         """Record a worker's report of a later term, and return whether this server has to step down.
 
         A majority of the last round's contributors confirms the term. So does a single contributor that keeps reporting
-        it for the recovery timeout, unless `has_other_servers` is true. In that case this server cannot continue without
+        it for the recovery timeout, unless `has_other_servers` is true. Such a server cannot continue without
         a quorum anyway, and restarted workers need it to reply to their probes (R18).
         """
         contributors = {} if state is None else state.inclusion.workers_last_included_in(state.position.round)

@@ -176,7 +176,7 @@ def choose_recovery_source(reports: list[ReplicaReport], *, timed_out: bool) -> 
 def _best_candidate(
     candidates: list[ReplicaReport], needed: int, *, all_reported: bool, timed_out: bool
 ) -> ReplicaReport | None:
-    """Return the candidate whose replica to adopt, or None to keep waiting. `needed` workers must confirm its values."""
+    """Return the report whose replica to adopt, or None to wait. `needed` is the size of a majority."""
 
     def advancement(report: ReplicaReport) -> tuple[int, int, int]:
         return report.position.round, report.position.term, -report.peer

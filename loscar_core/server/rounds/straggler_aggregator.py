@@ -118,7 +118,7 @@ class StragglerAggregator(Aggregator):
         self._open(now)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
-        """Attach a reconnected member and return True, if it is the same process with a replica that matches this one."""
+        """Attach a reconnected member and return True, if it is the same process with a matching replica."""
         reported, previous = hello.partial_snapshot or hello, self.member
         is_same_process = (member.incarnation, member.slot) == (previous.incarnation, previous.slot)
         if not is_same_process or self.replica.digest_at(reported.position) != reported.digest:

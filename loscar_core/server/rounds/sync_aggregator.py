@@ -138,7 +138,7 @@ class SyncAggregator(Aggregator):
         Args:
             plan: The round's plan.
             now: Server time in seconds.
-            reopened: Whether this restarts the open round. All participants then have to send their contributions again.
+            reopened: Whether this restarts the open round. All participants must then send their contributions again.
         """
         for member in self.members.available():
             member.become_active()
@@ -235,8 +235,8 @@ class SyncAggregator(Aggregator):
         """Add one message to the member's open round, and return whether it completed a bucket of the contribution.
 
         Raises:
-            RoundMismatchError, SelectionMismatchError, MalformedMessageError, NonFiniteError: If the message is invalid.
-                The round is unchanged in that case.
+            RoundMismatchError, SelectionMismatchError, MalformedMessageError, NonFiniteError: If the message is
+                invalid. The round is unchanged in that case.
         """
         aggregator = self.aggregator_for(member)
         if message.round <= aggregator.replica.position.round or aggregator.ended:
