@@ -1,4 +1,4 @@
-"""`--dashboard` over HTTP: a real run's figures, who may read them, bad requests, and what browsers cannot take."""
+"""Tests of `--dashboard` over HTTP: the state of a real run, access control, bad requests and slow clients."""
 
 from __future__ import annotations
 
@@ -40,47 +40,47 @@ FILES = ["/", "/page.js", "/page.css"]
 
 
 @dataclass(frozen=True)
-class Got:
-    """An answer."""
+class Response:
+    """An HTTP response."""
 
     status: int
     headers: dict[str, str]
     body: bytes
 
 
-def get(url: str, path: str, method: str = "GET", tls: ssl.SSLContext | None = None, **headers: str) -> Got:
+def get(url: str, path: str, method: str = "GET", tls: ssl.SSLContext | None = None, **headers: str) -> Response:
     address = urlsplit(url).netloc
-    kind = http.client.HTTPConnection if tls is None else http.client.HTTPSConnection
-    connection = kind(address, timeout=DEADLINE_S, **({} if tls is None else {"context": tls}))
+    connection_class = http.client.HTTPConnection if tls is None else http.client.HTTPSConnection
+    connection = connection_class(address, timeout=DEADLINE_S, **({} if tls is None else {"context": tls}))
     try:
         connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        return Got(answer.status, {k.lower(): v for k, v in answer.getheaders()}, answer.read())
+        response = connection.getresponse()
+        return Response(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
     finally:
         connection.close()
 
 
-def state_of(url: str, since: int = 0) -> dict[str, Any]:
-    got = get(url, f"/state.json?since={since}")
-    assert got.status == 200, got
-    found: dict[str, Any] = json.loads(got.body)
-    return found
+def get_state(url: str, since: int = 0) -> dict[str, Any]:
+    response = get(url, f"/state.json?since={since}")
+    assert response.status == 200, response
+    state: dict[str, Any] = json.loads(response.body)
+    return state
 
 
-def raw(url: str, said: bytes) -> bytes:
-    """What is answered to these bytes until the server ends the connection."""
+def send_raw(url: str, request: bytes) -> bytes:
+    """Send `request` and return everything that the server sends until it closes the connection."""
     with socket.create_connection(parse_address(urlsplit(url).netloc, "test"), timeout=DEADLINE_S) as client:
-        client.sendall(said)
-        answer = b""
+        client.sendall(request)
+        reply = b""
         with contextlib.suppress(ConnectionResetError):
-            while more := client.recv(1 << 16):
-                answer += more
-        return answer
+            while chunk := client.recv(1 << 16):
+                reply += chunk
+        return reply
 
 
 @contextlib.contextmanager
-def served(security: ServerSecurity | None = None) -> Iterator[tuple[str, asyncio.AbstractEventLoop]]:
-    """The page of a server that nobody can reach, on a thread of this process, and the loop of both."""
+def serve_dashboard(security: ServerSecurity | None = None) -> Iterator[tuple[str, asyncio.AbstractEventLoop]]:
+    """Serve the dashboard of a server that does not listen, in a thread. Yield its URL and their shared event loop."""
     security = security or ServerSecurity()
     loop = asyncio.new_event_loop()
     with open_dashboard("127.0.0.1:0", security) as dashboard:
@@ -104,9 +104,9 @@ def served(security: ServerSecurity | None = None) -> Iterator[tuple[str, asynci
 
 
 @pytest.fixture(scope="module")
-def idle() -> Iterator[str]:
-    """The page's address."""
-    with served() as (url, _):
+def idle_url() -> Iterator[str]:
+    """URL of the dashboard of an idle server."""
+    with serve_dashboard() as (url, _):
         yield url
 
 
@@ -114,55 +114,62 @@ def idle() -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_a_run_with_a_fault_and_the_server_s_end_while_pages_are_open(processes: Processes) -> None:
+def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(processes: Processes) -> None:
     flags = ["--min-workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
     url = json.loads(server.out)["dashboard"]
-    assert state_of(url)["tiles"]["members"] == "none; round 1 waits for 2"
+    assert get_state(url)["tiles"]["members"] == "none; round 1 waits for 2"
     workers = [processes.loscar(*WORKER, "--server", server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
 
     def reported() -> dict[str, Any] | None:
-        found = state_of(url)
-        return found if sum(len(t["losses"]) > 1 for t in found["traces"].values()) == 2 else None
+        state = get_state(url)
+        return state if sum(len(t["losses"]) > 1 for t in state["traces"].values()) == 2 else None
 
-    found = wait_until(reported, "both have reported")
-    assert found["tiles"]["members"] == "2 active"
-    assert {m["name"] for m in found["members"]} == {"w0", "w1"}
-    assert all(m["activity"].startswith("computing ") for m in found["members"])
+    state = wait_until(reported, "both workers have reported losses")
+    assert state["tiles"]["members"] == "2 active"
+    assert {m["name"] for m in state["members"]} == {"w0", "w1"}
+    assert all(m["activity"].startswith("computing ") for m in state["members"])
     later = wait_until(
-        lambda: s if (s := state_of(url, found["sample"]))["sample"] > found["sample"] else None, "a look"
+        lambda: s if (s := get_state(url, state["sample"]))["sample"] > state["sample"] else None,
+        "the dashboard has taken another sample",
     )
     for trace in later["traces"].values():
         assert trace["marks"]
-        assert all(point[0] > found["sample"] for points in trace.values() if points is not True for point in points)
+        assert all(point[0] > state["sample"] for points in trace.values() if points is not True for point in points)
     workers[1].signal(signal.SIGKILL)
-    gone = wait_until(lambda: s if (s := state_of(url, later["sample"]))["events"] else None, "the departure")
-    [left] = gone["events"]
-    assert (left["kind"], left["name"], left["reason"], left["expected"]) == ("left", "w1", "stream-closed", False)
+    state_after_crash = wait_until(
+        lambda: s if (s := get_state(url, later["sample"]))["events"] else None, "the dashboard reports the departure"
+    )
+    [departure] = state_after_crash["events"]
+    assert (departure["kind"], departure["name"], departure["reason"], departure["expected"]) == (
+        "left",
+        "w1",
+        "stream-closed",
+        False,
+    )
     address = parse_address(urlsplit(url).netloc, "test")
-    with socket.create_connection(address, timeout=DEADLINE_S) as half:
-        half.sendall(b"GET / HTTP/1.1\r\nHost:")
+    with socket.create_connection(address, timeout=DEADLINE_S) as unfinished_request:
+        unfinished_request.sendall(b"GET / HTTP/1.1\r\nHost:")
         server.signal(signal.SIGTERM)
         assert server.wait() == 143
         with contextlib.suppress(ConnectionResetError):
-            assert half.recv(1) == b""
+            assert unfinished_request.recv(1) == b""
     assert "Traceback" not in server.err
     with socket.create_server(address):
         pass
 
 
-# --- what leads to it, and from it ---------------------------------------------------------------------------
+# --- URLs and connection help --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
-def test_the_page_s_address_is_one_that_browsers_open(host: str) -> None:
+def test_dashboard_url_does_not_use_wildcard_address(host: str) -> None:
     with open_dashboard(f"{host}:0", ServerSecurity(insecure=True)) as dashboard:
         assert dashboard is not None
         assert urlsplit(dashboard.url).hostname not in ("0.0.0.0", "::")
 
 
-def test_the_line_that_lets_others_join(tmp_path: Path) -> None:
-    """No secret is in it."""
+def test_connection_help_lists_options_without_secrets(tmp_path: Path) -> None:
     create_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")
@@ -179,57 +186,57 @@ def test_the_line_that_lets_others_join(tmp_path: Path) -> None:
     assert "through a tunnel" in remark
 
 
-# --- who may see it -----------------------------------------------------------------------------------------
+# --- access control -----------------------------------------------------------------------------------------
 
 
-def test_a_run_s_token_protects_its_page() -> None:
-    with served(ServerSecurity(token="s3cret")) as (url, _):
-        for path in FILES:  # they say nothing of the run
-            got = get(url, path)
-            assert got.status == 200
-            assert b"shown-run" not in got.body
+def test_state_requires_run_token() -> None:
+    with serve_dashboard(ServerSecurity(token="s3cret")) as (url, _):
+        for path in FILES:  # Static files contain no information about the run.
+            response = get(url, path)
+            assert response.status == 200
+            assert b"shown-run" not in response.body
         for wrong in ("", "Bearer ", "Bearer s3cre", "Bearer s3cret2", "s3cret", "Basic s3cret", "Bearer \xff"):
-            got = get(url, "/state.json", **({"Authorization": wrong} if wrong else {}))
-            assert got.status == 401, wrong
-            assert got.headers["www-authenticate"] == "Bearer"
-            assert b"s3cret" not in got.body
-        assert get(url, "/state.json?token=s3cret").status == 401, "addresses end up in logs"
+            response = get(url, "/state.json", **({"Authorization": wrong} if wrong else {}))
+            assert response.status == 401, wrong
+            assert response.headers["www-authenticate"] == "Bearer"
+            assert b"s3cret" not in response.body
+        assert get(url, "/state.json?token=s3cret").status == 401, "a token in the URL would end up in logs"
         assert json.loads(get(url, "/state.json", Authorization="Bearer s3cret").body)["run"]["name"] == "shown-run"
 
 
-def test_a_ticket_opens_its_server_s_page(tmp_path: Path) -> None:
+def test_join_url_grants_access_until_revoked(tmp_path: Path) -> None:
     create_identity(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     issuer.set_addresses("a:1", "a:1")
     context = ssl.create_default_context(cafile=str(issuer.identity_path))
     context.check_hostname = False
-    shown = {"Authorization": f"Bearer {JoinUrl.parse(issuer.issue('anna')).token}"}
-    with served(ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)) as (url, _):
+    auth_header = {"Authorization": f"Bearer {JoinUrl.parse(issuer.issue('anna')).token}"}
+    with serve_dashboard(ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)) as (url, _):
         assert get(url, "/state.json", tls=context).status == 401
-        assert get(url, "/state.json", tls=context, **shown).status == 200
+        assert get(url, "/state.json", tls=context, **auth_header).status == 200
         issuer.revoke("anna")
-        assert get(url, "/state.json", tls=context, **shown).status == 401
+        assert get(url, "/state.json", tls=context, **auth_header).status == 401
 
 
-def test_a_run_with_tls_has_its_page_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dashboard_uses_mutual_tls_of_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "HANDSHAKE_TIMEOUT_S", 10 * DEADLINE_S)
     make_certificates(tmp_path, ["127.0.0.1"], ["w"])
     files = {"certificate": "server.pem", "key": "server-key.pem", "client_ca": "ca.pem"}
-    with served(ServerSecurity(**{name: tmp_path / file for name, file in files.items()})) as (url, _):  # type: ignore[arg-type]
+    with serve_dashboard(ServerSecurity(**{name: tmp_path / file for name, file in files.items()})) as (url, _):  # type: ignore[arg-type]
         assert url.startswith("https://")
         context = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
-        with pytest.raises((ssl.SSLError, ConnectionError)):  # mutual TLS: a certificate is wanted
+        with pytest.raises((ssl.SSLError, ConnectionError)):  # Mutual TLS requires a client certificate.
             get(url, "/", tls=context)
         context.load_cert_chain(tmp_path / "w.pem", tmp_path / "w-key.pem")
         assert get(url, "/", tls=context).status == 200
-        assert raw(url, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == b"", "no page in the clear"
-        with contextlib.ExitStack() as held:
-            for _ in range(MAX_CONNECTIONS):  # none of them shakes hands
-                held.enter_context(socket.create_connection(parse_address(urlsplit(url).netloc, "test")))
-            assert raw(url, b"") == b"", "one too many"
+        assert send_raw(url, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") == b"", "plain HTTP must not be served"
+        with contextlib.ExitStack() as stack:
+            for _ in range(MAX_CONNECTIONS):  # None of these connections starts a handshake.
+                stack.enter_context(socket.create_connection(parse_address(urlsplit(url).netloc, "test")))
+            assert send_raw(url, b"") == b"", "a connection above the limit must be closed"
 
 
-def test_what_cannot_be_served_is_refused_before_the_run(tmp_path: Path) -> None:
+def test_invalid_dashboard_configuration_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="can be reached from outside: give --tls-cert and --tls-key and --token"):
         Dashboard("0.0.0.0:0", ServerSecurity())
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -245,19 +252,19 @@ def test_what_cannot_be_served_is_refused_before_the_run(tmp_path: Path) -> None
         Dashboard("127.0.0.1:0", ServerSecurity(certificate=tmp_path / "cert", key=tmp_path / "key"))
 
 
-def test_another_site_s_name_does_not_lead_to_a_page_without_token(idle: str) -> None:
+def test_foreign_host_header_is_rejected_without_token(idle_url: str) -> None:
     for host in ("evil.example", "evil.example:80", "127.0.0.1.evil.example", "10.0.0.1", "[2001:db8::1]:80"):
-        assert get(idle, "/state.json", Host=host).status == 421, host
+        assert get(idle_url, "/state.json", Host=host).status == 421, host
     for host in ("localhost", "LOCALHOST:80", "127.0.0.1", "[::1]:80", "[::1]"):
-        assert get(idle, "/state.json", Host=host).status == 200, host
+        assert get(idle_url, "/state.json", Host=host).status == 200, host
 
 
 # --- requests -----------------------------------------------------------------------------------------------
 
 
-def test_every_answer_forbids_what_the_page_does_not_need(idle: str) -> None:
+def test_every_response_has_security_headers(idle_url: str) -> None:
     for path in (*FILES, "/state.json", "/nothing", "/state.json?since=x"):
-        headers = get(idle, path).headers
+        headers = get(idle_url, path).headers
         policy = dict(rule.split(" ", 1) for rule in headers["content-security-policy"].split("; "))
         assert policy.pop("img-src") == "data:"
         assert {k: v for k, v in policy.items() if v != "'none'"} == dict.fromkeys(
@@ -269,59 +276,59 @@ def test_every_answer_forbids_what_the_page_does_not_need(idle: str) -> None:
         assert "access-control-allow-origin" not in headers
 
 
-def test_the_page_is_self_contained(idle: str) -> None:
-    page, script, style = (get(idle, path).body.decode() for path in FILES)
+def test_page_is_self_contained(idle_url: str) -> None:
+    page, script, style = (get(idle_url, path).body.decode() for path in FILES)
     assert set(re.findall(r'\b(?:src|href)="([^"]*)"', page)) == {"page.js", "page.css", "data:,"}
-    assert not re.search(r"<script(?![^>]*\bsrc=)|<style|\bstyle=|\bon\w+=", page), "the policy would stop it"
+    assert not re.search(r"<script(?![^>]*\bsrc=)|<style|\bstyle=|\bon\w+=", page), "the CSP would block inline code"
     assert "url(" not in style
     assert "@import" not in style
     assert set(re.findall(r"https?://[^\"'` ]+", page + script + style)) == {"http://www.w3.org/2000/svg"}
-    assert not re.search(r"innerHTML|insertAdjacentHTML|document\.write|\beval\(", script), "names come from strangers"
+    assert not re.search(r"innerHTML|insertAdjacentHTML|document\.write|\beval\(", script), "names are untrusted"
 
 
-def test_there_is_nothing_but_the_page(idle: str) -> None:
+def test_unknown_paths_and_malformed_requests_are_rejected(idle_url: str) -> None:
     for path in ("/page.py", "/app.py", "/../app.py", "/%2e%2e/app.py", "//etc/passwd", "/page.js/../app.py", "*"):
-        got = raw(idle, f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
-        assert re.match(rb"HTTP/1\.[01] 40[04] ", got), (path, got)
+        response = send_raw(idle_url, f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+        assert re.match(rb"HTTP/1\.[01] 40[04] ", response), (path, response)
     for query in ("since=", "since=-1", "since=1e3", "since=1&since=2", "since=" + "9" * 40, "x"):
-        assert get(idle, f"/state.json?{query}").status == 400, query
-    assert get(idle, "/", "POST").status == 405
-    assert get(idle, "/page.js", "HEAD").body == b""
-    assert raw(idle, b"GET / HTTP/1.1\r\nX: " + b"x" * 20_000 + b"\r\n\r\n").startswith(b"HTTP/1.0 400 ")
+        assert get(idle_url, f"/state.json?{query}").status == 400, query
+    assert get(idle_url, "/", "POST").status == 405
+    assert get(idle_url, "/page.js", "HEAD").body == b""
+    assert send_raw(idle_url, b"GET / HTTP/1.1\r\nX: " + b"x" * 20_000 + b"\r\n\r\n").startswith(b"HTTP/1.0 400 ")
 
 
-def test_what_cannot_be_answered_is_503(
-    idle: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_handler_error_returns_503(
+    idle_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with monkeypatch.context() as broken:
         broken.setattr(History, "since", lambda *_: 1 / 0)
-        assert get(idle, "/state.json").status == 503
+        assert get(idle_url, "/state.json").status == 503
     assert [r.getMessage() for r in caplog.records] == [
         "the dashboard request failed: ZeroDivisionError('division by zero')"
     ]
-    assert get(idle, "/state.json").status == 200
+    assert get(idle_url, "/state.json").status == 200
 
 
-def test_browsers_cannot_hold_up_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Silent, slow and greedy ones: each is bounded, and the run's loop has its time."""
+def test_slow_clients_do_not_block_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Silent, slow and greedy clients are limited, so that the server's event loop stays responsive."""
     monkeypatch.setattr(pages, "CONNECTION_LIFETIME_S", 0.5)
-    with served() as (url, loop), contextlib.ExitStack() as held:
+    with serve_dashboard() as (url, loop), contextlib.ExitStack() as stack:
         address = parse_address(urlsplit(url).netloc, "test")
-        wait_until(lambda: raw(url, b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"), "it is served")
+        wait_until(lambda: send_raw(url, b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"), "the dashboard responds")
         silent = [
-            held.enter_context(socket.create_connection(address, timeout=DEADLINE_S)) for _ in range(MAX_CONNECTIONS)
+            stack.enter_context(socket.create_connection(address, timeout=DEADLINE_S)) for _ in range(MAX_CONNECTIONS)
         ]
         silent[0].sendall(b"GET / HTTP/1.1\r\nHost:")
-        assert raw(url, b"") == b"", "one too many"
+        assert send_raw(url, b"") == b"", "a connection above the limit must be closed"
         for client in silent:
             with contextlib.suppress(ConnectionResetError):
-                assert client.recv(1) == b"", "it has lasted long enough"
-        greedy = held.enter_context(socket.create_connection(address, timeout=DEADLINE_S))
+                assert client.recv(1) == b"", "the connection must be closed after its lifetime"
+        greedy = stack.enter_context(socket.create_connection(address, timeout=DEADLINE_S))
         greedy.sendall(100 * b"GET /state.json HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        turned = threading.Event()
-        began = time.monotonic()
+        callback_ran = threading.Event()
+        started_s = time.monotonic()
         for _ in range(20):
-            turned.clear()
-            loop.call_soon_threadsafe(turned.set)
-            assert turned.wait(DEADLINE_S)
-        assert time.monotonic() - began < 2.0
+            callback_ran.clear()
+            loop.call_soon_threadsafe(callback_ran.set)
+            assert callback_ran.wait(DEADLINE_S)
+        assert time.monotonic() - started_s < 2.0

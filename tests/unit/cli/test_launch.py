@@ -1,4 +1,4 @@
-"""What a run on this machine makes of its children's ends."""
+"""Tests of how a local run reacts when its child processes exit."""
 
 from __future__ import annotations
 
@@ -16,26 +16,29 @@ from loscar_core.errors import ConnectError, DataMissingError, DivergedError, Lo
 from loscar_core.server.status import RunStatus
 
 
-def watch(folder: Path, replies: list[RunStatus], ends: dict[int, list[int]]) -> None:
-    """Watch a run of two workers whose server gives these replies; `ends` are exit codes before each of them."""
-    workers = [SimpleNamespace(name=f"w{i}", returncode=None, last_error=lambda: "its words") for i in (0, 1)]
-    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(folder), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
-    run._server, run._workers = SimpleNamespace(name="server", returncode=None), workers
-    asked = 0
+def watch(directory: Path, replies: list[RunStatus], exit_codes: dict[int, list[int]]) -> None:
+    """Watch a run of two workers whose server returns `replies`.
 
-    def end() -> None:
-        for worker, code in zip(workers, ends.get(asked, [None, None]), strict=True):
+    `exit_codes[i]` holds the exit codes that the workers have before reply `i`.
+    """
+    workers = [SimpleNamespace(name=f"w{i}", returncode=None, last_error=lambda: "last error") for i in (0, 1)]
+    run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(directory), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
+    run._server, run._workers = SimpleNamespace(name="server", returncode=None), workers
+    num_polls = 0
+
+    def apply_exit_codes() -> None:
+        for worker, code in zip(workers, exit_codes.get(num_polls, [None, None]), strict=True):
             worker.returncode = worker.returncode if code is None else code
 
     class Client:
         async def status(self) -> RunStatus:
-            nonlocal asked
-            reply = replies[asked]
-            asked += 1
-            end()
+            nonlocal num_polls
+            reply = replies[num_polls]
+            num_polls += 1
+            apply_exit_codes()
             return reply
 
-    end()
+    apply_exit_codes()
     asyncio.run(run._watch(Client()))
 
 
@@ -46,39 +49,39 @@ def status(phase: str, elapsed_s: float) -> RunStatus:
 RUNNING, FINISHED, WAITING = status("running", 1.0), status("finished", 2.0), status("waiting", -1.0)
 
 
-def test_workers_that_have_heard_of_the_end_first(tmp_path: Path) -> None:
-    """Both are gone before the server is asked again: its answer says that the run is over."""
+def test_workers_may_exit_before_finished_status_is_polled(tmp_path: Path) -> None:
+    """Both workers exit between two polls, and the second poll shows that the run has finished."""
     watch(tmp_path, [RUNNING, FINISHED], {1: [0, 0]})
 
 
-def test_one_that_dies_while_the_others_go_on(tmp_path: Path) -> None:
+def test_run_continues_after_one_worker_dies(tmp_path: Path) -> None:
     watch(tmp_path, [RUNNING, RUNNING, FINISHED], {1: [1, None]})
 
 
 @pytest.mark.parametrize(
-    ("codes", "kind"),
+    ("codes", "error_class"),
     [([13, 13], DivergedError), ([13, -9], WorkerFailedError), ([0, 0], WorkerFailedError)],
 )
-def test_nobody_is_left(tmp_path: Path, codes: list[int], kind: type[LoscarError]) -> None:
-    with pytest.raises(kind, match="no worker is left: w1 "):
+def test_run_fails_when_no_worker_is_left(tmp_path: Path, codes: list[int], error_class: type[LoscarError]) -> None:
+    with pytest.raises(error_class, match="no worker is left: w1 "):
         watch(tmp_path, [RUNNING, RUNNING], {1: codes})
 
 
-def test_one_that_cannot_start(tmp_path: Path) -> None:
-    with pytest.raises(DataMissingError, match="w0 exited with status 9: its words"):
+def test_run_fails_when_worker_exits_before_start(tmp_path: Path) -> None:
+    with pytest.raises(DataMissingError, match="w0 exited with status 9: last error"):
         watch(tmp_path, [WAITING, WAITING], {1: [9, None]})
 
 
-def test_one_that_fails_right_after_the_start(tmp_path: Path) -> None:
-    """The run had started when it was asked for, however short that was before: the others go on."""
+def test_run_continues_when_worker_fails_right_after_start(tmp_path: Path) -> None:
+    """The next poll shows that the run has started, so the failure does not count as a startup failure."""
     watch(tmp_path, [WAITING, RUNNING, FINISHED], {1: [13, None]})
 
 
-def test_a_server_that_does_not_answer_any_more(tmp_path: Path) -> None:
-    """Its death is the reason, also when it is noticed only after the question; else what the question ended with."""
+def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
+    """The server's death is reported even if it is noticed after the failed call. Otherwise the original error is."""
     run: Any = LocalRun(SimpleNamespace(target_loss=None), RunDirectory(tmp_path), ProgressDisplay(quiet=True))  # type: ignore[arg-type]
     unreachable = ConnectError("nothing listens there")
-    server = SimpleNamespace(name="server", returncode=None, last_error=lambda: "its words")
+    server = SimpleNamespace(name="server", returncode=None, last_error=lambda: "last error")
 
     async def wait() -> None:
         server.returncode = -9
@@ -86,7 +89,7 @@ def test_a_server_that_does_not_answer_any_more(tmp_path: Path) -> None:
     run._server, server.wait = server, wait
     cause = asyncio.run(run._diagnose_connect_error(unreachable))
     assert isinstance(cause, WorkerFailedError)
-    assert str(cause) == "server was killed by signal 9: its words"
+    assert str(cause) == "server was killed by signal 9: last error"
 
     async def live() -> None:
         raise TimeoutError

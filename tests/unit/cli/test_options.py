@@ -1,4 +1,4 @@
-"""Options are fields of dataclasses: what is declared, read, and written into configuration files is the same."""
+"""Tests of options, which are dataclass fields, on the command line and in configuration files."""
 
 from __future__ import annotations
 
@@ -58,21 +58,21 @@ CHANGED: dict[type, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("kind", CHANGED)
-def test_what_is_written_is_read(kind: type, tmp_path: Path) -> None:
-    changed = replace(kind(), **CHANGED[kind])
-    command = "worker" if kind is WorkerOptions else "server"
+@pytest.mark.parametrize("cls", CHANGED)
+def test_options_round_trip_through_config_file(cls: type, tmp_path: Path) -> None:
+    changed = replace(cls(), **CHANGED[cls])
+    command = "worker" if cls is WorkerOptions else "server"
     file = tmp_path / "options.toml"
     file.write_text(tomli_w.dumps(options.to_settings(changed)), encoding="utf-8")
     args = build_parser(command).parse_args(expand_config_file([command, "--config", str(file)]))
-    read = options.read_fields(kind, args)
-    assert read == {field.name: getattr(changed, field.name) for _, field, _ in iter_options(kind)}
-    assert options.read_fields(kind, build_parser(command).parse_args([command])) == {
-        field.name: getattr(kind(), field.name) for _, field, _ in iter_options(kind)
-    }, "a default that is written is the default"
+    read = options.read_fields(cls, args)
+    assert read == {field.name: getattr(changed, field.name) for _, field, _ in iter_options(cls)}
+    assert options.read_fields(cls, build_parser(command).parse_args([command])) == {
+        field.name: getattr(cls(), field.name) for _, field, _ in iter_options(cls)
+    }, "the parsed defaults must equal the dataclass defaults"
 
 
-def test_the_command_line_wins_over_the_file(tmp_path: Path) -> None:
+def test_command_line_overrides_config_file(tmp_path: Path) -> None:
     file = tmp_path / "options.toml"
     file.write_text(
         'density = 0.5\nreport-to = ["wandb", "tensorboard"]\nkeep-models = true\nseed = 3', encoding="utf-8"
@@ -85,7 +85,7 @@ def test_the_command_line_wins_over_the_file(tmp_path: Path) -> None:
     assert args.json
 
 
-def test_a_file_that_cannot_be_used(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_or_invalid_config_file_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "options.toml"
     assert main(["run", "--config", str(file)]) == 3
     assert capsys.readouterr().err.startswith(f"loscar: --config {file}: No such file or directory\n")
@@ -94,9 +94,9 @@ def test_a_file_that_cannot_be_used(tmp_path: Path, capsys: pytest.CaptureFixtur
     file.write_text("dense = 1")
     with pytest.raises(SystemExit):
         main(["run", "--config", str(file)])
-    said = capsys.readouterr().err
-    assert "usage: loscar run " in said
-    assert "unrecognized arguments: --dense (did you mean --density?)" in said
+    stderr = capsys.readouterr().err
+    assert "usage: loscar run " in stderr
+    assert "unrecognized arguments: --dense (did you mean --density?)" in stderr
 
 
 @pytest.mark.parametrize(
@@ -111,32 +111,32 @@ def test_a_file_that_cannot_be_used(tmp_path: Path, capsys: pytest.CaptureFixtur
         "JOIN_URL",
     ],
 )
-def test_no_error_repeats_a_secret(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    ticket = "loscar://server.example:50051/fingerprint.SECRET"
+def test_usage_errors_do_not_print_secrets(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    join_url = "loscar://server.example:50051/fingerprint.SECRET"
     with pytest.raises(SystemExit):
-        main(line.replace("JOIN_URL", ticket).split())
-    said = capsys.readouterr().err
-    assert " error: " in said
-    assert "SECRET" not in said
+        main(line.replace("JOIN_URL", join_url).split())
+    stderr = capsys.readouterr().err
+    assert " error: " in stderr
+    assert "SECRET" not in stderr
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_run_can_be_repeated_from_its_folder(method: str, tmp_path: Path) -> None:
+def test_run_can_be_repeated_from_its_directory(method: str, tmp_path: Path) -> None:
     first = build_parser("run").parse_args(["run", "--method", method, "--rounds", "3"])
-    folder = RunDirectory(tmp_path)
-    folder.write_options(first)
-    again = build_parser("run").parse_args(expand_config_file(["run", "--config", str(folder.config)]))
+    directory = RunDirectory(tmp_path)
+    directory.write_options(first)
+    again = build_parser("run").parse_args(expand_config_file(["run", "--config", str(directory.config)]))
     assert read_ray_options(again) is None
     assert read_run_plan(again).config == read_run_plan(first).config
 
 
 @pytest.mark.parametrize("number", [0.0, 1.5, float("nan")])
-def test_bounds_hold_without_a_command_line(number: float) -> None:
+def test_bounds_are_checked_without_command_line(number: float) -> None:
     with pytest.raises(ConfigError, match=r"density .* is outside \(0, 1\]"):
         RunConfig(density=number)
 
 
-def test_what_is_no_number_is_refused_without_bounds_too() -> None:
+def test_nan_is_rejected_for_unbounded_option() -> None:
     @dataclass
     class Unbounded:
         factor: float = option(1.0, "any number")

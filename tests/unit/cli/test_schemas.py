@@ -1,4 +1,4 @@
-"""metrics.jsonl and summary.json against their schemas, by runs of several kinds; and the pages that describe them."""
+"""Tests that metrics.jsonl and summary.json of several kinds of run match their schemas and documentation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from loscar_proto.convert.status_json import build_json_schema, from_json
 PAGE = ROOT / "docs" / "run-folder.md"
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "2ms", "--seed", "4"]
 REAL = {
-    # The second heartbeat, 4 s after joining, is the first that tells how long one takes.
+    # The second heartbeat, 4 s after joining, is the first that reports a round-trip time.
     "overlapped": ["--link", "rtt=4ms", "--sync-interval", "20ms", "--duration", "5s"],
     "mixvr": ["--link", "none", "--method", "mixvr", "--rounds", "20"],
 }
@@ -38,22 +38,22 @@ SIMULATED = {
 
 
 def schema_of(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((files("loscar_cli") / "schemas" / f"{name}.schema.json").read_text("utf-8"))
-    return found
+    schema: dict[str, Any] = json.loads((files("loscar_cli") / "schemas" / f"{name}.schema.json").read_text("utf-8"))
+    return schema
 
 
-def lines(path: Path) -> list[dict[str, Any]]:
-    """Each is JSON as everybody's parser takes it."""
+def read_strict_jsonl(path: Path) -> list[dict[str, Any]]:
+    """Parse a JSON Lines file, rejecting NaN and infinities as other parsers do."""
 
-    def none(word: str) -> None:
-        raise AssertionError(f"{word} is no JSON")
+    def reject_constant(word: str) -> None:
+        raise AssertionError(f"{word} is not valid JSON")
 
-    return [json.loads(line, parse_constant=none) for line in path.read_text(encoding="utf-8").splitlines()]
+    return [json.loads(line, parse_constant=reject_constant) for line in path.read_text(encoding="utf-8").splitlines()]
 
 
 @dataclass(frozen=True)
-class Ran:
-    """What a run has written."""
+class RunOutput:
+    """The files that a run wrote."""
 
     kind: str
     metrics: list[dict[str, Any]]
@@ -61,48 +61,48 @@ class Ran:
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Ran]:
-    """Simulated ones; those of `more_runs` take longer."""
-    folder = tmp_path_factory.mktemp("schemas")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> list[RunOutput]:
+    """Outputs of simulated runs, which are faster than the real runs of `real_runs`."""
+    directory = tmp_path_factory.mktemp("schemas")
     threads = torch.get_num_threads()
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(HARNESS)
             for kind, flags in SIMULATED.items():
-                assert main(["simulate", *TINY, *flags, "--json", "--output", str(folder / kind)]) == 0
-        return [_read(kind, folder / kind) for kind in SIMULATED]
+                assert main(["simulate", *TINY, *flags, "--json", "--output", str(directory / kind)]) == 0
+        return [_read(kind, directory / kind) for kind in SIMULATED]
     finally:
         torch.set_num_threads(threads)
 
 
 @pytest.fixture(scope="module")
-def more_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Ran]]:
-    """Real ones of several methods, and a blocking one in which a worker is killed: the last."""
-    folder = tmp_path_factory.mktemp("more")
-    processes = Processes(folder / "logs")
+def real_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RunOutput]]:
+    """Outputs of real runs of several methods. The last is a blocking run in which a worker is killed."""
+    directory = tmp_path_factory.mktemp("more")
+    processes = Processes(directory / "logs")
     try:
-        found = [_real(processes, kind, folder / kind) for kind in REAL]
-        found.append(_killed(processes, folder / "killed"))
-        yield found
+        results = [_run_real(processes, kind, directory / kind) for kind in REAL]
+        results.append(_run_with_killed_worker(processes, directory / "killed"))
+        yield results
     finally:
         processes.kill_all()
 
 
-def _real(processes: Processes, kind: str, out: Path) -> Ran:
+def _run_real(processes: Processes, kind: str, out: Path) -> RunOutput:
     process = processes.loscar("run", *TINY, *REAL[kind], "--output", str(out), cwd=HARNESS)
     assert process.wait(150) == 0, process.err
     return _read(kind, out)
 
 
-def _killed(processes: Processes, out: Path) -> Ran:
+def _run_with_killed_worker(processes: Processes, out: Path) -> RunOutput:
     process = processes.loscar("run", *TINY, *BLOCKING, "--output", str(out), cwd=HARNESS)
 
     def reported() -> bool:
         metrics = out / "metrics.jsonl"
-        told = metrics.read_text().split("\n")[:-1] if metrics.exists() else []
-        return bool(told) and all(w["loss"] is not None for w in json.loads(told[-1])["members"] or [{"loss": None}])
+        lines = metrics.read_text().split("\n")[:-1] if metrics.exists() else []
+        return bool(lines) and all(w["loss"] is not None for w in json.loads(lines[-1])["members"] or [{"loss": None}])
 
-    wait_until(reported, "both workers have told their loss")
+    wait_until(reported, "both workers have reported a loss")
     [victim] = [p for p in descendants(process.pid) if p.cmdline()[-1].endswith("w1.toml")]
     victim.kill()
 
@@ -110,28 +110,28 @@ def _killed(processes: Processes, out: Path) -> Ran:
         last = json.loads((out / "metrics.jsonl").read_text().split("\n")[-2])
         return bool(last["departures"]) and len(last["members"]) == 1
 
-    wait_until(noticed, "the departure is in the record")
+    wait_until(noticed, "the departure is recorded")
     process.signal(signal.SIGINT)
     assert process.wait(150) == 0, process.err
     return _read("killed", out)
 
 
-def _read(kind: str, out: Path) -> Ran:
+def _read(kind: str, out: Path) -> RunOutput:
     summary: dict[str, Any] = json.loads((out / "summary.json").read_text(encoding="utf-8"))
-    return Ran(kind, lines(out / "metrics.jsonl"), summary)
+    return RunOutput(kind, read_strict_jsonl(out / "metrics.jsonl"), summary)
 
 
-def complaints(run: Ran) -> list[str]:
-    """What the schemas have against a run's files."""
+def schema_errors(run: RunOutput) -> list[str]:
+    """Return the schema violations in the files of `run`."""
     metrics, summary = Draft202012Validator(build_json_schema()), Draft202012Validator(schema_of("summary"))
     errors = [e for line in run.metrics for e in metrics.iter_errors(line)]
     return [e.message for e in [*errors, *summary.iter_errors(run.summary)]]
 
 
-def test_every_line_is_valid(runs: list[Ran]) -> None:
+def test_simulated_runs_match_schemas(runs: list[RunOutput]) -> None:
     for run in runs:
         assert len(run.metrics) >= 2, run.kind
-        assert complaints(run) == [], run.kind
+        assert schema_errors(run) == [], run.kind
     assert runs[0].summary["deaths"] > 0
     assert runs[1].summary["valley_width"] > 0
     assert any(line["departures"] for line in runs[0].metrics)
@@ -139,74 +139,77 @@ def test_every_line_is_valid(runs: list[Ran]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_so_is_every_line_of_real_runs(more_runs: list[Ran], runs: list[Ran]) -> None:
-    for run in more_runs:
+def test_real_runs_match_schemas_and_cover_every_field(real_runs: list[RunOutput], runs: list[RunOutput]) -> None:
+    for run in real_runs:
         assert len(run.metrics) >= 2, run.kind
-        assert complaints(run) == [], run.kind
-    _, mixvr, killed = more_runs
+        assert schema_errors(run) == [], run.kind
+    _, mixvr, killed = real_runs
     assert mixvr.summary["merge"] is None
-    assert killed.metrics[-1]["departure_counts"]["stream-closed"] == 1  # the others may leave after the last line
+    assert killed.metrics[-1]["departure_counts"]["stream-closed"] == 1  # The others may leave after the last line.
     assert killed.summary["overlap_steps"] == 0
     assert killed.summary["step_seconds_median"][1] is None
-    everything = [*more_runs, *runs]
-    parts = [build_json_schema()["$defs"][kind] for kind in ("RunStatus", "MemberStatus", "DepartureStatus")]
-    described = {name for part in parts for name in part["properties"]}
-    assert described - set().union(*(_present(run.metrics) for run in everything)) == set()
+    everything = [*real_runs, *runs]
+    definitions = [build_json_schema()["$defs"][kind] for kind in ("RunStatus", "MemberStatus", "DepartureStatus")]
+    described = {name for definition in definitions for name in definition["properties"]}
+    assert described - set().union(*(_non_null_fields(run.metrics) for run in everything)) == set()
     assert (
-        set(schema_of("summary")["properties"]) - set().union(*(_present(run.summary) for run in everything)) == set()
+        set(schema_of("summary")["properties"]) - set().union(*(_non_null_fields(run.summary) for run in everything))
+        == set()
     )
 
 
-def _present(value: Any) -> set[str]:
-    """The fields that have a value other than null, at any depth."""
+def _non_null_fields(value: Any) -> set[str]:
+    """Return the names of the fields that are not null, at any depth."""
     if isinstance(value, list):
-        return set().union(*map(_present, value))
+        return set().union(*map(_non_null_fields, value))
     if isinstance(value, dict):
-        return {k for k, v in value.items() if v is not None} | set().union(*map(_present, value.values()))
+        return {k for k, v in value.items() if v is not None} | set().union(*map(_non_null_fields, value.values()))
     return set()
 
 
-def test_figures_that_grow_do(runs: list[Ran]) -> None:
+def test_cumulative_metrics_never_decrease(runs: list[RunOutput]) -> None:
     for run in runs:
         for before, after in zip(run.metrics, run.metrics[1:], strict=False):
             for field in ("elapsed_s", "round", "bytes_in", "bytes_out"):
                 assert after[field] >= before[field], (run.kind, field)
 
 
-def test_schemas_are_schemas_and_describe_every_field() -> None:
+def test_schemas_are_valid_and_describe_every_field() -> None:
     summary, status = schema_of("summary"), build_json_schema()
-    for found in (summary, status):
-        Draft202012Validator.check_schema(found)
-    for part in (summary, *status["$defs"].values()):
-        assert part["description"]
-        for name, value in part["properties"].items():
+    for schema in (summary, status):
+        Draft202012Validator.check_schema(schema)
+    for definition in (summary, *status["$defs"].values()):
+        assert definition["description"]
+        for name, value in definition["properties"].items():
             assert value["description"], name
             if name.endswith("_s") or name in ("wall_seconds", "virtual_seconds"):
                 assert re.search(r"[Ss]econds|[Rr]un time", value["description"]), name
 
 
-def test_what_is_not_in_a_schema_is_refused(runs: list[Ran]) -> None:
+def test_schemas_reject_invalid_documents(runs: list[RunOutput]) -> None:
     line = runs[0].metrics[-1]
     for wrong in ({**line, "round": "7"}, {k: v for k, v in line.items() if k != "term"}):
         assert not Draft202012Validator(build_json_schema()).is_valid(wrong)
     summary = {**runs[0].summary, "wall_seconds": 1.0}
-    assert not Draft202012Validator(schema_of("summary")).is_valid(summary), "of a real run and of a simulation"
+    assert not Draft202012Validator(schema_of("summary")).is_valid(summary), (
+        "a summary cannot have both wall time and virtual time"
+    )
 
 
 def _documented(heading: str) -> set[str]:
-    """The names in the first column of a section's table."""
+    """Return the names in the first column of the table under `heading`."""
     text = PAGE.read_text(encoding="utf-8")
     section = text.split(f"\n## {heading}\n", 1)[1].split("\n## ", 1)[0]
     rows = re.findall(r"^\| ([^|]*) \|", section, re.MULTILINE)
     return {name.removeprefix("· ") for row in rows for name in re.findall(r"`([^`]+)`", row)}
 
 
-def test_the_page_names_exactly_the_fields_of_the_summary() -> None:
+def test_documentation_lists_exactly_the_summary_fields() -> None:
     assert _documented("summary.json") == set(schema_of("summary")["properties"])
 
 
-def test_the_page_s_example_reads_a_file(
-    runs: list[Ran], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_documented_example_reads_metrics_file(
+    runs: list[RunOutput], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     [example] = re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     monkeypatch.chdir(tmp_path)
@@ -217,7 +220,7 @@ def test_the_page_s_example_reads_a_file(
         from_json('{"round": "one"}')
 
 
-def test_numbers_that_json_does_not_have_are_null() -> None:
+def test_non_finite_numbers_are_written_as_null() -> None:
     value = {"a": float("nan"), "b": [float("inf"), 1.5], "c": ({"d": -float("inf")}, 2)}
     assert json.loads(dumps(value)) == {"a": None, "b": [None, 1.5], "c": [{"d": None}, 2]}
     assert json.loads(dumps({"task": Default("digits")})) == {"task": "digits"}

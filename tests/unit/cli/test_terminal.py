@@ -1,4 +1,4 @@
-"""What people see of a run's status: the history that the page and the terminal share, and the terminal's view."""
+"""Tests of the terminal view of a run, and of the status history that it shares with the dashboard."""
 
 from __future__ import annotations
 
@@ -40,17 +40,19 @@ MEMBER = MemberStatus(
 UPLOAD_STATES = ["none", "pending", "arriving", "complete"]
 
 
-def at(second: int, *members: MemberStatus, gone: tuple[DepartureStatus, ...] = (), departed: int = 0) -> RunStatus:
-    """The run so many seconds after its beginning."""
+def status_at(
+    second: int, *members: MemberStatus, departures: tuple[DepartureStatus, ...] = (), departed: int = 0
+) -> RunStatus:
+    """Return the status of the run `second` seconds after its start."""
     return replace(
         RUN, progress=second / 20, eta_s=20.0 - second, elapsed_s=float(second), round=second,
-        members=members, departures=gone[-256:], departure_counts={"left": departed or len(gone)},
+        members=members, departures=departures[-256:], departure_counts={"left": departed or len(departures)},
         bytes_in=2_000_000 * second, bytes_out=1_000_000 * second,
     )  # fmt: skip
 
 
-def drawn(history: History, width: int = 160, height: int | None = None) -> str:
-    """What somebody sees."""
+def render(history: History, width: int = 160, height: int | None = None) -> str:
+    """Return the terminal view of `history` as plain text."""
     console = Console(width=width, force_terminal=False, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     with console.file:
         console.print(render_state(history.since(0), width, height))
@@ -60,79 +62,86 @@ def drawn(history: History, width: int = 160, height: int | None = None) -> str:
 # --- the history --------------------------------------------------------------------------------------------
 
 
-def test_shares_of_the_time_between_two_reports() -> None:
-    kept = History()
+def test_segments_hold_idle_fraction_between_two_reports() -> None:
+    history = History()
     for second, run_s, idle_s, merged in ((0, 0, 0, 0), (1, 1, 0.5, 2), (2, 1, 0.5, 2), (3, 3, 1, 5)):
-        kept.add(at(second, replace(MEMBER, elapsed_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second)
-    assert kept.since(0)["traces"]["w0"]["segments"] == [[4, 1.0, 3.0, 0.25, 3]]
-    assert kept.since(4)["traces"]["w0"]["segments"] == []
-    assert kept.since(10**9)["traces"] == kept.since(0)["traces"], "a page of another process starts afresh"
+        history.add(
+            status_at(second, replace(MEMBER, elapsed_s=run_s, idle_s=idle_s, merged_round=merged)), 100.0 + second
+        )
+    assert history.since(0)["traces"]["w0"]["segments"] == [[4, 1.0, 3.0, 0.25, 3]]
+    assert history.since(4)["traces"]["w0"]["segments"] == []
+    assert history.since(10**9)["traces"] == history.since(0)["traces"], (
+        "a page from another process must get everything"
+    )
 
 
-def test_a_silent_worker_is_said_to_be_silent() -> None:
-    kept = History()
-    kept.add(at(0, MEMBER), 0.0)
-    kept.add(at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
-    found = kept.since(0)
-    assert [mark[2] for mark in found["traces"]["w0"]["marks"]] == ["pending", "silent"]
-    assert found["members"][0]["activity"] == "silent for 7 s"
+def test_silent_worker_is_marked_silent() -> None:
+    history = History()
+    history.add(status_at(0, MEMBER), 0.0)
+    history.add(status_at(7, replace(MEMBER, last_seen_s=7.0)), 7.0)
+    state = history.since(0)
+    assert [mark[2] for mark in state["traces"]["w0"]["marks"]] == ["pending", "silent"]
+    assert state["members"][0]["activity"] == "silent for 7 s"
 
 
-def test_every_reason_has_words() -> None:
+def test_every_departure_reason_has_description() -> None:
     assert set(DEPARTURE_REASONS) == set(Reason)
 
 
-def test_memory_is_bounded_whatever_comes_and_goes() -> None:
-    kept = History(clock=lambda: 0.0)
-    gone: list[DepartureStatus] = []
+def test_history_is_bounded_under_churn() -> None:
+    history = History(clock=lambda: 0.0)
+    departures: list[DepartureStatus] = []
     for second in range(3 * MAX_POINTS):
         passer_by = replace(MEMBER, stream=second + 2, name=f"passer-by {second}", slot=1)
         steady = replace(MEMBER, elapsed_s=second + 1.0, idle_s=0.5, loss=1.0)
-        kept.add(at(second, steady, passer_by, gone=tuple(gone[-256:]), departed=len(gone)), float(second))
-        gone.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
-    found = kept.since(0)
-    assert len(found["traces"]) == MAX_TRACES
-    assert f"passer-by {second}" in found["traces"]
-    assert len(found["events"]) == MAX_EVENTS
-    assert MAX_POINTS / 2 <= len(found["traffic"]) <= MAX_POINTS
-    trace = found["traces"]["w0"]
+        history.add(
+            status_at(second, steady, passer_by, departures=tuple(departures[-256:]), departed=len(departures)),
+            float(second),
+        )
+        departures.append(DepartureStatus(name=passer_by.name, slot=1, reason="left"))
+    state = history.since(0)
+    assert len(state["traces"]) == MAX_TRACES
+    assert f"passer-by {second}" in state["traces"]
+    assert len(state["events"]) == MAX_EVENTS
+    assert MAX_POINTS / 2 <= len(state["traffic"]) <= MAX_POINTS
+    trace = state["traces"]["w0"]
     assert MAX_POINTS / 2 <= len(trace["losses"]) <= MAX_POINTS
-    assert len({b[1] - a[1] for a, b in zip(trace["losses"], trace["losses"][1:], strict=False)}) == 1, "equal steps"
+    assert len({b[1] - a[1] for a, b in zip(trace["losses"], trace["losses"][1:], strict=False)}) == 1, "even spacing"
     assert len(trace["segments"]) == len(trace["marks"]) == TIMELINE_SAMPLES
 
 
-def test_the_last_loss_stays_when_the_workers_have_gone() -> None:
-    kept = History()
-    kept.add(at(1, replace(MEMBER, loss=0.25)), 1.0)
-    kept.add(replace(at(2), phase="finished"), 2.0)
-    assert kept.since(0)["tiles"]["loss"] == "0.25"
+def test_last_loss_is_kept_after_workers_leave() -> None:
+    history = History()
+    history.add(status_at(1, replace(MEMBER, loss=0.25)), 1.0)
+    history.add(replace(status_at(2), phase="finished"), 2.0)
+    assert history.since(0)["tiles"]["loss"] == "0.25"
 
 
-def test_many_departures_between_two_looks_are_all_told() -> None:
-    kept = History()
-    gone = tuple(DepartureStatus(name=f"w{i}", reason="lease-expired") for i in range(5))
-    for second, there in enumerate(((), gone, gone)):
-        kept.add(at(second, gone=there), float(second))
-    assert [e["name"] for e in kept.since(0)["events"] if e["kind"] == "left"] == [f"w{i}" for i in range(5)]
+def test_all_departures_between_two_polls_are_reported() -> None:
+    history = History()
+    departures = tuple(DepartureStatus(name=f"w{i}", reason="lease-expired") for i in range(5))
+    for second, listed in enumerate(((), departures, departures)):
+        history.add(status_at(second, departures=listed), float(second))
+    assert [e["name"] for e in history.since(0)["events"] if e["kind"] == "left"] == [f"w{i}" for i in range(5)]
 
 
-def test_of_a_crowd_some_are_shown_and_the_others_counted() -> None:
-    kept = History()
-    kept.add(at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MAX_MEMBERS + 2))), 0.0)
-    found = kept.since(0)
-    assert found["tiles"]["members"] == f"{MAX_MEMBERS + 2} active"
-    assert len(found["members"]) == len(found["traces"]) == MAX_MEMBERS
-    assert found["hidden"] == 2
+def test_members_above_limit_are_counted_as_hidden() -> None:
+    history = History()
+    history.add(status_at(0, *(replace(MEMBER, name=f"w{i}", stream=i) for i in range(MAX_MEMBERS + 2))), 0.0)
+    state = history.since(0)
+    assert state["tiles"]["members"] == f"{MAX_MEMBERS + 2} active"
+    assert len(state["members"]) == len(state["traces"]) == MAX_MEMBERS
+    assert state["hidden"] == 2
 
 
 # --- the terminal -------------------------------------------------------------------------------------------
 
 
-def test_the_status_names_each_worker_once_that_is_not_back(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_lists_each_absent_worker_once(capsys: pytest.CaptureFixture[str]) -> None:
     back, lost = replace(MEMBER, name="back"), DepartureStatus(name="lost", reason="stream-closed", ago_s=40.0)
     failed = DepartureStatus(name="failed", reason="failed", detail="no disk", ago_s=5.0)
-    gone = replace(lost, name="back"), lost, replace(lost, ago_s=20.0), failed
-    _print_details(Console(width=200), at(1, back, gone=gone))
+    departures = replace(lost, name="back"), lost, replace(lost, ago_s=20.0), failed
+    _print_details(Console(width=200), status_at(1, back, departures=departures))
     assert capsys.readouterr().out.splitlines() == [
         "lost left 20 s ago: the connection broke, or the process died; it may come back",
         "failed left 5 s ago: it reported an error (no disk)",
@@ -141,8 +150,8 @@ def test_the_status_names_each_worker_once_that_is_not_back(capsys: pytest.Captu
 
 @pytest.fixture
 def history() -> History:
-    """Ten seconds of two workers, one of which goes."""
-    kept = History(clock=lambda: 0.0)
+    """Ten seconds of history with two workers, one of which leaves."""
+    history = History(clock=lambda: 0.0)
     for second in range(10):
         w0 = replace(
             MEMBER, steps=10 * second, loss=2.0 / (second + 1), idle_s=second / 4, elapsed_s=second + 1.0,
@@ -150,19 +159,21 @@ def history() -> History:
         )  # fmt: skip
         w1 = replace(w0, stream=2, name="[w1]", slot=1)
         left = DepartureStatus(name="[w1]", slot=1, reason="stream-closed", detail="reset by peer", ago_s=second - 7.5)
-        kept.add(at(second, w0, w1) if second < 8 else at(second, w0, gone=(left,)), 100.0 + second)
-    return kept
+        history.add(
+            status_at(second, w0, w1) if second < 8 else status_at(second, w0, departures=(left,)), 100.0 + second
+        )
+    return history
 
 
-def test_a_terminal_without_our_characters_shows_the_same(history: History) -> None:
-    plain = drawn(history, 80).encode("ascii", "ascii_fallback").decode().partition("\nw0 ")[2]
+def test_ascii_fallback_covers_all_characters(history: History) -> None:
+    plain = render(history, 80).encode("ascii", "ascii_fallback").decode().partition("\nw0 ")[2]
     assert "?" not in plain
     assert max(map(len, plain.splitlines())) <= 80
     assert "1...8 computing, - waiting;" in plain
 
 
-def test_every_part_of_the_page_is_there(history: History) -> None:
-    text = re.sub(r"\s+", " ", drawn(history))
+def test_terminal_view_shows_every_dashboard_section(history: History) -> None:
+    text = re.sub(r"\s+", " ", render(history))
     assert "run mine phase running members 1 active loss 0.2 progress 45.0% time left 11 s run time 9 s round 9" in text
     assert "to workers 9.0 MB rounds/s 1 " in text
     assert "━━━" in text
@@ -175,21 +186,21 @@ def test_every_part_of_the_page_is_there(history: History) -> None:
     assert "9 s ago: w0 joined at slot 0" in text
 
 
-def test_a_lane_has_a_character_for_each_second(history: History) -> None:
-    lines = drawn(history).splitlines()
+def test_timeline_has_one_character_per_second(history: History) -> None:
+    lines = render(history).splitlines()
     [upper] = [i for i, line in enumerate(lines) if re.match(r"w0 +▆{9} computing", line)]
-    assert ".+# .+# ." in lines[upper + 1], "the last nine looks: pending, arriving, complete, none by turns"
+    assert ".+# .+# ." in lines[upper + 1], "the last nine samples cycle through the upload states"
 
 
 @pytest.mark.parametrize("workers", [1, 8, 40])
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
-def test_it_fits_into_the_terminal(history: History, workers: int, width: int, height: int) -> None:
-    """Departures and traffic are there, however many workers are."""
+def test_view_fits_terminal_size(history: History, workers: int, width: int, height: int) -> None:
+    """Departures and traffic stay visible with any number of workers."""
     members = [replace(MEMBER, stream=10 + i, name=f"worker-{i}", slot=i) for i in range(workers)]
-    gone = (DepartureStatus(name="[w1]", reason="stream-closed"), DepartureStatus(name="worker-0", reason="left"))
-    history.add(at(10, *members, gone=gone[:1]), 110.0)
-    history.add(at(11, *members[1:], gone=gone), 111.0)
-    lines = drawn(history, width, height).rstrip("\n").splitlines()
+    departures = (DepartureStatus(name="[w1]", reason="stream-closed"), DepartureStatus(name="worker-0", reason="left"))
+    history.add(status_at(10, *members, departures=departures[:1]), 110.0)
+    history.add(status_at(11, *members[1:], departures=departures), 111.0)
+    lines = render(history, width, height).rstrip("\n").splitlines()
     assert len(lines) <= height
     assert max(map(len, lines)) <= width
     assert any(line.startswith("traffic ") for line in lines)
@@ -198,11 +209,11 @@ def test_it_fits_into_the_terminal(history: History, workers: int, width: int, h
         assert any(line.startswith("worker-1 ") and "active" in line for line in lines)
 
 
-def test_the_last_columns_are_left_out_where_there_is_no_room() -> None:
+def test_narrow_table_drops_last_columns() -> None:
     def headings(width: int) -> str:
         console = Console(width=width, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
         with console.file:
-            console.print(status_table(at(1, MEMBER), width))
+            console.print(status_table(status_at(1, MEMBER), width))
         return next(line for line in console.export_text().splitlines() if line.startswith("worker"))
 
     assert all(heading in headings(250) for heading in COLUMNS.values())
@@ -210,9 +221,9 @@ def test_the_last_columns_are_left_out_where_there_is_no_room() -> None:
     assert all(heading in headings(80) for heading in ("state", "steps", "loss", "idle", "missed", "RTT"))
 
 
-def test_every_figure_says_what_it_is() -> None:
-    for kind in (RunStatus, MemberStatus, DepartureStatus):
-        assert all(each.metadata["text"].endswith(".") for each in fields(kind))
+def test_every_status_field_has_description() -> None:
+    for cls in (RunStatus, MemberStatus, DepartureStatus):
+        assert all(field.metadata["text"].endswith(".") for field in fields(cls))
 
 
 async def _stop(address: str) -> None:
@@ -224,24 +235,26 @@ async def _stop(address: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_server_that_goes_is_missed_by_name(processes: Processes) -> None:
+def test_watch_reports_server_that_stops_responding(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
     watcher = processes.loscar("status", "--server", server.address, "--watch")
     watcher.says("the run is waiting")
     server.popen.kill()
     assert watcher.wait() == 4
-    said = watcher.err.strip().splitlines()
-    assert said[0].startswith("loscar: the server stopped responding (the run was waiting at round 0 a moment ago): ")
-    assert len(said) == 2
+    error_lines = watcher.err.strip().splitlines()
+    assert error_lines[0].startswith(
+        "loscar: the server stopped responding (the run was waiting at round 0 a moment ago): "
+    )
+    assert len(error_lines) == 2
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_a_run_with_a_death_is_watched(processes: Processes) -> None:
+def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None:
     run = ("--min-workers", "2", "--local-steps", "3", "--density", "0.5")
     server = processes.server(
         *run, "--linger", "5m", "--recovery-timeout", "0s"
-    )  # the end waits for nobody who is dead
+    )  # The final round does not wait for the dead worker.
     names = ("w0", "w1")
     workers = [processes.loscar(*WORKER, "--server", server.address, "--name", n, cwd=HARNESS) for n in names]
     plain = processes.loscar("status", "--server", server.address, "--watch")
@@ -251,7 +264,7 @@ def test_a_run_with_a_death_is_watched(processes: Processes) -> None:
         workers[1].signal(signal.SIGKILL)
         terminal.read_until(r"ago: w1 left: stream-closed, the connection broke")
         plain.says("w1 left: stream-closed, the connection broke")
-        wait_until(lambda: len(status_of(server.address).members) == 1, "the server has noticed")
+        wait_until(lambda: len(status_of(server.address).members) == 1, "the server has noticed the crash")
         asyncio.run(_stop(server.address))
         terminal.read_until(r"finished: enough")
         assert terminal.wait() == 0

@@ -1,4 +1,4 @@
-"""`loscar compare`: what it prints, writes and draws, with a virtual clock and once with real processes."""
+"""Tests of the tables, files and plots of `loscar compare`, in simulation and once with real processes."""
 
 from __future__ import annotations
 
@@ -33,167 +33,169 @@ TINY = ["compare", "--simulate", "--task", "tiny_task:Tiny", "--workers", "2", "
 SETTING = [*TINY, "--duration", "3s", "--local-steps", "10", "--target-loss", "0.5"]
 NUMBERS = {"seconds_to_target", "steps_to_target", "bytes_to_target", "seconds", "rounds", "steps", "loss", "accuracy"}
 NUMBERS |= {"bytes_up", "bytes_down", "idle_max", "idle_mean", "lost", "seed"}
-PICTURES = {"loss-seconds.png", "loss-steps.png", "loss-bytes.png", "final-loss.png"}
+PLOTS = {"loss-seconds.png", "loss-steps.png", "loss-bytes.png", "final-loss.png"}
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _threads_as_before() -> Iterator[None]:
+def _restore_num_threads() -> Iterator[None]:
     before = torch.get_num_threads()
     yield
     torch.set_num_threads(before)
 
 
 @dataclass(frozen=True)
-class Compared:
-    """A comparison that is done: its folder, and what was printed."""
+class Comparison:
+    """A finished comparison: its output directory and its standard output."""
 
-    folder: Path
+    directory: Path
     printed: str
 
     @property
     def rows(self) -> list[dict[str, Any]]:
-        """compare.csv, with numbers for numbers and None for what is empty."""
-        with (self.folder / "compare.csv").open(encoding="utf-8", newline="") as file:
+        """Rows of compare.csv, with numeric columns parsed and empty numeric cells as None."""
+        with (self.directory / "compare.csv").open(encoding="utf-8", newline="") as file:
             return [
                 {k: (None if v == "" else float(v)) if k in NUMBERS else v for k, v in row.items()}
                 for row in csv.DictReader(file)
             ]
 
     @property
-    def told(self) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads((self.folder / "compare.json").read_text())
-        return found
+    def report(self) -> dict[str, Any]:
+        parsed: dict[str, Any] = json.loads((self.directory / "compare.json").read_text())
+        return parsed
 
-    def of(self, density: str, variant: str) -> list[dict[str, Any]]:
+    def rows_for(self, density: str, variant: str) -> list[dict[str, Any]]:
         return [r for r in self.rows if (r["density"], r["variant"]) == (density, variant)]
 
 
-def run(folder: Path, *flags: str) -> Compared:
+def run(directory: Path, *flags: str) -> Comparison:
     printed = io.StringIO()
     with redirect_stdout(printed):
-        assert main([*SETTING, *flags, "--output", str(folder)]) == 0
-    return Compared(folder, printed.getvalue())
+        assert main([*SETTING, *flags, "--output", str(directory)]) == 0
+    return Comparison(directory, printed.getvalue())
 
 
 @pytest.fixture(scope="module")
-def compared(tmp_path_factory: pytest.TempPathFactory) -> Compared:
-    """Two densities over a slow link, two repetitions."""
-    folder = tmp_path_factory.mktemp("comparison") / "out"
-    return run(folder, "--repeat", "2", "--densities", "0.25, 1", "--links", SLOW)
+def comparison(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
+    """A comparison of two densities over a slow link, with two repetitions."""
+    directory = tmp_path_factory.mktemp("comparison") / "out"
+    return run(directory, "--repeat", "2", "--densities", "0.25, 1", "--links", SLOW)
 
 
-def trace(folder: Path) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads((folder / "timeline.json").read_text())["traceEvents"]
-    return found
+def trace(directory: Path) -> list[dict[str, Any]]:
+    parsed: list[dict[str, Any]] = json.loads((directory / "timeline.json").read_text())["traceEvents"]
+    return parsed
 
 
 def tables(printed: str) -> dict[str, dict[str, dict[str, str]]]:
-    """Title → variant → heading → cell."""
-    found: dict[str, dict[str, dict[str, str]]] = {}
+    """Parse the printed tables into a mapping of title → variant → heading → cell."""
+    parsed: dict[str, dict[str, dict[str, str]]] = {}
     headings: list[str] = []
     for block in printed.split("\n\n"):
         title, *lines = block.strip().splitlines()
         if title.startswith("density "):
             headings, *rows = (re.split(r"  +", line.strip()) for line in lines)
-            found[title] = {name: dict(zip(headings[1:], cells, strict=True)) for name, *cells in rows}
-    return found
+            parsed[title] = {name: dict(zip(headings[1:], cells, strict=True)) for name, *cells in rows}
+    return parsed
 
 
 # --- results ------------------------------------------------------------------------------------------------
 
 
-def test_the_table_is_made_of_the_lines_of_the_csv(compared: Compared) -> None:
-    shown = tables(compared.printed)
+def test_printed_table_matches_csv(comparison: Comparison) -> None:
+    shown = tables(comparison.printed)
     assert list(shown) == [f"density {d} · link {SLOW} · 2 × each" for d in ("0.25", "1")]
 
     for title, rows in shown.items():
         density = title.split()[1]
         assert list(rows) == ["overlapped", "overwrite", "blocking", "alone"]
         for variant, cells in rows.items():
-            own = compared.of(density, variant)
-            assert [r["seed"] for r in sorted(own, key=lambda r: r["seed"])] == [0, 1]
-            times = [r["seconds_to_target"] for r in own]
+            variant_rows = comparison.rows_for(density, variant)
+            assert [r["seed"] for r in sorted(variant_rows, key=lambda r: r["seed"])] == [0, 1]
+            times = [r["seconds_to_target"] for r in variant_rows]
             reached = "never" if None in times else f"{fmean(times):.2f} ± {stdev(times):.2f}"
-            losses = [r["loss"] for r in own]
-            places = len(cells["loss"].partition(".")[2].split()[0])
+            losses = [r["loss"] for r in variant_rows]
+            decimals = len(cells["loss"].partition(".")[2].split()[0])
             assert cells["s to 0.5"] == reached
-            assert places >= 3
-            assert cells["loss"] == f"{fmean(losses):.{places}f} ± {stdev(losses):.{places}f}"
-            assert cells["accuracy"] == f"{fmean(r['accuracy'] for r in own):.1%}"
-            assert cells["kB"] == f"{fmean(r['bytes_up'] + r['bytes_down'] for r in own) / 1e3:.1f}"
-            assert cells["idle"] == f"{fmean(r['idle_max'] for r in own):.1%}"
+            assert decimals >= 3
+            assert cells["loss"] == f"{fmean(losses):.{decimals}f} ± {stdev(losses):.{decimals}f}"
+            assert cells["accuracy"] == f"{fmean(r['accuracy'] for r in variant_rows):.1%}"
+            assert cells["kB"] == f"{fmean(r['bytes_up'] + r['bytes_down'] for r in variant_rows) / 1e3:.1f}"
+            assert cells["idle"] == f"{fmean(r['idle_max'] for r in variant_rows):.1%}"
 
 
-def test_the_speedup_is_over_the_fastest_machine_alone(compared: Compared, tmp_path: Path) -> None:
-    folders = [Path(row["directory"]) for variant in ("overlapped", "alone") for row in compared.of("1", variant)[:1]]
-    alone = json.loads((folders[1] / "summary.json").read_text())
+def test_speedup_is_relative_to_fastest_single_machine(comparison: Comparison, tmp_path: Path) -> None:
+    directories = [
+        Path(row["directory"]) for variant in ("overlapped", "alone") for row in comparison.rows_for("1", variant)[:1]
+    ]
+    alone = json.loads((directories[1] / "summary.json").read_text())
     assert alone["step_seconds_median"] == [0.01]
-    speedups = {e["variant"]: e["speedup"]["values"] for e in compared.told["results"] if e["density"] == "1"}
+    speedups = {e["variant"]: e["speedup"]["values"] for e in comparison.report["results"] if e["density"] == "1"}
     assert speedups["alone"] == [1, 1]
     assert max(speedups["blocking"]) < 0.5 < min(speedups["overlapped"])
-    assert f"LOSCAR is {fmean(speedups['overlapped']):.2f}× as fast as the fastest machine alone" in compared.printed
+    assert f"LOSCAR is {fmean(speedups['overlapped']):.2f}× as fast as the fastest machine alone" in comparison.printed
 
-    assert main(["report", *map(str, folders), "--output", str(tmp_path)]) == 0
+    assert main(["report", *map(str, directories), "--output", str(tmp_path)]) == 0
     assert f">{speedups['overlapped'][0]:.2f}×<" in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
-def test_the_machine_that_trains_alone_is_the_fastest_one() -> None:
+def test_single_machine_baseline_uses_fastest_worker() -> None:
     common = Namespace(workers="3", slowdown="4,2,3", device="cpu,cuda,cpu", batch_size="8,16,32")
     [case] = c.make_cases(common, ["1"], [f"none;{SLOW};none"], [c.ALONE], [0], 1, Path("o"))
     args = case.args
     assert (args.workers, args.slowdown, args.device, args.batch_size, args.link) == ("1", "2", "cuda", "16", SLOW)
 
 
-def test_what_is_not_reached_says_so_everywhere(compared: Compared) -> None:
+def test_missed_target_is_reported_in_every_output(comparison: Comparison) -> None:
     for density, variant in (("1", "overwrite"), ("1", "blocking"), ("0.25", "blocking")):
-        for row in compared.of(density, variant):
+        for row in comparison.rows_for(density, variant):
             assert row["seconds_to_target"] is row["steps_to_target"] is row["bytes_to_target"] is None
             assert row["stopped"] == "the duration is over"
-        entry = next(e for e in compared.told["results"] if (e["density"], e["variant"]) == (density, variant))
+        entry = next(e for e in comparison.report["results"] if (e["density"], e["variant"]) == (density, variant))
         assert (entry["reached"], entry["runs"]) == (0, 2)
         assert entry["seconds_to_target"] == {
             **dict.fromkeys(("mean", "deviation", "min", "max")),
             "values": [None, None],
         }
         assert entry["time_ratio"]["values"] == [None, None]
-        cells = tables(compared.printed)[f"density {density} · link {SLOW} · 2 × each"][variant]
+        cells = tables(comparison.printed)[f"density {density} · link {SLOW} · 2 × each"][variant]
         assert cells["s to 0.5"] == "never"
-        assert re.search(rf"{variant} +density {density}  .*: target not reached, loss 0\.\d+ ", compared.printed)
-    for row in compared.of("1", "overlapped"):
+        assert re.search(rf"{variant} +density {density}  .*: target not reached, loss 0\.\d+ ", comparison.printed)
+    for row in comparison.rows_for("1", "overlapped"):
         assert 0 < row["seconds_to_target"] <= row["seconds"]
-        assert f"target at {row['seconds_to_target']:.2f} s, loss {row['loss']:.4f} after" in compared.printed
+        assert f"target at {row['seconds_to_target']:.2f} s, loss {row['loss']:.4f} after" in comparison.printed
 
 
-def test_json_and_csv_hold_the_same_runs(compared: Compared) -> None:
-    told = compared.told
-    assert [r["variant"] for r in told["runs"][:8]] == ["overlapped", "overwrite", "blocking", "alone"] * 2
-    assert [r["variant"] for r in told["runs"][8:]] == ["overwrite", "blocking", "alone", "overlapped"] * 2, "in turn"
-    assert [{k: v for k, v in r.items() if k in NUMBERS} for r in told["runs"]] == [
-        {k: v for k, v in r.items() if k in NUMBERS} for r in compared.rows
+def test_json_and_csv_contain_same_runs(comparison: Comparison) -> None:
+    report = comparison.report
+    assert [r["variant"] for r in report["runs"][:8]] == ["overlapped", "overwrite", "blocking", "alone"] * 2
+    assert [r["variant"] for r in report["runs"][8:]] == ["overwrite", "blocking", "alone", "overlapped"] * 2, "rotated"
+    assert [{k: v for k, v in r.items() if k in NUMBERS} for r in report["runs"]] == [
+        {k: v for k, v in r.items() if k in NUMBERS} for r in comparison.rows
     ]
-    assert [(r["link"], r["directory"], r["stopped"]) for r in told["runs"]] == [
-        (r["link"], r["directory"], r["stopped"]) for r in compared.rows
+    assert [(r["link"], r["directory"], r["stopped"]) for r in report["runs"]] == [
+        (r["link"], r["directory"], r["stopped"]) for r in comparison.rows
     ]
-    assert told["settings"] == {
+    assert report["settings"] == {
         "task": "tiny_task:Tiny",
         "simulated": True,
         "target_loss": 0.5,
         "past_target": False,
         "blocking_steps": 10,
-        "output": str(compared.folder),
+        "output": str(comparison.directory),
         "own_density": [],
     }
 
 
-def test_the_rows_are_those_of_the_run_folders(compared: Compared) -> None:
-    for row in compared.rows:
-        folder = Path(row["directory"])
-        assert folder.parent == compared.folder / "runs"
-        summary = json.loads((folder / "summary.json").read_text())
+def test_rows_match_run_directories(comparison: Comparison) -> None:
+    for row in comparison.rows:
+        directory = Path(row["directory"])
+        assert directory.parent == comparison.directory / "runs"
+        summary = json.loads((directory / "summary.json").read_text())
         assert row["seconds_to_target"] == summary["seconds_to_target"]
-        every = list(map(json.loads, (folder / "evaluations.jsonl").read_text().splitlines()))
-        late = [e for e in every if e["elapsed_s"] >= 0.9 * summary["virtual_seconds"]]
-        late = late if len(late) >= 3 else every[-3:]
+        all_evaluations = list(map(json.loads, (directory / "evaluations.jsonl").read_text().splitlines()))
+        late = [e for e in all_evaluations if e["elapsed_s"] >= 0.9 * summary["virtual_seconds"]]
+        late = late if len(late) >= 3 else all_evaluations[-3:]
         assert row["loss"] == median([*(e["loss"] for e in late), summary["loss"]])
         assert row["seconds"] == summary["virtual_seconds"]
         assert row["bytes_up"] == sum(summary["bytes_up"])
@@ -205,83 +207,85 @@ def test_the_rows_are_those_of_the_run_folders(compared: Compared) -> None:
             assert row["idle_max"] > 0.5
         else:
             assert summary["overlap_steps"] == "auto"
-            assert row["idle_max"] < 0.3, "it waits for the final round only"
+            assert row["idle_max"] < 0.3, "an overlapped worker waits only for the final round"
         if row["seconds_to_target"] is not None:
-            evaluations = map(json.loads, (folder / "evaluations.jsonl").read_text().splitlines())
+            evaluations = map(json.loads, (directory / "evaluations.jsonl").read_text().splitlines())
             first = next(e for e in evaluations if e["loss"] <= 0.5)
             assert row["steps_to_target"] == fmean(first["steps"])
-            texts = [p.read_text().splitlines() for p in folder.glob("workers/*.rounds.jsonl")]
+            texts = [p.read_text().splitlines() for p in directory.glob("workers/*.rounds.jsonl")]
             sent = [json.loads(line) for lines in texts for line in lines]
             at = [r["bytes_up"] + r["bytes_down"] for r in sent if r["round"] == first["round"]]
             assert row["bytes_to_target"] == sum(at)
 
 
 @pytest.mark.slow
-def test_the_same_seed_gives_the_same_figures(
-    compared: Compared, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_same_seed_gives_same_results(
+    comparison: Comparison, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """In another order, beside other runs, told as JSON."""
+    """The results do not depend on the order of the runs, on the other runs, or on `--json`."""
     flags = ["--repeat", "1", "--seed", "1", "--links", f"none|{SLOW}", "--densities", "1"]
     assert main([*SETTING, *flags, "--variants", "blocking,overlapped", "--json", "--output", str(tmp_path / "o")]) == 0
     out, err = capsys.readouterr()
-    told = json.loads(out)
+    report = json.loads(out)
     assert "4/4" in err
-    assert told == json.loads((tmp_path / "o" / "compare.json").read_text())
-    again = {r["variant"]: r for r in told["runs"] if r["link"] == SLOW}
+    assert report == json.loads((tmp_path / "o" / "compare.json").read_text())
+    again = {r["variant"]: r for r in report["runs"] if r["link"] == SLOW}
     assert again.keys() == {"blocking", "overlapped"}
     for variant, row in again.items():
-        before = next(r for r in compared.told["runs"] if (r["variant"], r["density"], r["seed"]) == (variant, "1", 1))
+        before = next(
+            r for r in comparison.report["runs"] if (r["variant"], r["density"], r["seed"]) == (variant, "1", 1)
+        )
         assert {**row, "directory": ""} == {**before, "directory": ""}
     processes = {e["args"]["name"] for e in trace(tmp_path / "o") if e["name"] == "process_name"}
     assert processes == {f"{v}, density 1, link {link}" for v in again for link in ("none", SLOW)}
 
 
-def test_pictures_of_a_comparison(compared: Compared) -> None:
-    drawn = {p.name: p.read_bytes() for p in compared.folder.glob("*.png")}
-    assert drawn.keys() == PICTURES | {"time-to-target.png"}
+def test_comparison_writes_plots(comparison: Comparison) -> None:
+    drawn = {p.name: p.read_bytes() for p in comparison.directory.glob("*.png")}
+    assert drawn.keys() == PLOTS | {"time-to-target.png"}
     for content in drawn.values():
         assert content.startswith(b"\x89PNG")
 
 
 @pytest.mark.slow
-def test_past_the_target(compared: Compared, tmp_path: Path) -> None:
+def test_past_target_continues_run_after_reaching_target(comparison: Comparison, tmp_path: Path) -> None:
     flags = ["--densities", "1", "--repeat", "1", "--links", SLOW, "--variants", "overlapped"]
     beyond = run(tmp_path / "out", "--past-target", *flags)
     (row,) = beyond.rows
     assert row["stopped"] == "the duration is over"
     assert row["seconds_to_target"] < row["seconds"] - 1
-    with_end = next(r for r in compared.of("1", "overlapped") if r["seed"] == 0)
-    assert row["seconds_to_target"] == with_end["seconds_to_target"]
-    assert with_end["stopped"] == c.TARGET_REACHED
+    stopped_at_target = next(r for r in comparison.rows_for("1", "overlapped") if r["seed"] == 0)
+    assert row["seconds_to_target"] == stopped_at_target["seconds_to_target"]
+    assert stopped_at_target["stopped"] == c.TARGET_REACHED
     assert tables(beyond.printed)[f"density 1 · link {SLOW} · 1 × each"]["overlapped"].keys().isdisjoint({"× blocking"})
 
 
-def test_without_a_target(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_comparison_without_target_shows_loss_ratios(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*TINY, "--rounds", "3", "--repeat", "1", "--output", str(tmp_path / "out")]) == 0
     (rows,) = tables(capsys.readouterr().out).values()
-    losses = {r["variant"]: r["loss"] for r in Compared(tmp_path / "out", "").rows}
+    losses = {r["variant"]: r["loss"] for r in Comparison(tmp_path / "out", "").rows}
     for variant, cells in rows.items():
         assert "× blocking" not in cells
         assert cells["× overlapped"] == f"{losses[variant] / losses['overlapped']:.2f}"
     assert not (tmp_path / "out" / "time-to-target.png").exists()
 
 
-def test_a_training_that_diverges_is_an_outcome(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_diverged_run_is_reported_as_result(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--task", "tiny_task:Diverging", "--rounds", "3", "--repeat", "1", "--variants", "overlapped"]
     assert main([*TINY, *flags, "--output", str(tmp_path / "out")]) == 0
     (rows,) = tables(capsys.readouterr().out).values()
     assert rows["overlapped"]["loss"] == "diverged"
-    (row,) = Compared(tmp_path / "out", "").rows
+    (row,) = Comparison(tmp_path / "out", "").rows
     assert (row["loss"], row["stopped"]) == (None, c.DIVERGED)
 
 
 @pytest.mark.slow
-def test_real_processes(tmp_path: Path, processes: Processes) -> None:
+def test_comparison_with_real_processes(tmp_path: Path, processes: Processes) -> None:
     flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "5", "--repeat", "1", "--links", "none"]
     flags += ["--variants", "blocking", "--local-steps", "5", "--target-loss", "1e-9", "--slowdown", "1,3"]
     process = processes.loscar("compare", *flags, "--output", str(tmp_path / "out"), PYTHONPATH=str(HARNESS))
     assert process.wait() == 0, process.err
-    done = Compared(tmp_path / "out", process.out)
+    done = Comparison(tmp_path / "out", process.out)
     (row,) = done.rows
     assert (row["variant"], row["rounds"], row["seconds_to_target"], row["lost"]) == ("blocking", 5, None, 0)
     assert row["seconds"] > 0
@@ -289,15 +293,15 @@ def test_real_processes(tmp_path: Path, processes: Processes) -> None:
     (rows,) = tables(process.out).values()
     assert rows["blocking"]["loss"] == f"{row['loss']:.3f}"
     assert rows["blocking"]["s to 1e-09"] == "never"
-    assert done.told["settings"]["simulated"] is False
+    assert done.report["settings"]["simulated"] is False
     assert any(event["name"] == "wait" for event in trace(tmp_path / "out"))
 
 
-# --- ends that nobody wants ---------------------------------------------------------------------------------
+# --- failures -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         (
             ["--variants", "overlapped,fast"],
@@ -321,86 +325,91 @@ def test_real_processes(tmp_path: Path, processes: Processes) -> None:
         (["--slowdown", "1,2,3"], "--slowdown '1,2,3' has 3 values for 2 workers"),
     ],
 )
-def test_wrong_options(flags: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_options_are_rejected(
+    flags: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([*TINY, "--rounds", "1", *flags, "--output", str(tmp_path / "out")]) == 3
     out, err = capsys.readouterr()
     assert out == ""
     first, hint, *rest = err.splitlines()
     assert first.startswith("loscar: ")
-    assert said in first
+    assert message in first
     assert hint.startswith("  correct the option")
     assert rest == []
-    assert not (tmp_path / "out").exists(), "nothing was begun"
+    assert not (tmp_path / "out").exists(), "no run may have started"
 
 
 @pytest.mark.parametrize(
-    ("held", "what"), [("compare.json", "comparison"), ("runs", "comparison"), ("config.toml", "run")]
+    ("existing", "content"), [("compare.json", "comparison"), ("runs", "comparison"), ("config.toml", "run")]
 )
-def test_a_folder_that_is_taken(held: str, what: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / held).mkdir()
+def test_occupied_output_directory_is_rejected(
+    existing: str, content: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / existing).mkdir()
     assert main([*TINY, "--rounds", "1", "--output", str(tmp_path)]) == 3
     assert capsys.readouterr().err.splitlines()[0] == (
-        f"loscar: --output {tmp_path} already contains a {what}: choose another directory"
+        f"loscar: --output {tmp_path} already contains a {content}: choose another directory"
     )
-    assert [p.name for p in tmp_path.iterdir()] == [held]
+    assert [p.name for p in tmp_path.iterdir()] == [existing]
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_uncreatable_output_directory_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "file").write_text("in the way")
     assert main([*TINY, "--rounds", "1", "--output", str(tmp_path / "file" / "out")]) == 3
     first, _ = capsys.readouterr().err.splitlines()
     assert first == f"loscar: --output {tmp_path / 'file' / 'out'} cannot be written: Not a directory"
 
 
-def test_interrupted(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The runs that were done before are kept."""
+def test_interrupted_comparison_keeps_finished_runs(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     from loscar_lab.simulator import simulator as simulate
 
-    whole, done = simulate.execute, []
+    real_execute, done = simulate.execute, []
 
     def execute(plan: Any, args: Namespace) -> dict[str, Any]:
         if done:
             raise KeyboardInterrupt
         done.append(plan)
-        return whole(plan, args)
+        return real_execute(plan, args)
 
     monkeypatch.setattr(simulate, "execute", execute)
     assert main([*TINY, "--rounds", "2", "--repeat", "1", "--output", str(tmp_path / "out")]) == 130
-    assert [r["variant"] for r in Compared(tmp_path / "out", "").rows] == ["overlapped"]
+    assert [r["variant"] for r in Comparison(tmp_path / "out", "").rows] == ["overlapped"]
     assert "Traceback" not in capsys.readouterr().err
 
 
-def a_case(folder: Path) -> c.Case:
-    return c.Case("overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(output=folder))
+def make_case(directory: Path) -> c.Case:
+    return c.Case("overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(output=directory))
 
 
-def test_a_run_that_fails_is_named(tmp_path: Path) -> None:
+def test_failing_run_is_named_in_error(tmp_path: Path) -> None:
     def failing(case: c.Case) -> dict[str, Any]:
         raise ConfigError("something is wrong")
 
     with pytest.raises(ConfigError, match=r"^link1-density1-seed0-overlapped: something is wrong\n"):
-        list(c.run_all([a_case(tmp_path)], failing, None))
+        list(c.run_all([make_case(tmp_path)], failing, None))
 
 
-def test_a_run_that_a_signal_ended_is_no_result(tmp_path: Path) -> None:
+def test_interrupted_run_raises_error(tmp_path: Path) -> None:
     with pytest.raises(InterruptedRunError, match="interrupted in link1-density1-seed0-overlapped"):
-        list(c.run_all([a_case(tmp_path)], lambda case: {"stopped": "interrupted"}, None))
+        list(c.run_all([make_case(tmp_path)], lambda case: {"stopped": "interrupted"}, None))
 
 
-def test_a_diverging_run_may_leave_only_its_options(tmp_path: Path) -> None:
+def test_diverged_run_with_only_config_file_yields_row(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("")
 
     def diverging(case: c.Case) -> dict[str, Any]:
         raise NonFiniteError("w0 holds NaN")
 
-    (row,) = c.run_all([a_case(tmp_path)], diverging, 0.1)
+    (row,) = c.run_all([make_case(tmp_path)], diverging, 0.1)
     assert (row.metrics.loss, row.metrics.seconds_to_target, row.stopped, row.lost) == (None, None, c.DIVERGED, 0)
 
 
-# --- the parts ----------------------------------------------------------------------------------------------
+# --- building blocks ----------------------------------------------------------------------------------------
 
 
-def test_every_variant_comes_first_in_turn() -> None:
+def test_variant_order_rotates_between_seeds() -> None:
     cases = c.make_cases(Namespace(task="t"), ["0.1", "1"], ["none", SLOW], c.VARIANTS[:3], range(4, 7), 7, Path("o"))
     assert len(cases) == len({case.name for case in cases}) == 2 * 2 * 3 * 3
     assert [case.seed for case in cases] == [4] * 12 + [5] * 12 + [6] * 12
@@ -417,7 +426,7 @@ def row(variant: str, seed: int, seconds: float | None, loss: float | None) -> c
     return c.Row(variant, "1", "none", seed, metrics, 0, c.DIVERGED if loss is None else "", "directory")
 
 
-def test_ratios_come_from_pairs() -> None:
+def test_ratios_are_computed_per_seed() -> None:
     rows = [row("blocking", 0, 10.0, 0.2), row("blocking", 1, None, 0.4), row("blocking", 2, 30.0, 0.8)]
     rows += [row("overlapped", 2, 3.0, 0.4), row("overlapped", 0, 5.0, 0.1), row("overlapped", 1, 2.0, None)]
     blocking, overlapped = c.aggregate_rows(rows, 0.5)
@@ -432,7 +441,7 @@ def test_ratios_come_from_pairs() -> None:
     assert without["reached"] is without["seconds_to_target"] is without["time_ratio"] is None
 
 
-def test_the_table_fits_into_80_columns_and_says_what_is_missing() -> None:
+def test_table_fits_80_columns_and_counts_missing_values() -> None:
     stream = io.StringIO()
     rows = [row("overlapped", 0, 1.0, 0.25), row("overlapped", 1, None, 0.75), row("overlapped", 2, 3.0, None)]
     rows += [row("blocking", 0, 4.0, 0.5), row("package.module:Method:option=0.5", 0, 140.0, 0.5)]
@@ -443,20 +452,20 @@ def test_the_table_fits_into_80_columns_and_says_what_is_missing() -> None:
     assert re.split("  +", first.strip())[:4] == ["overlapped", "2.00 (2/3)", "0.25 (1/3)", "0.500 (2/3)"]
 
 
-def test_a_spike_at_the_end_does_not_decide() -> None:
+def test_final_loss_ignores_spike_at_end() -> None:
     def run(*losses: float, final: float) -> tuple[float | None, float | None]:
         evaluations = [{"elapsed_s": float(i), "loss": x, "accuracy": None} for i, x in enumerate(losses, 1)]
         summary = {"wall_seconds": len(losses), "final": "dense", "loss": final, "accuracy": None}
         return c.final_metrics(RunData(Path(), "", {}, summary, evaluations, [], {}))
 
     assert run(*[9.0] * 35, *[1.0] * 4, 2.0, final=7.0) == (1.0, None)
-    assert run(5.0, 1.0, 1.0, final=7.0) == (3.0, None), "of few evaluations the last three and the saved model"
+    assert run(5.0, 1.0, 1.0, final=7.0) == (3.0, None), "short runs use the last 3 evaluations and the saved model"
     assert run(1.0, 1.0, 1.0, final=math.nan) == (None, None)
 
 
 @pytest.mark.slow
-def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """With the same seeds, their own density, and without what they do not allow."""
+def test_other_methods_can_be_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Each method runs with the same seeds and its own density, and without the options that it does not support."""
     flags = ["--variants", "overlapped,dppf:alpha=0.2,lambda=0.1,cocod", "--method", "tiny_method:Still"]
     flags += ["--rounds", "4", "--repeat", "2", "--local-steps", "10", "--output", str(tmp_path / "out")]
     assert main([*TINY, *flags]) == 0
@@ -464,7 +473,7 @@ def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert "methods that used their own density: dppf:alpha=0.2,lambda=0.1, cocod\n" in printed
     (rows,) = tables(printed).values()
     assert list(rows) == ["overlapped", "dppf:alpha=0.2,lambda=0.1", "cocod", "tiny_method:Still"]
-    done = Compared(tmp_path / "out", "").rows
+    done = Comparison(tmp_path / "out", "").rows
     assert sorted((r["variant"], r["seed"]) for r in done) == sorted((v, s) for v in rows for s in (0, 1))
     summaries = {r["variant"]: json.loads((Path(r["directory"]) / "summary.json").read_text()) for r in done}
     assert [s["method"] for s in summaries.values()] == ["loscar", "dppf", "cocod", "tiny_method:Still"]
@@ -472,14 +481,14 @@ def test_methods_beside_loscar(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert [s["local_steps"] for s in summaries.values()] == [10, 10, 0, 10]
 
 
-@pytest.mark.parametrize(("figure", "missing"), [("loss", "diverged"), ("seconds_to_target", "not reached")])
-def test_a_picture_says_how_many_are_missing(figure: str, missing: str) -> None:
+@pytest.mark.parametrize(("metric", "missing"), [("loss", "diverged"), ("seconds_to_target", "not reached")])
+def test_plot_shows_number_of_missing_runs(metric: str, missing: str) -> None:
     rows = [row("overlapped", 0, 1.0, 0.25), row("overlapped", 1, None, None), row("blocking", 0, 2.0, 0.5)]
-    drawn = metric_by_density_figure(c.aggregate_rows(rows, 0.5), figure, "label / s", missing)
-    assert drawn is not None
-    (axes,) = drawn.axes
+    figure = metric_by_density_figure(c.aggregate_rows(rows, 0.5), metric, "label / s", missing)
+    assert figure is not None
+    (axes,) = figure.axes
     assert [text.get_text() for text in axes.texts] == [f"{missing} in 1 of 2"]
     assert axes.get_ylabel() == "label / s"
-    assert [t.get_text() for t in drawn.legends[0].get_texts()] == ["overlapped", "blocking"]
+    assert [t.get_text() for t in figure.legends[0].get_texts()] == ["overlapped", "blocking"]
     nothing = c.aggregate_rows([row("overlapped", 0, None, None)], 0.5)
-    assert metric_by_density_figure(nothing, figure, "label / s", missing) is None
+    assert metric_by_density_figure(nothing, metric, "label / s", missing) is None

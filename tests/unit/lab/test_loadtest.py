@@ -1,4 +1,4 @@
-"""`loscar loadtest` against real servers: what it measures, and what it refuses."""
+"""Tests of `loscar loadtest` against real servers: its measurements and its option checks."""
 
 from __future__ import annotations
 
@@ -30,54 +30,54 @@ def loadtest(processes: Processes, *flags: str) -> Process:
 
 def result_of(process: Process) -> dict[str, Any]:
     assert process.wait() == 0, process.err
-    found: dict[str, Any] = json.loads(process.out)
-    return found
+    result: dict[str, Any] = json.loads(process.out)
+    return result
 
 
-def test_every_round_of_every_worker_is_measured(processes: Processes) -> None:
-    found = result_of(loadtest(processes, "--rounds", "40"))
-    assert (found["workers"], found["coordinates"], found["rounds"]) == (4, 1000, 40)
-    # Nobody is missing in any round: a worker may be one ahead or behind where the measurement begins and ends.
-    assert abs(found["contributions"] - 4 * 40) <= 2 * 4
-    assert 0 < found["round_ms"]["p50"] <= found["round_ms"]["p95"] <= found["round_ms"]["p99"]
-    assert found["model_bytes"] == 80_000
-    assert found["server_peak_bytes"] > found["model_bytes"]
-    assert found["server_cpu_ms_per_contribution"] > 0
-    assert found["echo_ms"]["p50"] > 0
-    lines = format_result(found)
+def test_every_contribution_is_measured(processes: Processes) -> None:
+    result = result_of(loadtest(processes, "--rounds", "40"))
+    assert (result["workers"], result["coordinates"], result["rounds"]) == (4, 1000, 40)
+    # Every worker takes part in every round, but may be one round ahead or behind at either end of the measurement.
+    assert abs(result["contributions"] - 4 * 40) <= 2 * 4
+    assert 0 < result["round_ms"]["p50"] <= result["round_ms"]["p95"] <= result["round_ms"]["p99"]
+    assert result["model_bytes"] == 80_000
+    assert result["server_peak_bytes"] > result["model_bytes"]
+    assert result["server_cpu_ms_per_contribution"] > 0
+    assert result["echo_ms"]["p50"] > 0
+    lines = format_result(result)
     assert lines[0] == "4 workers, 1,000 of 20,000 coordinates per round, link none"
     assert lines[1].startswith("40 rounds in ")
     assert len(lines) == 5
 
 
 @pytest.mark.slow
-def test_a_link_lies_between_each_worker_and_the_server(processes: Processes) -> None:
-    found = result_of(loadtest(processes, "--rounds", "5", "--link", "rtt=120ms", "--no-reference"))
-    assert found["round_ms"]["p50"] >= 120
-    assert found["echo_ms"] is None
+def test_link_delay_is_included_in_round_time(processes: Processes) -> None:
+    result = result_of(loadtest(processes, "--rounds", "5", "--link", "rtt=120ms", "--no-reference"))
+    assert result["round_ms"]["p50"] >= 120
+    assert result["echo_ms"] is None
 
 
-def test_how_many_workers_a_server_can_have(
+def test_capacity_search_works_without_optional_packages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Asked in the server's image, which has neither PyTorch nor psutil nor matplotlib."""
+    """The server's image has neither PyTorch nor psutil nor matplotlib."""
     for name in ("torch", "psutil", "matplotlib"):
         monkeypatch.setitem(sys.modules, name, None)
     flags = ["--params", "20000", "--rounds", "5", "--link", "50ms", "--output", str(tmp_path)]
     assert main(["loadtest", "--workers", "4,2", "--limit", "1h", *flags]) == 0
     out, err = capsys.readouterr()
     assert out == "up to 4 workers at 50 ms: 95 % of the rounds below 60 min; more were not tried\n"
-    noted, *tests, picture = err.splitlines()
-    assert "without psutil" in noted
-    assert "without matplotlib" in picture
+    psutil_notice, *tests, plot_notice = err.splitlines()
+    assert "without psutil" in psutil_notice
+    assert "without matplotlib" in plot_notice
     assert [line.split(":")[0].strip() for line in tests] == ["2 workers", "4 workers"]
-    told = json.loads((tmp_path / "loadtest.json").read_text())
-    assert (told["limit_s"], told["max_workers"]) == (3600, 4)
-    assert [(t["workers"], t["rounds"], t["echo_ms"]) for t in told["tests"]] == [(2, 5, None), (4, 5, None)]
+    report = json.loads((tmp_path / "loadtest.json").read_text())
+    assert (report["limit_s"], report["max_workers"]) == (3600, 4)
+    assert [(t["workers"], t["rounds"], t["echo_ms"]) for t in report["tests"]] == [(2, 5, None), (4, 5, None)]
 
 
 @pytest.mark.slow
-def test_a_limit_that_is_clearly_exceeded_ends_the_test(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_clearly_exceeded_limit_stops_load_test_early(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--params", "20000", "--rounds", "1000", "--link", "50ms", "--output", str(tmp_path)]
     assert main(["loadtest", "--workers", "1,2", "--limit", "20ms", *flags]) == 0
     assert capsys.readouterr().out.startswith("not even 1 workers at 50 ms: 95 % of the rounds below 20 ms\n")
@@ -86,41 +86,41 @@ def test_a_limit_that_is_clearly_exceeded_ends_the_test(tmp_path: Path, capsys: 
     assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_answer() -> None:
-    def tested(workers: int, p95: float, cpu: float = 0.1) -> dict[str, Any]:
+def test_format_capacity_reports_largest_count_within_limit() -> None:
+    def make_result(workers: int, p95: float, cpu: float = 0.1) -> dict[str, Any]:
         return {"workers": workers, "round_ms": {"p95": p95}, "workers_cpu": cpu}
 
-    results = [tested(8, 300), tested(16, 900), tested(32, 1100)]
+    results = [make_result(8, 300), make_result(16, 900), make_result(32, 1100)]
     link = LinkSpec.parse("200ms,20mbit")
     assert format_capacity(results, LinkSpec.parse("200ms"), 1.0) == (
         "up to 16 workers at 200 ms: 95 % of the rounds below 1 s"
     )
     assert format_capacity(results, LinkSpec(), 0.3) == "not even 8 workers: 95 % of the rounds below 300 ms"
-    busy = format_capacity([*results, tested(64, 5000, 1.0)], link, 1.0)
+    busy = format_capacity([*results, make_result(64, 5000, 1.0)], link, 1.0)
     assert busy.startswith("up to 16 workers at rtt=200ms,rate=20mbit: 95 %")
     assert "The synthetic workers kept 1.0 cores busy" in busy
 
 
-def test_a_server_that_is_there_can_be_measured(processes: Processes) -> None:
+def test_existing_server_can_be_measured(processes: Processes) -> None:
     server = processes.server("--min-workers", "4", "--density", "0.05", "--token", "secret")
-    found = result_of(
+    result = result_of(
         loadtest(processes, "--server", server.address, "--token", "secret", "--rounds", "10", "--no-reference")
     )
-    assert found["rounds"] == 10
-    assert found["server_cpu_ms_per_contribution"] is None
-    wait_until(lambda: "load-" in server.err and "left: finished" in server.err, "the workers leave in order")
+    assert result["rounds"] == 10
+    assert result["server_cpu_ms_per_contribution"] is None
+    wait_until(lambda: "load-" in server.err and "left: finished" in server.err, "the workers leave cleanly")
     server.end_run()
     assert server.wait() == 0
 
 
-def test_contributions_have_their_real_size(processes: Processes) -> None:
+def test_contributions_have_realistic_size(processes: Processes) -> None:
     server = processes.server("--min-workers", "4", "--density", "0.05", "--wire-dtype", "int8")
-    found = result_of(loadtest(processes, "--server", server.address, "--rounds", "10", "--no-reference"))
-    assert status_of(server.address).bytes_in > 1000 * found["contributions"]
+    result = result_of(loadtest(processes, "--server", server.address, "--rounds", "10", "--no-reference"))
+    assert status_of(server.address).bytes_in > 1000 * result["contributions"]
 
 
 @pytest.mark.slow
-def test_a_run_that_ends_too_soon_is_an_error(processes: Processes) -> None:
+def test_run_that_ends_too_early_is_an_error(processes: Processes) -> None:
     server = processes.server("--min-workers", "4", "--density", "0.05", "--rounds", "5", "--final-round", "none")
     process = loadtest(processes, "--server", server.address, "--rounds", "50", "--no-reference")
     assert process.wait() == 20
@@ -145,14 +145,14 @@ def test_a_run_that_ends_too_soon_is_an_error(processes: Processes) -> None:
         (["--rounds", "0"], "--rounds"),
     ],
 )
-def test_what_makes_no_sense_is_refused(flags: list[str], reason: str) -> None:
+def test_invalid_options_are_rejected(flags: list[str], reason: str) -> None:
     arguments = build_parser().parse_args(["loadtest", *flags])
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as raised:
         arguments.handler(arguments)
-    assert reason in str(refused.value)
+    assert reason in str(raised.value)
 
 
-def test_addresses_that_are_near() -> None:
+def test_only_private_addresses_are_allowed() -> None:
     for address in ("127.0.0.1:1", "[::1]:1", "10.1.2.3:1", "192.168.0.1:1"):
         check_private_address(address)
     for address in ("1.1.1.1:1", "[2606:4700::1111]:1"):
@@ -160,7 +160,7 @@ def test_addresses_that_are_near() -> None:
             check_private_address(address)
 
 
-def test_a_synthetic_anchor_is_a_model_of_zeros() -> None:
+def test_synthetic_anchor_is_all_zeros() -> None:
     zeros = np.zeros(5_000_000, np.float32)
     test = LoadTest(LoadTestOptions(num_parameters=zeros.size))
     assert test.digest == state_checksum(zeros, zeros[:0])

@@ -1,4 +1,4 @@
-"""`loscar plan`: its predictions against the protocol's sizes and whole simulated runs, and what it prints."""
+"""Tests of `loscar plan`: its output, and its predictions against the protocol's sizes and simulated runs."""
 
 from __future__ import annotations
 
@@ -40,35 +40,35 @@ MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "-
 SLOW = LinkSpec.parse("rtt=60ms,rate=400kbit")
 
 
-def planned(link: str, **config: Any) -> Plan:
-    """For a million parameters, steps of 200 ms, and 4 workers."""
+def plan_for_link(link: str, **config: Any) -> Plan:
+    """Return the plan for a million parameters, steps of 200 ms and 4 workers."""
     return make_plan(Scenario(1_000_000, (WorkerGroup(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
 
 
-# --- the choice ---------------------------------------------------------------------------------------------
+# --- choice of settings -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_a_fast_link_carries_more_than_a_slow_one() -> None:
-    fast, slow = planned("rtt=2ms,rate=1gbit"), planned("rtt=60ms,rate=400kbit")
+def test_fast_link_gets_larger_rounds_than_slow_link() -> None:
+    fast, slow = plan_for_link("rtt=2ms,rate=1gbit"), plan_for_link("rtt=60ms,rate=400kbit")
     assert (fast.coordinates, fast.wire_dtype) == (250_000, WireDtype.FLOAT32)
     assert slow.coordinates < fast.coordinates
     assert slow.wire_dtype is WireDtype.INT2
     for plan in fast, slow:
         assert plan.profiles[0].idle_fraction == 0
-        to_the_boundary_s = 0.1  # half a step, on average
-        assert 4 * (plan.flight_s - to_the_boundary_s) <= 1.3 * plan.rounds_per_coordinate * plan.round_s
+        step_wait_s = 0.1  # The next step boundary is half a step away on average.
+        assert 4 * (plan.flight_s - step_wait_s) <= 1.3 * plan.rounds_per_coordinate * plan.round_s
 
 
 @pytest.mark.slow
-def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> None:
-    """Eight workers of 20 Mbit/s behind a server with 50 each way: as if each had 6.25."""
+def test_server_link_is_shared_among_workers(capsys: pytest.CaptureFixture[str]) -> None:
+    """Eight workers at 20 Mbit/s that share a server link of 50 Mbit/s behave as if each had 6.25 Mbit/s."""
     large = ["plan", "--params", "124M", "--step-time", "2s", "--workers", "8", "--json"]
     assert main([*large, "--link", "50ms,20mbit", "--server-link", "50mbit"]) == 0
     shared = json.loads(capsys.readouterr().out)
     assert main([*large, "--link", "50ms,6.25mbit"]) == 0
-    alike = json.loads(capsys.readouterr().out)
-    assert shared | {"commands": None} == alike | {"commands": None}
+    equivalent = json.loads(capsys.readouterr().out)
+    assert shared | {"commands": None} == equivalent | {"commands": None}
     assert 20 < shared["server_bytes_in_per_day"] * 8e-6 / 86_400 < 50
 
 
@@ -85,12 +85,12 @@ def test_the_servers_own_link_is_shared(capsys: pytest.CaptureFixture[str]) -> N
     ],
     ids=["equal machines", "a slow second machine", "slow links"],
 )
-def test_the_expected_speedup_is_a_range_or_none(flags: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_expected_speedup_is_range_or_none(flags: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", "--params", "124M", "--step-time", "200ms", *flags.split()]) == 0
     assert re.match(f"expected speedup +{expected}", capsys.readouterr().out)
 
 
-def test_the_expected_speedups_contain_the_measured_ones() -> None:
+def test_expected_speedup_contains_measured_speedups() -> None:
     for task, fleets in figures.load("speedup")["speedups"].items():
         for name, measured in fleets.items():
             fleet = speedup.FLEETS[name]
@@ -99,29 +99,31 @@ def test_the_expected_speedups_contain_the_measured_ones() -> None:
                 assert all(low <= value <= high for value in measured), (task, name)
 
 
-def test_what_is_decided_is_kept() -> None:
-    plan = planned("rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.FLOAT16, selection=SelectionKind.RANDOM)
+def test_explicit_settings_are_kept() -> None:
+    plan = plan_for_link(
+        "rtt=60ms,rate=4mbit", density=0.03, wire_dtype=WireDtype.FLOAT16, selection=SelectionKind.RANDOM
+    )
     assert (plan.coordinates, plan.wire_dtype, plan.payload) == (30_000, WireDtype.FLOAT16, 60_000)
-    blocking = planned("rtt=60ms,rate=4mbit", density=0.03, local_steps=2, overlap_steps=0)
+    blocking = plan_for_link("rtt=60ms,rate=4mbit", density=0.03, local_steps=2, overlap_steps=0)
     flight_s = 0.06 + 2 * 120_000 / 500_000
     assert blocking.profiles[0].idle_fraction == pytest.approx(flight_s / (flight_s + 0.4), rel=0.05)
 
 
 @pytest.mark.slow
-def test_the_start_and_the_end_move_the_whole_model() -> None:
+def test_start_and_final_round_transfer_full_model() -> None:
     plan = make_plan(
         Scenario(100_000_000, (WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1))
     )
-    assert plan.start_s == pytest.approx(800, rel=0.1), "up, then down"
-    assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "in parts, one behind the other"
+    assert plan.start_s == pytest.approx(800, rel=0.1), "an upload followed by a download"
+    assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "the buckets are pipelined"
 
 
 # --- memory -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT8])
-def test_the_servers_memory_is_what_a_round_allocates(wire_dtype: WireDtype) -> None:
-    """With all contributions waiting for the one in the lowest slot, which is the worst case."""
+def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> None:
+    """In the worst case, all contributions wait for the contribution from the lowest slot."""
     dimension, workers, count = 2_000_000, 5, 500_000
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.SWEEP, count, wire_dtype)
     payloads = {
@@ -132,25 +134,25 @@ def test_the_servers_memory_is_what_a_round_allocates(wire_dtype: WireDtype) -> 
     tracemalloc.start()
     try:
         replica = Replica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))
-        fetched = replica.vector.copy()  # as for `FetchModel`
-        remainder = None if wire_dtype is WireDtype.FLOAT32 else np.zeros(dimension, np.float32)
+        fetched = replica.vector.copy()  # `FetchModel` makes such a copy.
+        residual = None if wire_dtype is WireDtype.FLOAT32 else np.zeros(dimension, np.float32)
         slots = {i: bytes([i]) * 16 for i in range(workers)}
         weights = BucketWeights((1.0,) * workers, workers, (1.0,) * workers, extrapolates=True)
-        opened = RoundAccumulator(plan, 0, replica, remainder, slots, ServerLimits(), lambda *_: weights)
+        accumulator = RoundAccumulator(plan, 0, replica, residual, slots, ServerLimits(), lambda *_: weights)
         for slot in reversed(range(workers)):
-            for part in opened.buckets:
-                for offset, size in chunk_ranges(part, int(Sizes().message_bytes / wire_dtype.itemsize)):
+            for bucket in accumulator.buckets:
+                for offset, size in chunk_ranges(bucket, int(Sizes().message_bytes / wire_dtype.itemsize)):
                     values = bytes(bytearray(payloads[size]))
-                    opened.add(slot, Contribution(1, 1, part.index, offset, values, opened.checksum))
-        answers = [opened.close_bucket(part.index, Sizes().message_bytes) for part in opened.buckets]
+                    accumulator.add(slot, Contribution(1, 1, bucket.index, offset, values, accumulator.checksum))
+        aggregates = [accumulator.close_bucket(bucket.index, Sizes().message_bytes) for bucket in accumulator.buckets]
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert len(answers) == len(opened.buckets)
+    assert len(aggregates) == len(accumulator.buckets)
     assert fetched.size == dimension
     config = RunConfig(wire_dtype=wire_dtype, final_round=FinalRound.NONE)
-    asked = Scenario(dimension, (WorkerGroup(1.0, SLOW, workers),), config)
-    course = RoundProfile(
+    scenario = Scenario(dimension, (WorkerGroup(1.0, SLOW, workers),), config)
+    profile = RoundProfile(
         steps=1.0,
         overlap_steps=1.0,
         idle_fraction=0.0,
@@ -160,11 +162,11 @@ def test_the_servers_memory_is_what_a_round_allocates(wire_dtype: WireDtype) -> 
         downlink_utilization=0.0,
         round_s=1.0,
     )
-    _, expected = Plan(asked, count, wire_dtype, 0.0, 1.0, 1.0, (course,), 0.0, 0.0).memory()
+    _, expected = Plan(scenario, count, wire_dtype, 0.0, 1.0, 1.0, (profile,), 0.0, 0.0).memory()
     assert 0.7 * expected < peak <= 1.05 * expected
 
 
-# --- against the protocol under a virtual clock -------------------------------------------------------------
+# --- predictions against simulated runs ---------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -175,9 +177,9 @@ def test_the_servers_memory_is_what_a_round_allocates(wire_dtype: WireDtype) -> 
         "--workers 2 --link rtt=200ms,up=300kbit,down=1mbit --overlap-steps 6 --density 0.5 --local-steps 3",
         "--workers 2 --link rtt=60ms,rate=400kbit --density 0.5 --wire-dtype float32 --sync-interval 100ms",
     ],
-    ids=["blocking", "fixed", "prompt"],
+    ids=["blocking", "fixed", "short interval"],
 )
-def test_a_simulated_run_is_as_planned(setting: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulated_run_matches_plan(setting: str, capsys: pytest.CaptureFixture[str]) -> None:
     model = load_task("digits").make_model(0)
     size = sum(p.numel() for p in model.parameters())
     assert (
@@ -194,32 +196,32 @@ def test_a_simulated_run_is_as_planned(setting: str, capsys: pytest.CaptureFixtu
     expected = days * plan["worker_payload_bytes_per_day"]
     for sent in (*run["bytes_up"], *run["bytes_down"]):
         assert sent == pytest.approx(expected, rel=0.1)
-    for way in ("up", "down"):
-        wire = run[f"bytes_wire_{way}"]
-        if way == "up":
-            wire[0] -= plan["start_bytes"]  # the first worker hands over the initial model, which the others have
+    for direction in ("up", "down"):
+        wire = run[f"bytes_wire_{direction}"]
+        if direction == "up":
+            wire[0] -= plan["start_bytes"]  # Only the first worker uploads the initial model.
         for sent in wire:
-            # Joining and leaving take some bytes more.
-            assert sent == pytest.approx(days * plan[f"worker_bytes_{way}_per_day"][0], rel=0.1, abs=300)
+            # Joining and leaving add a few bytes.
+            assert sent == pytest.approx(days * plan[f"worker_bytes_{direction}_per_day"][0], rel=0.1, abs=300)
     for measured, idle in zip(run["idle_fraction"], plan["idle_fraction"], strict=True):
         assert measured == pytest.approx(idle, rel=0.1, abs=0.01)
     for steps, expected in zip(run["steps"], plan["steps_per_round"], strict=True):
         assert steps / run["rounds"] == pytest.approx(expected, rel=0.1)
 
 
-def test_long_rounds_are_waited_for() -> None:
+def test_round_timeout_is_raised_for_long_rounds() -> None:
     config = RunConfig(density=0.5)
-    asked = Scenario(1_000_000, (WorkerGroup(1.0, SLOW, 2),), config)
-    plans = [Plan(asked, 500_000, WireDtype.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
+    scenario = Scenario(1_000_000, (WorkerGroup(1.0, SLOW, 2),), config)
+    plans = [Plan(scenario, 500_000, WireDtype.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
     assert [round_timeout_s(plan) for plan in plans] == [None, 400]
 
 
 # --- the command --------------------------------------------------------------------------------------------
 
 
-def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[str]) -> None:
-    ours = ["--server", "train.example.org:50051", "--task", "my_task:make", "--density", "0.02", "--json"]
-    assert main([*MODEL, *ours]) == 0
+def test_json_output_and_commands_match_plan(capsys: pytest.CaptureFixture[str]) -> None:
+    extra_flags = ["--server", "train.example.org:50051", "--task", "my_task:make", "--density", "0.02", "--json"]
+    assert main([*MODEL, *extra_flags]) == 0
     plan = json.loads(capsys.readouterr().out)
     lines = plan["commands"]
     server = build_parser().parse_args(shlex.split(lines["server"])[1:])
@@ -245,7 +247,7 @@ def test_the_json_and_its_commands_have_the_plan(capsys: pytest.CaptureFixture[s
     assert len(plan["idle_fraction"]) == len(plan["overlap_steps"]) == 8
 
 
-def test_heartbeats_are_counted_with_all_that_they_may_tell() -> None:
+def test_heartbeat_traffic_matches_full_report_size() -> None:
     report = WorkerReport(10**6, 1.0, 1.0, 1.0, 10**4, 10**4, 1, 10**9, 10**9, 0.1, done=True, overhead_s=1.0)
     reply = HeartbeatReply(1 << 55, 0, 10**6)
     beat = encode_worker_message(Heartbeat(1 << 55, 1000, report)), encode_server_message(reply)
@@ -253,10 +255,10 @@ def test_heartbeats_are_counted_with_all_that_they_may_tell() -> None:
     assert per_day == pytest.approx(list(HEARTBEAT_BYTES_PER_DAY), rel=0.1)
 
 
-def test_units_can_be_written_in_several_ways() -> None:
+def test_equivalent_units_give_same_scenario() -> None:
     short = ["--params", "124M", "--step-time", "0.35", "--link", "rtt=0.06,jitter=15ms,up=1MB/s,down=20mbit"]
-    wordy = read_scenario(build_parser().parse_args(["plan", *short, "--workers", "8"]))
-    assert wordy == read_scenario(build_parser().parse_args(MODEL))
+    scenario = read_scenario(build_parser().parse_args(["plan", *short, "--workers", "8"]))
+    assert scenario == read_scenario(build_parser().parse_args(MODEL))
 
 
 WRONG = [
@@ -280,7 +282,9 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("wrong", "text"), WRONG, ids=[" ".join(w) for w, _ in WRONG])
-def test_wrong_values_are_one_line(wrong: list[str], text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_values_are_rejected_without_traceback(
+    wrong: list[str], text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([*MODEL, *wrong]) == 3
     printed = capsys.readouterr()
     assert printed.out == ""
@@ -289,7 +293,7 @@ def test_wrong_values_are_one_line(wrong: list[str], text: str, capsys: pytest.C
 
 
 @pytest.mark.slow
-def test_the_pages_example_prints_what_the_page_shows(capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_examples_match_output(capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / "docs" / "plan.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```console\n\$ (loscar plan [^\n]*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert blocks
@@ -308,5 +312,5 @@ def test_plan_with_unequal_links_fits_each_link(slowdown: str, capsys: pytest.Ca
     assert plan["flight_seconds"] <= plan["round_seconds"]
     fast, remote, slow = plan["worker_bytes_up_per_day"]
     assert 0.5 < remote / (10e6 / 8 * 86_400) <= 1
-    assert slow < fast / 2, "a worker sends values only if it has taken a step since the last time"
+    assert slow < fast / 2, "a worker sends values only if it has taken a step since its last contribution"
     assert plan["server_bytes_in_per_day"] == pytest.approx(fast + remote + slow)

@@ -1,4 +1,4 @@
-"""The valley around an average: its width where it is known, and the command on a real run."""
+"""Tests of the valley width around the average model, on a known loss function and on a real run."""
 
 from __future__ import annotations
 
@@ -41,52 +41,52 @@ class Bowl(Task):
         return outputs.mean()
 
 
-def landscape(folder: Path, *places: tuple[float, float, float]) -> Landscape:
+def make_landscape(directory: Path, *positions: tuple[float, float, float]) -> Landscape:
     models = []
-    for i, place in enumerate(places):
-        models.append(folder / f"w{i}.safetensors")
-        save_file({"x": np.array(place, np.float32)}, models[-1])
-    save_file({"x": np.mean(places, axis=0).astype(np.float32)}, folder / "model.safetensors")
-    return Landscape.load(Bowl(), folder / "model.safetensors", models)
+    for i, position in enumerate(positions):
+        models.append(directory / f"w{i}.safetensors")
+        save_file({"x": np.array(position, np.float32)}, models[-1])
+    save_file({"x": np.mean(positions, axis=0).astype(np.float32)}, directory / "model.safetensors")
+    return Landscape.load(Bowl(), directory / "model.safetensors", models)
 
 
 @pytest.mark.parametrize("distance", [0.01, 0.7, 30.0])
-def test_the_width_is_where_the_loss_has_doubled(tmp_path: Path, distance: float) -> None:
-    """However far the workers are themselves."""
-    found = landscape(tmp_path, (distance, 0, 0), (-distance, 0, 0), (0, distance, 0), (0, -distance, 0)).valley()
-    assert found.training_loss == pytest.approx(1.0)
-    assert found.distances == pytest.approx([distance] * 4)
-    assert found.widths == pytest.approx([1.0, 1.0, 0.5, 0.5], rel=2e-3)
-    assert found.mean_width == pytest.approx(0.75, rel=2e-3)
-    assert found.sharpness == pytest.approx(1 / 0.75, rel=2e-3)
+def test_width_is_distance_at_which_loss_doubles(tmp_path: Path, distance: float) -> None:
+    """The width does not depend on the distance of the workers from the average."""
+    valley = make_landscape(tmp_path, (distance, 0, 0), (-distance, 0, 0), (0, distance, 0), (0, -distance, 0)).valley()
+    assert valley.training_loss == pytest.approx(1.0)
+    assert valley.distances == pytest.approx([distance] * 4)
+    assert valley.widths == pytest.approx([1.0, 1.0, 0.5, 0.5], rel=2e-3)
+    assert valley.mean_width == pytest.approx(0.75, rel=2e-3)
+    assert valley.sharpness == pytest.approx(1 / 0.75, rel=2e-3)
 
 
-def test_directions_without_a_wall_and_workers_at_the_average_have_no_width(tmp_path: Path) -> None:
-    found = landscape(tmp_path, (0, 0, 1), (0, 0, -1), (0, 0, 0)).valley()
-    assert found.widths == [None, None, None]
-    assert found.mean_width is None
-    assert found.sharpness is None
+def test_flat_direction_and_worker_at_average_have_no_width(tmp_path: Path) -> None:
+    valley = make_landscape(tmp_path, (0, 0, 1), (0, 0, -1), (0, 0, 0)).valley()
+    assert valley.widths == [None, None, None]
+    assert valley.mean_width is None
+    assert valley.sharpness is None
 
 
-def test_the_plane_goes_through_the_three(tmp_path: Path) -> None:
-    ground = landscape(tmp_path, (1, 0, 0), (0, 1, 0), (-1, -1, 0))
-    surface = ground.surface(0, 1)
-    for (x, y), place in zip(surface.points, (ground.average, *ground.points[:2]), strict=True):
-        assert np.hypot(x, y) == pytest.approx(float(np.linalg.norm(place - ground.average)))
-    # The grid's values are those of the bowl: here the two axes are its own.
+def test_surface_passes_through_average_and_two_workers(tmp_path: Path) -> None:
+    landscape = make_landscape(tmp_path, (1, 0, 0), (0, 1, 0), (-1, -1, 0))
+    surface = landscape.surface(0, 1)
+    for (x, y), position in zip(surface.points, (landscape.average, *landscape.points[:2]), strict=True):
+        assert np.hypot(x, y) == pytest.approx(float(np.linalg.norm(position - landscape.average)))
+    # The axes of the plane are those of the bowl, so the losses on the grid are known.
     expected = 1 + surface.xs[None, :] ** 2 + 4 * surface.ys[:, None] ** 2
     np.testing.assert_allclose(surface.losses, expected, rtol=1e-4)
     plot_surface(surface, tmp_path / "surface.png")
     assert (tmp_path / "surface.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_what_spans_no_plane_is_refused(tmp_path: Path) -> None:
-    ground = landscape(tmp_path, (1, 0, 0), (-1, 0, 0))
+def test_degenerate_plane_and_unusable_models_are_rejected(tmp_path: Path) -> None:
+    landscape = make_landscape(tmp_path, (1, 0, 0), (-1, 0, 0))
     with pytest.raises(ConfigError, match="on a line"):
-        ground.surface(0, 1)
+        landscape.surface(0, 1)
     for pair in ((0, 0), (0, 2), (-1, 0)):
         with pytest.raises(ConfigError, match="two of the 2 workers"):
-            ground.surface(*pair)
+            landscape.surface(*pair)
     with pytest.raises(DataMissingError, match="no workers' models") as missing:
         Landscape.load(Bowl(), tmp_path / "model.safetensors", [])
     assert "--keep-models" in missing.value.hint
@@ -96,23 +96,23 @@ def test_what_spans_no_plane_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_that_keeps_its_models_can_be_looked_at(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Real processes; the kept models are those before the final round, at the distance that DPPF holds."""
+def test_sharpness_of_real_run_with_kept_models(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The kept models are from before the final round, so they lie at the distance that DPPF maintains."""
     out = tmp_path / "run"
     flags = ["--method", "dppf:alpha=0.5,lambda=1", "--rounds", "12", "--local-steps", "2", "--workers", "2"]
     flags += ["--slowdown", "1", "--step-time", "0s", "--link", "none", "--keep-models", "--output", str(out)]
-    flags += ["--overlap-steps", "0"]  # or a slow machine's workers would take more steps apart from each other
+    flags += ["--overlap-steps", "0"]  # Otherwise the workers would drift further apart on a slow machine.
     assert main(["run", *flags, "--json", "--log-level", "warning"]) == 0
     summary = json.loads(capsys.readouterr().out)
     assert summary["valley_width"] == pytest.approx(2.0, rel=0.2)
     assert main(["evaluate", str(out), "--sharpness", "--surface", str(tmp_path / "s.svg"), "--json"]) == 3
-    assert "on a line" in capsys.readouterr().err  # two workers and their average are
+    assert "on a line" in capsys.readouterr().err  # Two workers and their average are collinear.
     assert main(["evaluate", str(out), "--sharpness", "--json"]) == 0
-    found = json.loads(capsys.readouterr().out)
-    assert found["accuracy"] == summary["accuracy"]
-    assert found["distances"] == pytest.approx([summary["valley_width"]] * 2, rel=0.3)
-    assert found["mean_valley"] > 0
-    assert found["sharpness"] == pytest.approx(1 / found["mean_valley"])
+    result = json.loads(capsys.readouterr().out)
+    assert result["accuracy"] == summary["accuracy"]
+    assert result["distances"] == pytest.approx([summary["valley_width"]] * 2, rel=0.3)
+    assert result["mean_valley"] > 0
+    assert result["sharpness"] == pytest.approx(1 / result["mean_valley"])
     assert main(["evaluate", str(out), "--sharpness"]) == 0
     assert "mean valley" in capsys.readouterr().out
     assert main(["evaluate", str(out / "model.safetensors"), "--task", "digits", "--sharpness"]) == 3

@@ -1,4 +1,4 @@
-"""`loscar simulate`: the folder that it writes, workers with their own batch sizes and devices, newcomers."""
+"""Tests of `loscar simulate`: its output directory, per-worker batch sizes and devices, and churn."""
 
 from __future__ import annotations
 
@@ -21,44 +21,44 @@ TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _threads_as_before() -> Any:
+def _restore_num_threads() -> Any:
     before = torch.get_num_threads()
     yield
     torch.set_num_threads(before)
 
 
-def simulated(capsys: pytest.CaptureFixture[str], *flags: str) -> dict[str, Any]:
-    """The summary of a short simulation."""
+def simulate(capsys: pytest.CaptureFixture[str], *flags: str) -> dict[str, Any]:
+    """Run a short simulation and return its summary."""
     assert main([*TINY, "--rounds", "8", "--json", *flags]) == 0
     summary: dict[str, Any] = json.loads(capsys.readouterr().out)
     return summary
 
 
-def lines(path: Path) -> list[dict[str, Any]]:
+def read_jsonl(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_is_a_run_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
-    summary = simulated(capsys, "--output", str(out), "--eval-every", "4", "--slowdown", "1,2", "--duration", "20s")
+    summary = simulate(capsys, "--output", str(out), "--eval-every", "4", "--slowdown", "1,2", "--duration", "20s")
     names = {str(p.relative_to(out)) for p in out.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "evaluations.jsonl", "model.safetensors", "summary.json"}
     assert names == expected | {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert json.loads((out / "summary.json").read_text()) == summary
     assert tomllib.loads((out / "config.toml").read_text())["slowdown"] == "1,2"
-    evaluations = lines(out / "evaluations.jsonl")
+    evaluations = read_jsonl(out / "evaluations.jsonl")
     assert [e["round"] for e in evaluations] == [4, 8]
     assert [e["loss"] for e in evaluations] == [e["loss"] for e in summary["evaluations"]]
-    metrics = lines(out / "metrics.jsonl")
+    metrics = read_jsonl(out / "metrics.jsonl")
     assert metrics[-1]["round"] == summary["rounds"] + 1
     assert metrics[-1]["elapsed_s"] == pytest.approx(summary["virtual_seconds"], abs=1e-3)
     assert len(metrics) >= int(summary["virtual_seconds"])
     for i in (0, 1):
-        rounds = lines(out / "workers" / f"w{i}.rounds.jsonl")
+        rounds = read_jsonl(out / "workers" / f"w{i}.rounds.jsonl")
         assert [r["round"] for r in rounds] == list(range(1, 10))
-        figures = json.loads((out / "workers" / f"w{i}.json").read_text())
-        assert (rounds[-1]["bytes_up"], rounds[-1]["steps"]) == (figures["bytes_up"], figures["steps"])
-        assert figures["contributions"]["included"] == sum(r["included"] for r in rounds)
+        result = json.loads((out / "workers" / f"w{i}.json").read_text())
+        assert (rounds[-1]["bytes_up"], rounds[-1]["steps"]) == (result["bytes_up"], result["steps"])
+        assert result["contributions"]["included"] == sum(r["included"] for r in rounds)
         for r in rounds:
             assert r["snapshot_s"] <= r["received_s"] <= r["merged_s"]
     assert main(["evaluate", str(out), "--json"]) == 0
@@ -67,20 +67,20 @@ def test_the_folder_is_that_of_a_run(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "already contains a run" in capsys.readouterr().err
 
 
-def test_what_is_written_down_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_writing_output_does_not_change_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--link", "rtt=80ms,jitter=20ms,rate=1mbit", "--sync-interval", "60ms"]
-    assert simulated(capsys, *flags) == simulated(capsys, *flags, "--output", str(tmp_path / "out"))
+    assert simulate(capsys, *flags) == simulate(capsys, *flags, "--output", str(tmp_path / "out"))
 
 
-def test_waits_are_those_that_were_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recorded_waits_match_idle_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
-    summary = simulated(capsys, "--output", str(out), "--local-steps", "5", "--overlap-steps", "0", "--slowdown", "1,3")
+    summary = simulate(capsys, "--output", str(out), "--local-steps", "5", "--overlap-steps", "0", "--slowdown", "1,3")
     for i in (0, 1):
-        rounds = lines(out / "workers" / f"w{i}.rounds.jsonl")
+        rounds = read_jsonl(out / "workers" / f"w{i}.rounds.jsonl")
         waits = [(r["kind"], a, b) for r in rounds for a, b in r["waits"]]
         idle = sum(b - a for _, a, b in waits)
         assert idle == pytest.approx(sum(r["waited_s"] for r in rounds))
-        # The worker's own run time: it merges the final round a moment after the server has ended the run.
+        # Use the worker's run time, because it merges the final round shortly after the server has ended the run.
         assert idle == pytest.approx(summary["idle_fraction"][i] * rounds[-1]["merged_s"])
         assert rounds[-1]["merged_s"] == pytest.approx(summary["virtual_seconds"], abs=0.01)
         assert idle > 0.1
@@ -89,38 +89,38 @@ def test_waits_are_those_that_were_counted(tmp_path: Path, capsys: pytest.Captur
             assert end <= start
 
 
-def test_every_worker_has_its_own_batch_size(capsys: pytest.CaptureFixture[str]) -> None:
+def test_batch_size_can_be_set_per_worker(capsys: pytest.CaptureFixture[str]) -> None:
     fixed = ["--local-steps", "3", "--overlap-steps", "1"]
-    eight = simulated(capsys, *fixed, "--batch-size", "8")
-    assert simulated(capsys, *fixed) == eight, "8 is the task's own"
-    assert simulated(capsys, *fixed, "--batch-size", "8,8") == eight
-    other = simulated(capsys, *fixed, "--batch-size", "8,4")
+    eight = simulate(capsys, *fixed, "--batch-size", "8")
+    assert simulate(capsys, *fixed) == eight, "8 is the task's default"
+    assert simulate(capsys, *fixed, "--batch-size", "8,8") == eight
+    other = simulate(capsys, *fixed, "--batch-size", "8,4")
     assert other["loss"] != eight["loss"]
-    assert other["loss"] != simulated(capsys, *fixed, "--batch-size", "4")["loss"]
+    assert other["loss"] != simulate(capsys, *fixed, "--batch-size", "4")["loss"]
 
 
-def test_every_worker_has_its_own_device(capsys: pytest.CaptureFixture[str]) -> None:
-    assert simulated(capsys, "--device", "cpu,cpu") == simulated(capsys)
+def test_device_can_be_set_per_worker(capsys: pytest.CaptureFixture[str]) -> None:
+    assert simulate(capsys, "--device", "cpu,cpu") == simulate(capsys)
     assert main([*TINY, "--rounds", "1", "--device", "cpu,nowhere"]) == 3
     assert "--device nowhere: " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["run", "simulate"])
 @pytest.mark.parametrize("option", ["--device", "--batch-size", "--slowdown"])
-def test_too_few_values_for_the_workers(command: str, option: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_too_few_per_worker_values_are_rejected(command: str, option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--workers", "3", option, "1,1"]) == 3
-    said = capsys.readouterr().err
-    assert f"loscar: {option} '1,1' has 2 values for 3 workers: give one, or one for each\n" in said
+    stderr = capsys.readouterr().err
+    assert f"loscar: {option} '1,1' has 2 values for 3 workers: give one, or one for each\n" in stderr
 
 
-@pytest.mark.parametrize(("size", "what"), [("8,x", "'x' is not an integer"), ("8,0", "'0' is below 1")])
-def test_wrong_batch_sizes(size: str, what: str, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(("size", "message"), [("8,x", "'x' is not an integer"), ("8,0", "'0' is below 1")])
+def test_invalid_batch_sizes_are_rejected(size: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
     for command in ("run", "simulate"):
         assert main([command, "--workers", "2", "--batch-size", size]) == 3
-        assert f"loscar: --batch-size {what}\n" in capsys.readouterr().err
+        assert f"loscar: --batch-size {message}\n" in capsys.readouterr().err
 
 
-def test_a_plan_is_for_all_its_workers() -> None:
+def test_plan_requires_one_value_per_worker() -> None:
     from loscar_core.protocol.config import RunConfig
 
     task, links = load_task("tiny_task:Tiny"), parse_links("none", 2)
@@ -131,42 +131,41 @@ def test_a_plan_is_for_all_its_workers() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
-def test_a_newcomer_contributes_to_the_round_that_it_finds_open(seed: int, capsys: pytest.CaptureFixture[str]) -> None:
-    """Whoever forgot that round would hold it up until its deadline, which for a newcomer is the two minutes of
-    `--round-timeout`."""
+def test_new_worker_contributes_to_open_round(seed: int, capsys: pytest.CaptureFixture[str]) -> None:
+    """A new worker that ignored the open round would delay it by the two minutes of `--round-timeout`."""
     flags = ["--workers", "8", "--seed", str(seed), "--churn", "0.1", "--churn-every", "1s", "--downtime", "700ms"]
     flags += ["--density", "0.05", "--wire-dtype", "float32", "--sync-interval", "250ms"]
-    summary = simulated(capsys, *flags, "--rounds", "25", "--slowdown", "2")
+    summary = simulate(capsys, *flags, "--rounds", "25", "--slowdown", "2")
     assert summary["deaths"] > 2
     assert summary["virtual_seconds"] < 20
 
 
-def test_who_is_dead_at_the_end_did_not_see_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_workers_dead_at_end_are_not_marked_finished(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
     flags = ["--workers", "6", "--churn", "0.3", "--churn-every", "500ms", "--downtime", "10m", "--duration", "4s"]
-    summary = simulated(capsys, *flags, "--rounds", "1000", "--output", str(out))
-    figures = [json.loads((out / "workers" / f"w{i}.json").read_text()) for i in range(6)]
-    dead = [f for f in figures if not f["finished"]]
+    summary = simulate(capsys, *flags, "--rounds", "1000", "--output", str(out))
+    results = [json.loads((out / "workers" / f"w{i}.json").read_text()) for i in range(6)]
+    dead = [f for f in results if not f["finished"]]
     assert len(dead) == summary["deaths"]
     assert 0 < len(dead) < 6
-    for f in figures:
+    for f in results:
         assert f["run_seconds"] == pytest.approx(summary["virtual_seconds"], abs=0.5) or not f["finished"]
     assert 0 < min(f["run_seconds"] for f in dead) < summary["virtual_seconds"] - 1
 
 
 @pytest.mark.slow
-def test_a_worker_behind_a_thin_link_takes_no_steps_after_the_end(capsys: pytest.CaptureFixture[str]) -> None:
-    """It gets the run's model then, which may take long."""
+def test_worker_on_slow_link_takes_no_steps_after_run_ends(capsys: pytest.CaptureFixture[str]) -> None:
+    """After the end, the worker only downloads the final model, which may take a long time."""
     link = "rtt=20ms,rate=1mbit;rtt=20ms,rate=1mbit;rtt=20ms,rate=10kbit"
     flags = ["--workers", "3", "--link", link, "--step-time", "100ms", "--duration", "60s", "--json"]
     assert main(["simulate", "--task", "digits", *flags]) == 0
-    found = json.loads(capsys.readouterr().out)
-    assert found["rounds"] > 500  # which did not wait for it
-    assert max(found["steps"]) <= 615
-    assert found["idle_fraction"][2] > 0.1
+    summary = json.loads(capsys.readouterr().out)
+    assert summary["rounds"] > 500  # The rounds did not wait for the slow worker.
+    assert max(summary["steps"]) <= 615
+    assert summary["idle_fraction"][2] > 0.1
 
 
-def test_a_regression_has_no_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
+def test_regression_task_reports_no_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--task", "tiny_task:Regression", "--workers", "2", "--rounds", "2", "--eval-every", "1"]
     assert main(["simulate", *flags]) == 0
     printed = capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""The link's text: what is accepted, what it means, and what the refusals say."""
+"""Tests of link specifications: parsing, formatting and error messages."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ links = st.builds(
 
 @given(links)
 @settings(max_examples=200, deadline=None)
-def test_text_is_read_back_as_the_same_link(link: LinkSpec) -> None:
+def test_spec_round_trips_through_text(link: LinkSpec) -> None:
     text = str(link)
     assert LinkSpec.parse(text) == link
     assert str(LinkSpec.parse(text)) == text
@@ -65,7 +65,7 @@ def test_presets(name: str, rtt_s: float, jitter_s: float, up_mbit: float, down_
     assert link.down.rate_bytes_per_s == down_mbit * 125_000
 
 
-def test_the_full_syntax() -> None:
+def test_full_syntax_is_parsed() -> None:
     link = LinkSpec.parse(
         " RTT=200ms, jitter=20ms ,rate=10mbit,up=1mbit,dist=Normal,reset@50s,outage=5s@1m,outage=500ms@2,reset@250us"
     )
@@ -82,7 +82,7 @@ def test_directions_can_differ_in_everything() -> None:
     assert LinkSpec.parse(str(link)) == link
 
 
-def test_an_item_for_one_direction_wins_in_any_order() -> None:
+def test_per_direction_item_overrides_shared_item_in_any_order() -> None:
     assert LinkSpec.parse("up=1mbit,rate=2mbit") == LinkSpec.parse("rate=2mbit,up=1mbit")
 
 
@@ -120,7 +120,7 @@ def test_units_of_rate(text: str, rate_bytes_per_s: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
         ("", "unknown item '': use one of none, lan, wan, 4g, satellite, and after it or alone rtt=200ms"),
         ("wann", "unknown item 'wann'"),
@@ -142,17 +142,17 @@ def test_units_of_rate(text: str, rate_bytes_per_s: float) -> None:
         ("loss=1%", "unknown item 'loss=1%'"),
     ],
 )
-def test_refusals_say_what_to_write(text: str, says: str) -> None:
+def test_invalid_spec_error_explains_syntax(text: str, expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
         LinkSpec.parse(text)
     message = str(caught.value)
-    assert says in message
+    assert expected in message
     assert "\n" not in message
 
 
 @given(st.text(alphabet="rtupdown=jier@,;.-0123456789msbkgMB/ ", max_size=40))
 @settings(max_examples=300, deadline=None)
-def test_any_text_is_a_link_or_a_config_error(text: str) -> None:
+def test_any_text_parses_or_raises_config_error(text: str) -> None:
     try:
         link = LinkSpec.parse(text)
     except ConfigError:
@@ -171,16 +171,16 @@ def test_any_text_is_a_link_or_a_config_error(text: str) -> None:
         {"distribution": "gauss"},
     ],
 )
-def test_impossible_values_are_refused(values: dict[str, float]) -> None:
+def test_invalid_direction_values_are_rejected(values: dict[str, float]) -> None:
     with pytest.raises(ConfigError):
         DirectionSpec(**values)  # type: ignore[arg-type]
 
 
-def test_one_spec_serves_all_workers() -> None:
+def test_single_spec_applies_to_all_workers() -> None:
     assert parse_links("wan", 3) == (LinkSpec.parse("wan"),) * 3
 
 
-def test_unequal_workers_get_a_spec_each() -> None:
+def test_each_worker_can_have_its_own_spec() -> None:
     assert parse_links("wan; 4g,rate=1mbit;none", 3) == tuple(
         LinkSpec.parse(text) for text in ("wan", "4g,rate=1mbit", "none")
     )
@@ -200,7 +200,9 @@ def test_a_wrong_number_of_specs_names_both_numbers() -> None:
         ("pareto", 0.110, 0.100, 0.300),
     ],
 )
-def test_distributions(distribution: str, mean_s: float, low_s: float, high_s: float) -> None:
+def test_delay_distributions_have_expected_mean_and_range(
+    distribution: str, mean_s: float, low_s: float, high_s: float
+) -> None:
     direction = DirectionSpec(0.1, 0.01, None, distribution)
     rng = random.Random(1)
     samples = [direction.sample_delay_s(rng) for _ in range(20_000)]

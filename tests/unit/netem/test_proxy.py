@@ -1,7 +1,7 @@
-"""The link emulator on real sockets: its accuracy, its order, its limits and its end.
+"""Tests of the link emulator on real sockets: accuracy, ordering, limits and shutdown.
 
-Timing is asserted here and nowhere else: against a baseline without the emulator, on medians, and only for
-what the emulator itself promises.
+The timing assertions cover only what the emulator guarantees. To tolerate a busy machine, many of them use minima or
+medians, or subtract a baseline that is measured without the emulator.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ def loop(request: pytest.FixtureRequest) -> Loop:
 
 async def until(condition: Callable[[], object], timeout_s: float = 5.0) -> None:
     async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110  (nothing here signals: the state is the emulator's own)
+        while not condition():  # noqa: ASYNC110  # The emulator's state has no event to wait for.
             await asyncio.sleep(0.001)
 
 
-async def end(writer: asyncio.StreamWriter) -> None:
+async def close_writer(writer: asyncio.StreamWriter) -> None:
     writer.close()
     with contextlib.suppress(OSError):
         await writer.wait_closed()
@@ -66,7 +66,7 @@ async def end(writer: asyncio.StreamWriter) -> None:
 
 @asynccontextmanager
 async def serving(handler: Handler) -> AsyncIterator[int]:
-    """A server on 127.0.0.1; yields its port and at the end waits for its handlers."""
+    """Run a server on 127.0.0.1 and yield its port. On exit, cancel its handlers and wait for them."""
     tasks: set[asyncio.Task[None]] = set()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -76,9 +76,9 @@ async def serving(handler: Handler) -> AsyncIterator[int]:
         try:
             await handler(reader, writer)
         except (OSError, asyncio.CancelledError):
-            pass  # the streams of Python 3.11 log a cancelled handler as an error
+            pass  # The streams of Python 3.11 log a canceled handler as an error.
         finally:
-            await end(writer)
+            await close_writer(writer)
             tasks.discard(task)
 
     server = await asyncio.start_server(handle, "127.0.0.1", 0)
@@ -99,7 +99,7 @@ async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
     writer.write_eof()
 
 
-async def swallow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def discard(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     while await reader.read(1 << 16):
         pass
 
@@ -108,21 +108,21 @@ async def connect(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter
     return await asyncio.open_connection("127.0.0.1", port)
 
 
-# --- the model alone, under a made-up clock -------------------------------------------------------
+# --- the link model with a simulated clock --------------------------------------------------------
 
 
-def test_bytes_are_serialised_then_delayed() -> None:
+def test_bytes_are_serialized_then_delayed() -> None:
     model = DirectionModel(DirectionSpec(0.1, 0.0, 1000.0), (), random.Random(1))
     assert model.transit(5.0, 500) == pytest.approx(5.6)
-    assert model.transit(5.0, 500) == pytest.approx(6.1)  # waits for the first
-    assert model.transit(5.0, 0) == pytest.approx(6.1)  # takes its turn, and no capacity
-    assert model.transit(9.0, 500) == pytest.approx(9.6)  # idle time is not saved up
+    assert model.transit(5.0, 500) == pytest.approx(6.1)  # Queued behind the first transfer.
+    assert model.transit(5.0, 0) == pytest.approx(6.1)  # Keeps its place in the queue but uses no bandwidth.
+    assert model.transit(9.0, 500) == pytest.approx(9.6)  # Idle time earns no credit.
 
 
-def test_outages_stop_the_serialisation_and_hold_arrivals() -> None:
+def test_outage_pauses_serialization_and_holds_arrivals() -> None:
     model = DirectionModel(DirectionSpec(0.1, 0.0, 1000.0), [(10.0, 12.0), (11.0, 13.0)], random.Random(1))
-    assert model.transit(9.95, 10) == pytest.approx(13.0)  # sent before, would arrive during it
-    assert model.transit(9.97, 100) == pytest.approx(13.17)  # 30 ms of it before, the rest after
+    assert model.transit(9.95, 10) == pytest.approx(13.0)  # Sent before the outage, but would arrive during it.
+    assert model.transit(9.97, 100) == pytest.approx(13.17)  # 30 ms are sent before the outage and the rest after it.
     assert model.transit(11.0, 0) == pytest.approx(13.17)
     assert model.transit(14.0, 100) == pytest.approx(14.2)
 
@@ -157,7 +157,7 @@ def test_the_rate_is_never_exceeded(sends: list[tuple[float, int]], outages: lis
 
 
 async def delays_s(port: int, transits_up_s: list[float], pings: int) -> tuple[float, float, float]:
-    """Usual one-way delays and round trip through `port` to a server that notes when each ping came."""
+    """Return the minimum upstream, downstream and round-trip delays to a `reply_with_time` server on `port`."""
     reader, writer = await connect(port)
     try:
         up_s: list[float] = []
@@ -165,18 +165,18 @@ async def delays_s(port: int, transits_up_s: list[float], pings: int) -> tuple[f
         for number in range(pings + 3):
             sent_s = time.monotonic()
             writer.write(struct.pack("d", sent_s))
-            (answered_s,) = struct.unpack("d", await reader.readexactly(8))
-            if number >= 3:  # the first ones also pay for the handshake
-                up_s.append(answered_s - sent_s)
-                down_s.append(time.monotonic() - answered_s)
+            (replied_s,) = struct.unpack("d", await reader.readexactly(8))
+            if number >= 3:  # The first pings also include the handshake.
+                up_s.append(replied_s - sent_s)
+                down_s.append(time.monotonic() - replied_s)
         both_s = [up + down for up, down in zip(up_s, down_s, strict=True)]
-        # A busy machine makes some of them later, and none earlier.
+        # Use the minimum, because a busy machine can only make a ping slower.
         return min(up_s), min(down_s), min(both_s)
     finally:
-        await end(writer)
+        await close_writer(writer)
 
 
-async def stamp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def reply_with_time(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(asyncio.IncompleteReadError):
         while True:
             await reader.readexactly(8)
@@ -187,11 +187,11 @@ async def stamp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     "text",
     ["rtt=40ms", "delay-up=5ms,delay-down=60ms", "rtt=30ms,rate=10mbit", "rtt=3ms"],
 )
-def test_delays(text: str, loop: Loop) -> None:
+def test_measured_delays_match_spec(text: str, loop: Loop) -> None:
     spec = LinkSpec.parse(text)
 
     async def main() -> None:
-        async with serving(stamp) as port, LinkProxy("127.0.0.1", port, spec) as proxy:
+        async with serving(reply_with_time) as port, LinkProxy("127.0.0.1", port, spec) as proxy:
             bare = await delays_s(port, [], 15)
             emulated = await delays_s(proxy.address[1], [], 15)
         expected = (spec.up.delay_s, spec.down.delay_s, spec.rtt_s)
@@ -207,17 +207,17 @@ def test_jitter_spreads_the_delays() -> None:
     async def main() -> None:
         async def trips_s(port: int) -> list[float]:
             reader, writer = await connect(port)
-            found: list[float] = []
+            samples_s: list[float] = []
             for _ in range(40):
                 sent_s = time.monotonic()
                 writer.write(struct.pack("d", sent_s))
-                (answered_s,) = struct.unpack("d", await reader.readexactly(8))
-                found.append(answered_s - sent_s)
-            await end(writer)
-            return found[3:]
+                (replied_s,) = struct.unpack("d", await reader.readexactly(8))
+                samples_s.append(replied_s - sent_s)
+            await close_writer(writer)
+            return samples_s[3:]
 
-        async with serving(stamp) as port, LinkProxy("127.0.0.1", port, spec, seed=3) as proxy:
-            bare_s = statistics.median(await trips_s(port))  # more on a busy machine
+        async with serving(reply_with_time) as port, LinkProxy("127.0.0.1", port, spec, seed=3) as proxy:
+            bare_s = statistics.median(await trips_s(port))  # The baseline is higher on a busy machine.
             emulated_s = await trips_s(proxy.address[1])
         assert min(emulated_s) >= 0.002 - 0.001
         assert statistics.median(emulated_s) - bare_s == pytest.approx(0.010, abs=0.0045)
@@ -226,7 +226,7 @@ def test_jitter_spreads_the_delays() -> None:
     run(main())
 
 
-async def pour(writer: asyncio.StreamWriter, total_bytes: int) -> None:
+async def send_zeros(writer: asyncio.StreamWriter, total_bytes: int) -> None:
     block = bytes(1 << 15)
     for _ in range(total_bytes // len(block)):
         writer.write(block)
@@ -234,8 +234,8 @@ async def pour(writer: asyncio.StreamWriter, total_bytes: int) -> None:
     writer.write_eof()
 
 
-async def measure(reader: asyncio.StreamReader) -> float:
-    """Received bytes per second, from the first arrival to the last."""
+async def measure_rate(reader: asyncio.StreamReader) -> float:
+    """Return the received bytes per second, from the first arrival to the last."""
     first_s = last_s = 0.0
     received = -1
     while data := await reader.read(1 << 16):
@@ -248,7 +248,7 @@ async def measure(reader: asyncio.StreamReader) -> float:
 
 
 @pytest.mark.parametrize("text", ["rtt=20ms,up=8mbit,down=40mbit", "jitter=10ms,rtt=40ms,up=64mbit,down=3mbit"])
-def test_rates_of_both_directions_at_once(text: str, loop: Loop) -> None:
+def test_rates_are_limited_in_both_directions_at_once(text: str, loop: Loop) -> None:
     spec = LinkSpec.parse(text)
     up_rate, down_rate = spec.up.rate_bytes_per_s, spec.down.rate_bytes_per_s
     assert up_rate is not None
@@ -258,17 +258,17 @@ def test_rates_of_both_directions_at_once(text: str, loop: Loop) -> None:
         measured: asyncio.Future[float] = asyncio.get_running_loop().create_future()
 
         async def both(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            _, rate = await asyncio.gather(pour(writer, int(down_rate)), measure(reader))
+            _, rate = await asyncio.gather(send_zeros(writer, int(down_rate)), measure_rate(reader))
             measured.set_result(rate)
 
         async with serving(both) as port, LinkProxy("127.0.0.1", port, spec) as proxy:
             reader, writer = await connect(proxy.address[1])
-            _, rate = await asyncio.gather(pour(writer, int(up_rate)), measure(reader))
+            _, rate = await asyncio.gather(send_zeros(writer, int(up_rate)), measure_rate(reader))
             assert rate == pytest.approx(down_rate, rel=0.05)
             assert await measured == pytest.approx(up_rate, rel=0.05)
             assert proxy.bytes_up == int(up_rate) >> 15 << 15
             assert proxy.bytes_down == int(down_rate) >> 15 << 15
-            await end(writer)
+            await close_writer(writer)
 
     run(main(), loop)
 
@@ -278,27 +278,27 @@ def test_connections_share_the_rate() -> None:
 
     async def main() -> None:
         async with (
-            serving(swallow) as port,
+            serving(discard) as port,
             LinkProxy("127.0.0.1", port, LinkSpec.parse(f"rate={rate * 8 // 1000}kbit")) as proxy,
         ):
             started_s = time.monotonic()
             pairs = [await connect(proxy.address[1]) for _ in range(4)]
-            await asyncio.gather(*(pour(writer, rate // 2) for _, writer in pairs))
+            await asyncio.gather(*(send_zeros(writer, rate // 2) for _, writer in pairs))
             await asyncio.gather(*(reader.read() for reader, _ in pairs))
             total = proxy.bytes_up
             assert total / (time.monotonic() - started_s) == pytest.approx(rate, rel=0.1)
             for _, writer in pairs:
-                await end(writer)
+                await close_writer(writer)
 
     run(main())
 
 
-def test_a_link_outlasts_a_connection_that_it_cannot_accept(monkeypatch: pytest.MonkeyPatch) -> None:
-    accept, refused = asyncio.SelectorEventLoop.sock_accept, []
+def test_proxy_survives_accept_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    accept, failed_accepts = asyncio.SelectorEventLoop.sock_accept, []
 
     async def full_at_first(self: asyncio.SelectorEventLoop, listener: socket.socket) -> tuple[socket.socket, Any]:
-        if not refused:
-            refused.append(listener)
+        if not failed_accepts:
+            failed_accepts.append(listener)
             raise OSError(errno.EMFILE, "Too many open files")
         return await accept(self, listener)
 
@@ -307,14 +307,14 @@ def test_a_link_outlasts_a_connection_that_it_cannot_accept(monkeypatch: pytest.
             reader, writer = await connect(proxy.address[1])
             writer.write(b"x")
             assert await reader.readexactly(1) == b"x"
-            await end(writer)
+            await close_writer(writer)
 
     monkeypatch.setattr(asyncio.SelectorEventLoop, "sock_accept", full_at_first)
     run(main())
-    assert refused
+    assert failed_accepts
 
 
-def test_the_handshake_takes_its_round_trips(loop: Loop) -> None:
+def test_handshake_costs_one_round_trip(loop: Loop) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello")
         writer.write(await reader.readexactly(1))
@@ -333,9 +333,9 @@ def test_the_handshake_takes_its_round_trips(loop: Loop) -> None:
                 first_s = time.monotonic() - started_s
                 await reader.readexactly(1)
                 took_s.append((first_s, time.monotonic() - started_s))
-                await end(writer)
-        # One round trip opens; the client's packet then takes half of one, and so does what comes back. A busy machine
-        # can only make that longer.
+                await close_writer(writer)
+        # Opening takes one round trip. The client's packet and the reply then take half a round trip each. A busy
+        # machine can only make this slower.
         for times in zip(*took_s, strict=True):
             assert min(times) == pytest.approx(0.120, abs=0.012)
 
@@ -352,7 +352,7 @@ def test_the_handshake_takes_its_round_trips(loop: Loop) -> None:
     st.integers(0, 1000),
 )
 @settings(max_examples=15, deadline=None)
-def test_streams_arrive_as_they_were_sent(sizes: list[int], text: str, name: str, seed: int) -> None:
+def test_streams_arrive_intact_and_in_order(sizes: list[int], text: str, name: str, seed: int) -> None:
     rng = random.Random(seed)
     blocks = [rng.randbytes(size) for size in sizes]
 
@@ -374,34 +374,34 @@ def test_streams_arrive_as_they_were_sent(sizes: list[int], text: str, name: str
             _, received = await asyncio.gather(send(), reader.read())
             assert received == b"".join(blocks)
             assert proxy.bytes_up == proxy.bytes_down == sum(sizes)
-            await end(writer)
+            await close_writer(writer)
 
     run(main(), LOOPS[name])
 
 
 def test_half_close_leaves_the_other_half_open(loop: Loop) -> None:
-    async def answer_at_the_end(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def reply_after_eof(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         data = await reader.read()
         await asyncio.sleep(0.02)
         writer.write(data[::-1])
 
     async def main() -> None:
         async with (
-            serving(answer_at_the_end) as port,
+            serving(reply_after_eof) as port,
             LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=10ms")) as proxy,
         ):
             reader, writer = await connect(proxy.address[1])
             writer.write(b"abc")
             writer.write_eof()
             assert await reader.read() == b"cba"
-            await end(writer)
+            await close_writer(writer)
             await until(lambda: not proxy.connections)
             assert proxy.connections_total == 1
 
     run(main(), loop)
 
 
-def test_many_connections(loop: Loop) -> None:
+def test_many_concurrent_connections_are_forwarded(loop: Loop) -> None:
     async def main() -> None:
         async with (
             serving(echo) as port,
@@ -414,7 +414,7 @@ def test_many_connections(loop: Loop) -> None:
                 for _ in range(3):
                     writer.write(message)
                     assert await reader.readexactly(len(message)) == message
-                await end(writer)
+                await close_writer(writer)
 
             await asyncio.gather(*(talk(number) for number in range(60)))
             assert proxy.connections_total == 60
@@ -423,13 +423,13 @@ def test_many_connections(loop: Loop) -> None:
     run(main(), loop)
 
 
-# --- outages, resets, refusals --------------------------------------------------------------------
+# --- outages, resets and refused connections ------------------------------------------------------
 
 
-def test_an_outage_holds_and_then_releases(loop: Loop) -> None:
+def test_outage_holds_data_until_it_ends(loop: Loop) -> None:
     async def main() -> None:
         async with (
-            serving(stamp) as port,
+            serving(reply_with_time) as port,
             LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=10ms,outage=200ms@100ms")) as proxy,
         ):
             reader, writer = await connect(proxy.address[1])
@@ -444,13 +444,13 @@ def test_an_outage_holds_and_then_releases(loop: Loop) -> None:
             assert proxy.bytes_up == forwarded
             (arrived_s,) = struct.unpack("d", await reader.readexactly(8))
             assert arrived_s - start_s == pytest.approx(0.305, abs=0.015)
-            await end(writer)
+            await close_writer(writer)
 
     run(main(), loop)
 
 
-@pytest.mark.parametrize("way", ["up", "down"])
-def test_a_cut_holds_one_direction_and_leaves_the_other(way: str, loop: Loop) -> None:
+@pytest.mark.parametrize("direction", ["up", "down"])
+def test_cut_affects_only_one_direction(direction: str, loop: Loop) -> None:
     async def main() -> None:
         async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             while data := await reader.read(100):
@@ -462,22 +462,22 @@ def test_a_cut_holds_one_direction_and_leaves_the_other(way: str, loop: Loop) ->
             assert await reader.readexactly(1) == b"a"
             passed = (link.bytes_up, link.bytes_down)
             cut_at = time.monotonic()
-            link.cut(0.2, up=way == "up", down=way == "down")
+            link.cut(0.2, up=direction == "up", down=direction == "down")
             writer.write(b"b")
-            if way == "down":
+            if direction == "down":
                 await until(lambda: link.bytes_up == passed[0] + 1)
                 assert time.monotonic() - cut_at < 0.19
             assert await reader.readexactly(1) == b"b"
             assert 0.19 <= time.monotonic() - cut_at < 0.6
-            await end(writer)
+            await close_writer(writer)
 
     run(main(), loop)
 
 
-def test_a_reset_ends_all_connections_and_admits_new_ones(loop: Loop) -> None:
+def test_reset_closes_all_connections_and_allows_new_ones(loop: Loop) -> None:
     ends: list[str] = []
 
-    async def note_the_end(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def record_close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while data := await reader.read(100):
                 writer.write(data)
@@ -487,7 +487,7 @@ def test_a_reset_ends_all_connections_and_admits_new_ones(loop: Loop) -> None:
 
     async def main() -> None:
         async with (
-            serving(note_the_end) as port,
+            serving(record_close) as port,
             LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=4ms,reset@100ms")) as proxy,
         ):
             pairs = [await connect(proxy.address[1]) for _ in range(3)]
@@ -498,22 +498,22 @@ def test_a_reset_ends_all_connections_and_admits_new_ones(loop: Loop) -> None:
             for reader, writer in pairs:
                 with pytest.raises(ConnectionResetError):
                     await reader.read()
-                await end(writer)
+                await close_writer(writer)
             reader, writer = await connect(proxy.address[1])
             writer.write(b"y")
             assert await reader.readexactly(1) == b"y"
             assert ends == ["reset"] * 3
             writer.write_eof()
             assert await reader.read() == b""
-            await end(writer)
+            await close_writer(writer)
 
     run(main(), loop)
 
 
-def test_connections_that_are_reset_while_they_are_made_are_forgotten(loop: Loop) -> None:
+def test_connections_reset_during_setup_are_removed(loop: Loop) -> None:
     async def main() -> None:
         rng = random.Random(1)
-        async with serving(swallow) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse("none")) as proxy:
+        async with serving(discard) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse("none")) as proxy:
             for _ in range(200):
                 with socket.socket() as client:
                     client.setblocking(False)
@@ -530,7 +530,7 @@ def test_connections_that_are_reset_while_they_are_made_are_forgotten(loop: Loop
 
 
 @pytest.mark.parametrize("by_client", [True, False])
-def test_a_peers_reset_travels_to_the_other_end(by_client: bool, loop: Loop) -> None:
+def test_peer_reset_reaches_other_end_after_delay(by_client: bool, loop: Loop) -> None:
     seen_s: list[float] = []
 
     def abort(writer: asyncio.StreamWriter) -> None:
@@ -563,13 +563,13 @@ def test_a_peers_reset_travels_to_the_other_end(by_client: bool, loop: Loop) -> 
                 at_s = time.monotonic()
                 abort(writer)
                 await until(lambda: seen_s)
-                travelled_s = seen_s[0] - at_s
+                delay_s = seen_s[0] - at_s
             else:
                 with pytest.raises(ConnectionResetError):
                     await reader.read()
-                travelled_s = time.monotonic() - seen_s[0]
-            assert travelled_s == pytest.approx(0.030, abs=0.012)
-            await end(writer)
+                delay_s = time.monotonic() - seen_s[0]
+            assert delay_s == pytest.approx(0.030, abs=0.012)
+            await close_writer(writer)
 
     run(main(), loop)
 
@@ -580,7 +580,7 @@ def free_port() -> int:
         return int(sock.getsockname()[1])
 
 
-def test_a_refusal_reaches_the_client_after_a_round_trip(loop: Loop) -> None:
+def test_refused_connection_reaches_client_after_round_trip(loop: Loop) -> None:
     async def main() -> None:
         async with LinkProxy("127.0.0.1", free_port(), LinkSpec.parse("rtt=40ms")) as proxy:
             started_s = time.monotonic()
@@ -589,20 +589,20 @@ def test_a_refusal_reaches_the_client_after_a_round_trip(loop: Loop) -> None:
                 await reader.read()
             assert time.monotonic() - started_s == pytest.approx(0.040, abs=0.012)
             assert proxy.connections == 0
-            await end(writer)
+            await close_writer(writer)
 
     run(main(), loop)
 
 
-def test_a_client_that_leaves_during_the_handshake_is_forgotten(loop: Loop) -> None:
+def test_connection_closed_during_handshake_is_removed(loop: Loop) -> None:
     async def main() -> None:
         async with (
-            serving(swallow) as port,
+            serving(discard) as port,
             LinkProxy("127.0.0.1", port, LinkSpec.parse("rtt=100ms")) as proxy,
         ):
             _, writer = await connect(proxy.address[1])
             writer.write(b"x")
-            await end(writer)
+            await close_writer(writer)
             await until(lambda: proxy.connections_total and not proxy.connections)
 
     run(main(), loop)
@@ -612,18 +612,18 @@ def test_a_client_that_leaves_during_the_handshake_is_forgotten(loop: Loop) -> N
 
 
 @pytest.mark.parametrize("text", ["none", "rtt=20ms,rate=400mbit", "rtt=10ms,jitter=5ms,rate=1mbit"])
-def test_what_is_held_is_bounded_when_the_sink_does_not_read(text: str, loop: Loop) -> None:
+def test_buffered_bytes_are_bounded_when_receiver_does_not_read(text: str, loop: Loop) -> None:
     async def main() -> None:
         release = asyncio.Event()
         received = 0
 
-        async def sulk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def read_after_release(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             nonlocal received
             await release.wait()
             while data := await reader.read(1 << 16):
                 received += len(data)
 
-        async with serving(sulk) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse(text)) as proxy:
+        async with serving(read_after_release) as port, LinkProxy("127.0.0.1", port, LinkSpec.parse(text)) as proxy:
             _, writer = await connect(proxy.address[1])
             sent = 0
 
@@ -637,7 +637,7 @@ def test_what_is_held_is_bounded_when_the_sink_does_not_read(text: str, loop: Lo
 
             task = asyncio.create_task(flood())
             if "rate=1mbit" in text:
-                await asyncio.sleep(0.3)  # long before the kernel's buffers are full: the link is the limit
+                await asyncio.sleep(0.3)  # The link is the limit long before the kernel's buffers are full.
             else:
                 stuck_at = -1
                 async with asyncio.timeout(5):
@@ -661,7 +661,7 @@ def test_what_is_held_is_bounded_when_the_sink_does_not_read(text: str, loop: Lo
 # --- a real gRPC service --------------------------------------------------------------------------
 
 
-def test_grpc_calls_pass() -> None:
+def test_grpc_calls_pass_through_proxy() -> None:
     async def unary(request: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         return request[::-1]
 
@@ -701,17 +701,17 @@ def test_grpc_calls_pass() -> None:
     run(main())
 
 
-# --- the end --------------------------------------------------------------------------------------
+# --- shutdown -------------------------------------------------------------------------------------
 
 
 def open_sockets() -> set[str]:
-    found = set()
+    sockets = set()
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             target = os.readlink(f"/proc/self/fd/{name}")
             if target.startswith("socket:"):
-                found.add(target)
-    return found
+                sockets.add(target)
+    return sockets
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="counts sockets under /proc")
@@ -720,7 +720,7 @@ def test_close_leaves_no_tasks_and_no_sockets(after_s: float, loop: Loop) -> Non
     async def main() -> None:
         before = open_sockets()
         clients: list[socket.socket] = []
-        # A server that never answers nor closes, in the kernel's backlog only: nothing ends by itself.
+        # The server never accepts, replies or closes, so no connection ends by itself.
         with socket.create_server(("127.0.0.1", 0), backlog=64) as listener:
             proxy = LinkProxy(
                 "127.0.0.1", listener.getsockname()[1], LinkSpec.parse("rtt=20ms,reset@60s,outage=1s@50s")
@@ -749,7 +749,7 @@ def test_close_leaves_no_tasks_and_no_sockets(after_s: float, loop: Loop) -> Non
         runner.run(unwrapped())
 
 
-def test_a_taken_port_has_its_own_error() -> None:
+def test_port_in_use_raises_specific_error() -> None:
     async def main() -> None:
         async with LinkProxy("127.0.0.1", 1, LinkSpec()) as first:
             second = LinkProxy("127.0.0.1", 1, LinkSpec())
@@ -762,11 +762,11 @@ def test_a_taken_port_has_its_own_error() -> None:
     run(main())
 
 
-def test_a_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
+def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
     specs = [LinkSpec.parse(f"rtt={ms}ms") for ms in (10, 40, 80)]
 
     async def main() -> None:
-        async with serving(stamp) as port, LinkFarm("127.0.0.1", port, specs) as farm:
+        async with serving(reply_with_time) as port, LinkFarm("127.0.0.1", port, specs) as farm:
             trips = await asyncio.gather(*(delays_s(link.address[1], [], 12) for link in farm.links))
             for trip, spec in zip(trips, specs, strict=True):
                 assert trip[2] == pytest.approx(spec.rtt_s, abs=0.006)
@@ -785,17 +785,17 @@ def test_a_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
         ("server.example:50051", ("server.example", 50051)),
     ],
 )
-def test_addresses(text: str, address: tuple[str, int]) -> None:
+def test_parse_address_splits_host_and_port(text: str, address: tuple[str, int]) -> None:
     assert parse_address(text, "--to") == address
 
 
 @pytest.mark.parametrize("text", ["", "host", ":80", "host:", "host:x", "host:70000", "::1:80"])
-def test_wrong_addresses_name_the_option(text: str) -> None:
+def test_invalid_address_error_names_option(text: str) -> None:
     with pytest.raises(ConfigError, match="--to"):
         parse_address(text, "--to")
 
 
-def test_run_link_says_where_it_listens_and_what_it_passed() -> None:
+def test_run_link_prints_address_and_traffic() -> None:
     async def main() -> None:
         lines: list[str] = []
         stop = asyncio.Event()
@@ -810,7 +810,7 @@ def test_run_link_says_where_it_listens_and_what_it_passed() -> None:
             assert await reader.readexactly(3) == b"abc"
             stop.set()
             await task
-            await end(writer)
+            await close_writer(writer)
         assert "rtt=2ms" in lines[0]
         assert lines[1] == "link closed: 3 bytes up, 3 bytes down, 1 connections"
 
@@ -818,7 +818,7 @@ def test_run_link_says_where_it_listens_and_what_it_passed() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_command_ends_on_signals(number: signal.Signals) -> None:
+def test_link_command_exits_on_signal(number: signal.Signals) -> None:
     code = "from loscar_lab.link_process import main; raise SystemExit(main('127.0.0.1:0', '127.0.0.1:9', 'lan', 0))"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -831,7 +831,7 @@ def test_the_command_ends_on_signals(number: signal.Signals) -> None:
             process.kill()
 
 
-def test_errno_is_the_one_that_start_looks_for() -> None:
+def test_binding_port_in_use_fails_with_eaddrinuse() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, socket.socket() as other:
         with pytest.raises(OSError) as caught:
             other.bind(taken.getsockname())

@@ -1,4 +1,4 @@
-"""Errors as statuses, tokens, addresses and exposure."""
+"""Tests of the mapping between errors and gRPC statuses, and of addresses, tokens and proxies."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from loscar_proto.rpc.channel import STATUS_METHOD, connect
 from loscar_proto.rpc.errors import MAX_DETAILS_LENGTH, from_status, to_status
 
 
-@pytest.mark.parametrize("kind", all_errors(), ids=lambda k: k.__name__)
-def test_errors_survive_as_statuses(kind: type[LoscarError]) -> None:
-    code, details = to_status(kind("part 3: what is wrong: this"))
+@pytest.mark.parametrize("error_class", all_errors(), ids=lambda k: k.__name__)
+def test_errors_round_trip_through_status(error_class: type[LoscarError]) -> None:
+    code, details = to_status(error_class("bucket 3: invalid chunk: too long"))
     assert code is not grpc.StatusCode.OK
     back = from_status(code, details)
-    assert type(back) is kind
-    assert str(back) == "part 3: what is wrong: this"
+    assert type(back) is error_class
+    assert str(back) == "bucket 3: invalid chunk: too long"
 
 
 def test_details_are_one_short_line() -> None:
@@ -39,14 +39,14 @@ def test_details_are_one_short_line() -> None:
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.OK])
-def test_a_network_s_status_may_be_tried_again(code: grpc.StatusCode) -> None:
+def test_network_status_is_retriable(code: grpc.StatusCode) -> None:
     error = from_status(code, "Connection refused")
     assert type(error) is ConnectError
     assert error.retriable
     assert type(from_status(code, None)) is ConnectError
 
 
-def test_a_stranger_s_status_is_not_tried_again() -> None:
+def test_unimplemented_status_is_not_retriable() -> None:
     error = from_status(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
     assert type(error) is ProtocolError
     assert not error.retriable
@@ -61,7 +61,7 @@ def test_a_stranger_s_status_is_not_tried_again() -> None:
         ("localhost:0", "localhost", 0),
     ],
 )
-def test_addresses(text: str, host: str, port: int) -> None:
+def test_address_round_trips_through_text(text: str, host: str, port: int) -> None:
     assert parse_address(text, "--server") == (host, port)
     assert parse_address(format_address(host, port), "--server") == (host, port)
 
@@ -69,20 +69,20 @@ def test_addresses(text: str, host: str, port: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "nowhere", ":1", "host:", "host:x", "host:65536", "host:-1", "::1:50051", "[::1]", "host:٣", "[]:1"]
 )
-def test_wrong_addresses_name_the_option(text: str) -> None:
+def test_invalid_address_error_names_option(text: str) -> None:
     with pytest.raises(ConfigError, match=r"^--server "):
         parse_address(text, "--server")
 
 
 @pytest.mark.parametrize(
-    ("host", "inside"),
+    ("host", "expected"),
     [("localhost", True), ("127.0.0.9", True), ("::1", True), ("0.0.0.0", False), ("::", False), ("a.b", False)],
 )
-def test_loopback(host: str, inside: bool) -> None:
-    assert is_loopback(host) is inside
+def test_is_loopback(host: str, expected: bool) -> None:
+    assert is_loopback(host) is expected
 
 
-def test_a_public_address_wants_protection() -> None:
+def test_public_address_requires_tls_and_token() -> None:
     pem = Path("some.pem")
     check_server_security("127.0.0.1", ServerSecurity())
     check_server_security("0.0.0.0", ServerSecurity(insecure=True))
@@ -95,26 +95,26 @@ def test_a_public_address_wants_protection() -> None:
         check_server_security("::", ServerSecurity(token="t"))
 
 
-def test_tokens() -> None:
-    def checked(metadata: Any, token: str | None) -> None:
+def test_check_token_accepts_only_exact_bearer_token() -> None:
+    def check(metadata: Any, token: str | None) -> None:
         asyncio.run(check_token(metadata, token))
 
-    checked(None, None)
-    checked([("authorization", "Bearer whatever")], None)
+    check(None, None)
+    check([("authorization", "Bearer whatever")], None)
     metadata = call_metadata(ClientSecurity("secret"))
-    checked(metadata, "secret")
-    checked([("user-agent", "x"), ("authorization", b"Bearer secret")], "secret")
+    check(metadata, "secret")
+    check([("user-agent", "x"), ("authorization", b"Bearer secret")], "secret")
     for wrong in ([], None):
         with pytest.raises(AuthenticationError, match="requires a token"):
-            checked(wrong, "secret")
+            check(wrong, "secret")
     for text in ("Bearer", "Bearer ", "secret", "Bearer secret2", "bearer secret"):
         with pytest.raises(AuthenticationError, match="wrong token"):
-            checked([("authorization", text)], "secret")
+            check([("authorization", text)], "secret")
     assert call_metadata(ClientSecurity()) == call_metadata(ClientSecurity("")) == []
 
 
 @pytest.mark.parametrize("text", ["pässword", "two\nlines", "tab\t", " "])
-def test_a_token_that_cannot_travel_is_refused_with_a_reason(text: str) -> None:
+def test_token_that_is_invalid_in_metadata_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="token"):
         call_metadata(ClientSecurity(text))
     with pytest.raises(ConfigError, match="token"):
@@ -122,7 +122,7 @@ def test_a_token_that_cannot_travel_is_refused_with_a_reason(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("variable", "target", "asked"),
+    ("variable", "target", "uses_proxy"),
     [
         ("http_proxy", "127.0.0.1:1", False),
         ("http_proxy", "server.invalid:1", False),
@@ -131,18 +131,18 @@ def test_a_token_that_cannot_travel_is_refused_with_a_reason(text: str) -> None:
         ("grpc_proxy", "server.invalid:1", True),
     ],
 )
-def test_only_a_proxy_for_grpc_is_asked_and_never_for_this_machine(
-    variable: str, target: str, asked: bool, monkeypatch: pytest.MonkeyPatch
+def test_only_grpc_proxy_is_used_and_never_for_loopback(
+    variable: str, target: str, uses_proxy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = []
+    requests = []
 
-    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        found.append((await reader.readline()).decode())
+    async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.append((await reader.readline()).decode())
         writer.write(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
         writer.close()
 
     async def scenario() -> None:
-        async with await asyncio.start_server(refuse, "127.0.0.1", 0) as proxy:
+        async with await asyncio.start_server(reject, "127.0.0.1", 0) as proxy:
             monkeypatch.setenv(variable, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
             channel, _ = await connect(target, ClientSecurity())
             with pytest.raises(grpc.RpcError):
@@ -152,4 +152,4 @@ def test_only_a_proxy_for_grpc_is_asked_and_never_for_this_machine(
     for name in ("grpc_proxy", "https_proxy", "http_proxy", "no_grpc_proxy", "no_proxy"):
         monkeypatch.delenv(name, raising=False)
     asyncio.run(scenario())
-    assert [line.split()[:2] for line in found] == [["CONNECT", target]] * asked
+    assert [line.split()[:2] for line in requests] == [["CONNECT", target]] * uses_proxy

@@ -1,4 +1,4 @@
-"""Tickets as text: what is in them, how they are told from addresses, and what their issuer accepts."""
+"""Tests of join URLs: parsing them among plain addresses, and issuing and verifying their tokens."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer, compute_fingerprin
 
 FINGERPRINT = compute_fingerprint(b"a certificate")
 TOKEN = sign_token(bytes(32), "anna", 0)
-WHOLE = f"loscar://server.example:50051/{FINGERPRINT}.{TOKEN}"
+JOIN_URL = f"loscar://server.example:50051/{FINGERPRINT}.{TOKEN}"
 
 hosts = st.one_of(st.ip_addresses(v=4).map(str), st.ip_addresses(v=6).map("[{}]".format), st.just("a-b.example"))
 addresses = st.builds("{}:{}".format, hosts, st.integers(1, 65535))
 names = st.text("abcXYZ019_-", min_size=1, max_size=32)
-tickets = st.builds(
-    lambda where, certificate, secret, name, expires: (
-        ",".join(where),
+join_urls = st.builds(
+    lambda servers, certificate, secret, name, expires: (
+        ",".join(servers),
         compute_fingerprint(certificate),
         sign_token(secret, name, expires),
     ),
@@ -41,71 +41,71 @@ tickets = st.builds(
 )
 
 
-@given(st.lists(st.lists(st.one_of(tickets, addresses), min_size=1, max_size=3), min_size=1, max_size=3))
-def test_tickets_and_addresses_go_together(shards: list[list[tuple[str, str, str] | str]]) -> None:
-    """In any number and order: a ticket's own commas and semicolons between shards are told apart."""
+@given(st.lists(st.lists(st.one_of(join_urls, addresses), min_size=1, max_size=3), min_size=1, max_size=3))
+def test_join_urls_and_addresses_can_be_mixed(shards: list[list[tuple[str, str, str] | str]]) -> None:
+    """The commas inside a join URL are distinguished from the separators between servers and between shards."""
     text = ";".join(
-        ",".join(s if isinstance(s, str) else "loscar://{}/{}.{}".format(*s) for s in each) for each in shards
+        ",".join(s if isinstance(s, str) else "loscar://{}/{}.{}".format(*s) for s in shard) for shard in shards
     )
-    found = parse_servers(text)
-    assert [len(each) for each in found] == [len(each) for each in shards]
-    for server, said in zip(chain(*found), chain(*shards), strict=True):
-        if isinstance(said, str):
-            assert (server, type(server)) == (said, str)
+    parsed = parse_servers(text)
+    assert [len(shard) for shard in parsed] == [len(shard) for shard in shards]
+    for server, expected in zip(chain(*parsed), chain(*shards), strict=True):
+        if isinstance(expected, str):
+            assert (server, type(server)) == (expected, str)
         else:
             assert isinstance(server, JoinUrl)
-            assert (str(server), server.fingerprint, server.token) == said
+            assert (str(server), server.fingerprint, server.token) == expected
 
 
-def test_no_text_of_a_ticket_has_its_token() -> None:
-    ticket = parse_server(WHOLE, "--join")
-    assert f"{ticket} {ticket!r} {ticket:>50}".count(TOKEN) == 0
-    assert copy.deepcopy(ticket).token == TOKEN  # type: ignore[attr-defined]
+def test_formatted_join_url_does_not_contain_token() -> None:
+    join_url = parse_server(JOIN_URL, "--join")
+    assert f"{join_url} {join_url!r} {join_url:>50}".count(TOKEN) == 0
+    assert copy.deepcopy(join_url).token == TOKEN  # type: ignore[attr-defined]
 
 
-@given(st.integers(0, WHOLE.index(TOKEN)), st.integers(0, 12))
-def test_a_ticket_that_was_not_copied_whole_is_noticed(start: int, missing: int) -> None:
-    """At either end; what could be completed by guessing is not repeated."""
-    text = WHOLE[start : len(WHOLE) - missing]
-    assume(text != WHOLE)
-    with pytest.raises(ConfigError) as found:
+@given(st.integers(0, JOIN_URL.index(TOKEN)), st.integers(0, 12))
+def test_truncated_join_url_is_rejected(start: int, missing: int) -> None:
+    """The URL may be cut at either end. The error does not repeat the partial token, whose rest could be guessed."""
+    text = JOIN_URL[start : len(JOIN_URL) - missing]
+    assume(text != JOIN_URL)
+    with pytest.raises(ConfigError) as raised:
         parse_servers(text, "--join")
-    assert text[-10:] not in str(found.value)
+    assert text[-10:] not in str(raised.value)
 
 
-@given(st.integers(0, len(WHOLE) - 1))
-def test_no_beginning_of_a_ticket_is_taken_for_another_server(length: int) -> None:
+@given(st.integers(0, len(JOIN_URL) - 1))
+def test_no_prefix_of_join_url_parses_as_server(length: int) -> None:
     with pytest.raises(ConfigError):
-        parse_servers(WHOLE[:length], "--join")
+        parse_servers(JOIN_URL[:length], "--join")
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
-        (f"{WHOLE}x", "--join: the join URL is incomplete: copy it from loscar:// to its end"),
-        (WHOLE[:-1], "the join URL is incomplete"),
-        (WHOLE.replace("anna", "a b"), "the join URL is incomplete"),
-        (WHOLE.replace(".0.", ".01."), "the join URL is incomplete"),
-        (WHOLE.replace(FINGERPRINT, FINGERPRINT[1:]), "the join URL is incomplete"),
-        (WHOLE.replace(":50051", ""), "--join 'server.example': expected HOST:PORT"),
-        (WHOLE.replace(":50051", ":50051,"), "--join '': expected HOST:PORT"),
-        (WHOLE.replace("loscar:", "https:"), "the join URL is incomplete"),
-        (WHOLE.replace("server.", "server.."), "server..example is not a valid host name"),
+        (f"{JOIN_URL}x", "--join: the join URL is incomplete: copy it from loscar:// to its end"),
+        (JOIN_URL[:-1], "the join URL is incomplete"),
+        (JOIN_URL.replace("anna", "a b"), "the join URL is incomplete"),
+        (JOIN_URL.replace(".0.", ".01."), "the join URL is incomplete"),
+        (JOIN_URL.replace(FINGERPRINT, FINGERPRINT[1:]), "the join URL is incomplete"),
+        (JOIN_URL.replace(":50051", ""), "--join 'server.example': expected HOST:PORT"),
+        (JOIN_URL.replace(":50051", ":50051,"), "--join '': expected HOST:PORT"),
+        (JOIN_URL.replace("loscar:", "https:"), "the join URL is incomplete"),
+        (JOIN_URL.replace("server.", "server.."), "server..example is not a valid host name"),
         ("https://server.example:50051", "expected HOST:PORT without https://"),
-        (f"{WHOLE};{WHOLE}", "--join: expected a single server"),
-        (f"{WHOLE},a:1", "--join: expected a single server"),
+        (f"{JOIN_URL};{JOIN_URL}", "--join: expected a single server"),
+        (f"{JOIN_URL},a:1", "--join: expected a single server"),
     ],
 )
-def test_bad_tickets_are_told_apart(text: str, said: str) -> None:
-    with pytest.raises(ConfigError) as found:
+def test_invalid_join_urls_have_specific_errors(text: str, expected: str) -> None:
+    with pytest.raises(ConfigError) as raised:
         parse_server(text, "--join")
-    assert said in str(found.value)
+    assert expected in str(raised.value)
 
 
-def test_the_environment_names_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_defaults_to_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("LOSCAR_JOIN", raising=False)
     assert parse_servers(None) == ((DEFAULT_SERVER,),)
-    monkeypatch.setenv("LOSCAR_JOIN", WHOLE)
+    monkeypatch.setenv("LOSCAR_JOIN", JOIN_URL)
     assert parse_server(None, "--server").token == TOKEN  # type: ignore[attr-defined]
     assert parse_server("a:1", "--server") == "a:1"
     monkeypatch.setenv("LOSCAR_JOIN", "nowhere")
@@ -113,57 +113,57 @@ def test_the_environment_names_the_server(monkeypatch: pytest.MonkeyPatch) -> No
         parse_servers(None, "--server")
 
 
-def test_a_file_may_have_the_ticket(tmp_path: Path) -> None:
-    file = tmp_path / "ticket"
-    with pytest.raises(ConfigError, match="ticket: No such file"):
+def test_join_url_can_be_read_from_file(tmp_path: Path) -> None:
+    file = tmp_path / "join-url"
+    with pytest.raises(ConfigError, match="join-url: No such file"):
         parse_server(f"@{file}", "--join")
-    for text in (WHOLE, format_join_help(WHOLE), f'{{"join": "{WHOLE}"}}'):
+    for text in (JOIN_URL, format_join_help(JOIN_URL), f'{{"join": "{JOIN_URL}"}}'):
         file.write_text(text, encoding="utf-8")
         assert parse_server(f"@{file}", "--join").token == TOKEN  # type: ignore[attr-defined]
     file.write_text("nothing", encoding="utf-8")
-    with pytest.raises(ConfigError, match="ticket: the file contains no join URL"):
+    with pytest.raises(ConfigError, match="join-url: the file contains no join URL"):
         parse_server(f"@{file}", "--join")
 
 
-# --- the server's side --------------------------------------------------------------------------------------
+# --- the issuer ---------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def issuer(tmp_path: Path) -> JoinUrlIssuer:
-    folder = tmp_path / "kept"
-    create_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
-    assert folder.stat().st_mode & 0o077 == 0
-    assert [file.stat().st_mode & 0o777 for file in folder.iterdir()] == [0o600]
-    made = JoinUrlIssuer(folder)
-    made.set_addresses("a:1,b:2", "127.0.0.1:1")
-    return made
+    directory = tmp_path / "kept"
+    create_identity(directory / JoinUrlIssuer.IDENTITY_FILE)
+    assert directory.stat().st_mode & 0o077 == 0
+    assert [file.stat().st_mode & 0o777 for file in directory.iterdir()] == [0o600]
+    new_issuer = JoinUrlIssuer(directory)
+    new_issuer.set_addresses("a:1,b:2", "127.0.0.1:1")
+    return new_issuer
 
 
-def opens(issuer: JoinUrlIssuer, ticket: str) -> None:
+def authenticate(issuer: JoinUrlIssuer, join_url: str) -> None:
     from loscar_proto.rpc.auth import ClientSecurity
 
-    token = JoinUrl.parse(ticket).token
+    token = JoinUrl.parse(join_url).token
     asyncio.run(check_token(call_metadata(ClientSecurity(token)), issuer))
 
 
-def test_a_ticket_opens_its_own_server_until_it_expires_or_is_withdrawn(issuer: JoinUrlIssuer, tmp_path: Path) -> None:
-    own, soon = issuer.issue(), int(time.time()) + 1000
+def test_join_url_is_valid_until_expired_or_revoked(issuer: JoinUrlIssuer, tmp_path: Path) -> None:
+    default_url, soon = issuer.issue(), int(time.time()) + 1000
     anna, late = issuer.issue("anna", soon), issuer.issue("late", int(time.time()))
-    for ticket in (own, anna, issuer.issue("late", soon)):
-        opens(issuer, ticket)
-    assert JoinUrlIssuer(tmp_path / "kept").issue() == own, "it is the same after a restart"
+    for join_url in (default_url, anna, issuer.issue("late", soon)):
+        authenticate(issuer, join_url)
+    assert JoinUrlIssuer(tmp_path / "kept").issue() == default_url, "the URL must be the same after a restart"
     with pytest.raises(JoinUrlError, match=r"join URL late expired on \d{4}-\d\d-\d\d \d\d:\d\d UTC"):
-        opens(issuer, late)
-    JoinUrlIssuer(tmp_path / "kept").revoke("anna")  # as another process does
+        authenticate(issuer, late)
+    JoinUrlIssuer(tmp_path / "kept").revoke("anna")  # Another process would revoke it like this.
     with pytest.raises(JoinUrlError, match="join URL anna has been revoked"):
-        opens(issuer, anna)
-    opens(issuer, own)
+        authenticate(issuer, anna)
+    authenticate(issuer, default_url)
     with pytest.raises(ConfigError, match="join URL anna has been revoked"):
         issuer.issue("anna")
     issuer.revoke("1")
     with pytest.raises(JoinUrlError, match="revoked"):
-        opens(issuer, own)
-    opens(issuer, issuer.issue())
+        authenticate(issuer, default_url)
+    authenticate(issuer, issuer.issue())
     with pytest.raises(ConfigError, match="the name 12 is reserved for the server's own join URLs"):
         issuer.issue("12")
     for name in ("", "a b", "a.b", "a\nb", "é", "x" * 33):
@@ -172,14 +172,14 @@ def test_a_ticket_opens_its_own_server_until_it_expires_or_is_withdrawn(issuer: 
                 use(name)
 
 
-def test_a_clock_that_is_years_slow_keeps_nobody_out(issuer: JoinUrlIssuer) -> None:
+def test_certificate_tolerates_clock_that_is_years_off(issuer: JoinUrlIssuer) -> None:
     certificate = x509.load_pem_x509_certificate(issuer.identity_path.read_bytes())
     assert certificate.not_valid_before_utc.year < 2000
     assert certificate.not_valid_after_utc.year > 2100
 
 
-def test_nobody_else_can_make_a_ticket(issuer: JoinUrlIssuer) -> None:
-    """Neither by changing one, nor with another server's key."""
+def test_forged_tokens_are_rejected(issuer: JoinUrlIssuer) -> None:
+    """Modified tokens and tokens that were signed with another key are both invalid."""
     good = JoinUrl.parse(issuer.issue("anna", 10**10)).token
     name, expires, code = good.split(".")
     for token in (

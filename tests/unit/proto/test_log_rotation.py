@@ -26,12 +26,12 @@ def test_series_stays_bounded_and_covers_the_whole_run(tmp_path: Path) -> None:
     assert all(0 < later - earlier <= 256 for earlier, later in pairwise(rounds))
 
 
-def test_run_folder_downsamples_its_metrics(tmp_path: Path) -> None:
-    folder = RunDirectory(tmp_path)
+def test_run_directory_downsamples_its_metrics(tmp_path: Path) -> None:
+    directory = RunDirectory(tmp_path)
     line = to_json(RunStatus(elapsed_s=0.0)).replace('"elapsed_s":0.0', '"elapsed_s":%d') + "\n"
-    folder.metrics.write_text("".join(line % second for second in range(MAX_FILE_BYTES // len(line) + 1000)))
-    folder.append_metrics(RunStatus(elapsed_s=1e5))
-    assert MAX_FILE_BYTES // 3 < folder.metrics.stat().st_size < 0.6 * MAX_FILE_BYTES
+    directory.metrics.write_text("".join(line % second for second in range(MAX_FILE_BYTES // len(line) + 1000)))
+    directory.append_metrics(RunStatus(elapsed_s=1e5))
+    assert MAX_FILE_BYTES // 3 < directory.metrics.stat().st_size < 0.6 * MAX_FILE_BYTES
 
 
 def test_event_log_keeps_the_latest_events_in_order(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The mapping to protobuf: everything survives it, nothing malformed gets through, and it costs what it may."""
+"""Tests of the protobuf conversion: round trips, rejection of malformed input, and wire size."""
 
 from __future__ import annotations
 
@@ -51,8 +51,17 @@ SERVER_MESSAGES = typing.get_args(m.ServerMessage)
 
 U32 = st.integers(0, (1 << 32) - 1)
 U62 = st.one_of(st.integers(0, 200), st.integers(0, 1 << 62))
-NARROW = {"protocol_version", "slot", "bucket", "checksum", "vector_checksum", "digest", "local_steps", "overlap_steps"}
-NARROW |= {"pending_workers", "previous_checksum", "pause_ms", "at_least", "num_workers"}
+UINT32_FIELDS = {
+    "protocol_version",
+    "slot",
+    "bucket",
+    "checksum",
+    "vector_checksum",
+    "digest",
+    "local_steps",
+    "overlap_steps",
+}
+UINT32_FIELDS |= {"pending_workers", "previous_checksum", "pause_ms", "at_least", "num_workers"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
@@ -61,23 +70,27 @@ LINES = st.text(max_size=20).filter(str.isprintable)
 
 def layouts() -> st.SearchStrategy[Layout]:
     sizes = st.lists(st.integers(0, 1 << 12), max_size=3).map(tuple)
-    sketches = st.lists(st.floats(width=32, allow_nan=False), max_size=9).map(tuple)
-    segments = st.lists(st.tuples(TEXT, sizes, TEXT, st.booleans(), sketches), max_size=5, unique_by=lambda s: s[0])
+    fingerprints = st.lists(st.floats(width=32, allow_nan=False), max_size=9).map(tuple)
+    spec_fields = st.lists(
+        st.tuples(TEXT, sizes, TEXT, st.booleans(), fingerprints), max_size=5, unique_by=lambda s: s[0]
+    )
 
     @st.composite
     def build(draw: st.DrawFn) -> Layout:
-        made = [TensorSpec(*s) for s in draw(segments)]
-        cut = draw(st.integers(0, len(made)))
+        specs = [TensorSpec(*s) for s in draw(spec_fields)]
+        cut = draw(st.integers(0, len(specs)))
         trainable = TensorSpec("trainable " * 3, (draw(st.integers(1, 9)),), "float32")
-        return Layout((trainable, *made[:cut]), tuple(made[cut:]), tuple(TensorSpec(*s) for s in draw(segments)))
+        return Layout((trainable, *specs[:cut]), tuple(specs[cut:]), tuple(TensorSpec(*s) for s in draw(spec_fields)))
 
     return build()
 
 
-def lineages() -> st.SearchStrategy[TermHistory]:
-    grown = U62.map(lambda number: max(1, number))
-    spans = st.lists(st.tuples(grown, grown), max_size=4)
-    return spans.map(lambda s: TermHistory(tuple(zip(*(sorted(set(x)) for x in zip(*s, strict=True)), strict=False))))
+def term_histories() -> st.SearchStrategy[TermHistory]:
+    positive = U62.map(lambda number: max(1, number))
+    term_starts = st.lists(st.tuples(positive, positive), max_size=4)
+    return term_starts.map(
+        lambda s: TermHistory(tuple(zip(*(sorted(set(x)) for x in zip(*s, strict=True)), strict=False)))
+    )
 
 
 def configs() -> st.SearchStrategy[RunConfig]:
@@ -103,18 +116,18 @@ def configs() -> st.SearchStrategy[RunConfig]:
     return st.fixed_dictionaries(fields_of(RunConfig, special)).map(valid)
 
 
-def fields_of(kind: type, special: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.SearchStrategy[Any]]:
-    hints = typing.get_type_hints(kind)
+def fields_of(cls: type, special: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.SearchStrategy[Any]]:
+    hints = typing.get_type_hints(cls)
     return {
         f.name: special[f.name] if f.name in special else of_type(hints[f.name], f.name)
-        for f in dataclasses.fields(kind)
+        for f in dataclasses.fields(cls)
     }
 
 
 def of_type(hint: Any, name: str = "") -> st.SearchStrategy[Any]:
-    """Values of a field, from its type and, for the width of integers, its name."""
-    made: dict[Any, st.SearchStrategy[Any]] = {
-        int: U32 if name in NARROW else U62,
+    """Return a strategy for a field of type `hint`. The field's `name` determines the width of integers."""
+    strategies: dict[Any, st.SearchStrategy[Any]] = {
+        int: U32 if name in UINT32_FIELDS else U62,
         float: FLOATS,
         bool: st.booleans(),
         str: TEXT,
@@ -124,10 +137,10 @@ def of_type(hint: Any, name: str = "") -> st.SearchStrategy[Any]:
         type(None): st.none(),
         Layout: layouts(),
         Shard: st.integers(1, 1024).flatmap(lambda n: st.builds(Shard, st.integers(0, n - 1), st.just(n))),
-        TermHistory: lineages(),
+        TermHistory: term_histories(),
     }
-    if hint in made:
-        return made[hint]
+    if hint in strategies:
+        return strategies[hint]
     if hint is RunConfig:
         return configs()
     if hint is InclusionEntry:
@@ -147,37 +160,37 @@ def of_type(hint: Any, name: str = "") -> st.SearchStrategy[Any]:
 
 
 @cache
-def message(kind: type) -> st.SearchStrategy[Any]:
-    """Any valid instance of a message, or of one of its pieces."""
+def message(cls: type) -> st.SearchStrategy[Any]:
+    """Return a strategy for valid instances of a message class or of a class that is nested in a message."""
     special: dict[str, st.SearchStrategy[Any]] = {}
-    if kind is RoundPlan:
+    if cls is RoundPlan:
         special = {"count": st.integers(0, 1 << 40)}
-    if kind is m.WorkerReport:
+    if cls is m.WorkerReport:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
-    if kind is m.SnapshotHeader:
+    if cls is m.SnapshotHeader:
         special = {"elapsed_s": TIMES}
-    if kind is m.OpenRound:
+    if cls is m.OpenRound:
         special = {"elapsed_s": TIMES | st.just(-1.0)}
-    if kind in (m.StopRun, m.Leave, m.Goodbye):
-        special = {"reason" if kind is m.StopRun else "detail": LINES}
-    if kind is m.AllReduceChunk:
+    if cls in (m.StopRun, m.Leave, m.Goodbye):
+        special = {"reason" if cls is m.StopRun else "detail": LINES}
+    if cls is m.AllReduceChunk:
         special = {"timeout_s": TIMES}
-    if kind is m.AllReduceResult:
+    if cls is m.AllReduceResult:
         special = {"error": LINES}
-    if kind is m.LogMessage:
+    if cls is m.LogMessage:
         special = {"text": LINES}
-    if kind is m.Hello:
+    if cls is m.Hello:
         special = {"protocol_version": st.just(PROTOCOL_VERSION), "elapsed_s": TIMES}
-    if kind is m.Welcome:
-        pause = st.floats(1e-3, 1e9)
-        special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": pause, "lease_s": pause}
+    if cls is m.Welcome:
+        interval = st.floats(1e-3, 1e9)
+        special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": interval, "lease_s": interval}
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
-    if kind is DataAssignment:
+    if cls is DataAssignment:
         ends = st.lists(U62, max_size=3, unique=True).map(sorted)
-        ranges = ends.map(lambda found: tuple(pairwise(found)))
+        ranges = ends.map(lambda bounds: tuple(pairwise(bounds)))
         special = {"name": LINES, "length": st.integers(0, 1 << 40), "trained": ranges, "assigned": ranges}
-    built = st.fixed_dictionaries(fields_of(kind, special)).map(lambda values: kind(**values))
-    if kind is m.Commit:
+    built = st.fixed_dictionaries(fields_of(cls, special)).map(lambda values: cls(**values))
+    if cls is m.Commit:
         # The next plan's number is left out on the wire: it follows from the committed round's.
         def numbered(commit: m.Commit) -> m.Commit:
             round_ = min(commit.round, (1 << 62) - 1)
@@ -187,46 +200,46 @@ def message(kind: type) -> st.SearchStrategy[Any]:
     return built
 
 
-@pytest.mark.parametrize("kind", WORKER_MESSAGES)
+@pytest.mark.parametrize("cls", WORKER_MESSAGES)
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_worker_messages_survive(kind: type, data: st.DataObject) -> None:
-    sent = data.draw(message(kind))
+def test_worker_messages_round_trip(cls: type, data: st.DataObject) -> None:
+    sent = data.draw(message(cls))
     assert decode_worker_message(encode_worker_message(sent)) == sent
 
 
-@pytest.mark.parametrize("kind", SERVER_MESSAGES)
+@pytest.mark.parametrize("cls", SERVER_MESSAGES)
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_server_messages_survive(kind: type, data: st.DataObject) -> None:
-    sent = data.draw(message(kind))
+def test_server_messages_round_trip(cls: type, data: st.DataObject) -> None:
+    sent = data.draw(message(cls))
     assert decode_server_message(encode_server_message(sent)) == sent
 
 
 @given(config=configs())
 @settings(max_examples=60, deadline=None)
-def test_configurations_survive(config: RunConfig) -> None:
+def test_run_config_round_trips(config: RunConfig) -> None:
     assert config_from_pb(config_to_pb(config)) == config
 
 
-def test_every_body_of_the_protocol_is_mapped() -> None:
-    for kind, classes in ((pb.WorkerMessage, WORKER_MESSAGES), (pb.ServerMessage, SERVER_MESSAGES)):
-        bodies = kind.DESCRIPTOR.oneofs_by_name["body"].fields
+def test_every_protobuf_body_has_message_class() -> None:
+    for cls, classes in ((pb.WorkerMessage, WORKER_MESSAGES), (pb.ServerMessage, SERVER_MESSAGES)):
+        bodies = cls.DESCRIPTOR.oneofs_by_name["body"].fields
         assert len(bodies) == len(classes)
 
 
-def test_text_that_a_user_reads_is_cut() -> None:
+def test_long_detail_text_is_truncated() -> None:
     long = m.Leave(m.Reason.FAILED, "x" * 5000)
     decoded = decode_worker_message(encode_worker_message(long))
     assert isinstance(decoded, m.Leave)
     assert len(decoded.detail) == 500
 
 
-# --- what is malformed --------------------------------------------------------------------------------------
+# --- malformed messages -------------------------------------------------------------------------------------
 
 
-def refuses_politely(data: bytes) -> None:
-    """Decoding gives a message or a MalformedMessageError; a hello of another version says so."""
+def assert_decodes_or_rejects(data: bytes) -> None:
+    """Check that decoding succeeds or raises MalformedMessageError, or VersionMismatchError for another version."""
     for decode in (decode_worker_message, decode_server_message):
         try:
             decode(data)
@@ -238,42 +251,42 @@ def refuses_politely(data: bytes) -> None:
 
 @given(data=st.binary(max_size=200))
 @settings(max_examples=300, deadline=None)
-def test_random_bytes(data: bytes) -> None:
-    refuses_politely(data)
+def test_random_bytes_raise_only_protocol_errors(data: bytes) -> None:
+    assert_decodes_or_rejects(data)
 
 
-@pytest.mark.parametrize("kind", [*WORKER_MESSAGES, *SERVER_MESSAGES])
+@pytest.mark.parametrize("cls", [*WORKER_MESSAGES, *SERVER_MESSAGES])
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_mutated_messages(kind: type, data: st.DataObject) -> None:
-    sent = data.draw(message(kind))
-    encode = encode_worker_message if kind in WORKER_MESSAGES else encode_server_message
+def test_mutated_messages_raise_only_protocol_errors(cls: type, data: st.DataObject) -> None:
+    sent = data.draw(message(cls))
+    encode = encode_worker_message if cls in WORKER_MESSAGES else encode_server_message
     raw = bytearray(encode(sent))
     for _ in range(data.draw(st.integers(1, 4))):
         if not raw:
             break
-        at = data.draw(st.integers(0, len(raw) - 1))
+        offset = data.draw(st.integers(0, len(raw) - 1))
         match data.draw(st.sampled_from(["flip", "cut", "insert", "repeat"])):
             case "flip":
-                raw[at] ^= 1 << data.draw(st.integers(0, 7))
+                raw[offset] ^= 1 << data.draw(st.integers(0, 7))
             case "cut":
-                del raw[at:]
+                del raw[offset:]
             case "insert":
-                raw[at:at] = data.draw(st.binary(min_size=1, max_size=4))
+                raw[offset:offset] = data.draw(st.binary(min_size=1, max_size=4))
             case "repeat":
-                raw += raw[at:]
-    refuses_politely(bytes(raw))
+                raw += raw[offset:]
+    assert_decodes_or_rejects(bytes(raw))
 
 
-def offered(**columns: Any) -> pb.SnapshotHeader:
-    """A state offer that is valid but for its inclusion table."""
-    lineage = [pb.TermStart(term=1, first_round=1)]
+def header_with_table(**columns: Any) -> pb.SnapshotHeader:
+    """Return an otherwise valid snapshot header whose inclusion table has the given columns."""
+    term_history = [pb.TermStart(term=1, first_round=1)]
     config = config_to_pb(RunConfig(density=0.5))
-    return pb.SnapshotHeader(term_history=lineage, config=config, inclusion=pb.InclusionTable(**columns))
+    return pb.SnapshotHeader(term_history=term_history, config=config, inclusion=pb.InclusionTable(**columns))
 
 
-def test_the_offer_of_the_tests_is_valid_but_for_its_table() -> None:
-    sent = pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], masks=[b"1"]))
+def test_header_with_valid_inclusion_table_is_accepted() -> None:
+    sent = pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], masks=[b"1"]))
     assert decode_worker_message(sent.SerializeToString())
 
 
@@ -285,59 +298,61 @@ def test_the_offer_of_the_tests_is_valid_but_for_its_table() -> None:
         pb.WorkerMessage(leave=pb.Leave(reason="bored")),
         pb.WorkerMessage(hello=pb.Hello(protocol_version=PROTOCOL_VERSION)),
         pb.WorkerMessage(snapshot_header=pb.SnapshotHeader()),
-        pb.WorkerMessage(snapshot_header=offered(incarnations=b"short", rounds=[1], masks=[b"1"])),
-        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], masks=[b"1" * 70000])),
-        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1])),
-        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1 << 63], masks=[b"1"])),
-        pb.WorkerMessage(snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], mask_indices=[1], masks=[b"1"])),
+        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"short", rounds=[1], masks=[b"1"])),
+        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], masks=[b"1" * 70000])),
+        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1])),
+        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1 << 63], masks=[b"1"])),
         pb.WorkerMessage(
-            snapshot_header=offered(incarnations=b"i" * 16, rounds=[1], mask_indices=[0, 0], masks=[b"1"])
+            snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], mask_indices=[1], masks=[b"1"])
+        ),
+        pb.WorkerMessage(
+            snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], mask_indices=[0, 0], masks=[b"1"])
         ),
         pb.ServerMessage(open_round=pb.OpenRound(plan=pb.Plan(kind=99))),  # type: ignore[arg-type]
         pb.ServerMessage(open_round=pb.OpenRound(plan=pb.Plan(selection=0))),
         pb.ServerMessage(goodbye=pb.Goodbye(reason="")),
     ],
 )
-def test_what_protobuf_takes_and_the_protocol_does_not(body: pb.WorkerMessage | pb.ServerMessage) -> None:
+def test_valid_protobuf_that_violates_protocol_is_rejected(body: pb.WorkerMessage | pb.ServerMessage) -> None:
     decode = decode_worker_message if isinstance(body, pb.WorkerMessage) else decode_server_message
     with pytest.raises(MalformedMessageError):
         decode(body.SerializeToString())
 
 
-def test_a_hello_of_another_version_is_told_so_whatever_else_it_holds() -> None:
-    strange = pb.WorkerMessage(hello=pb.Hello(protocol_version=PROTOCOL_VERSION + 1, run_id=b"?")).SerializeToString()
+def test_version_mismatch_takes_precedence_over_malformed_fields() -> None:
+    data = pb.WorkerMessage(hello=pb.Hello(protocol_version=PROTOCOL_VERSION + 1, run_id=b"?")).SerializeToString()
     with pytest.raises(VersionMismatchError, match=f"protocol {PROTOCOL_VERSION + 1}"):
-        decode_worker_message(strange)
+        decode_worker_message(data)
 
 
-# --- what a round costs -------------------------------------------------------------------------------------
+# --- wire size of a round -----------------------------------------------------------------------------------
 
 LATE = 1 << 31
-"""A term and a round whose varints are as long as any run's will be."""
+"""A term and round number whose varint is at least as long as any in a real run."""
 
 
 class MeteredRun:
-    """A server machine and its workers, whose messages all pass through the encoding and are weighed."""
+    """A server machine and its workers. Every message is encoded, and the bytes of each round are counted."""
 
-    def __init__(self, config: RunConfig, workers: int, dimension: int, statistics: int, late: bool) -> None:
+    def __init__(self, config: RunConfig, workers: int, dimension: int, num_buffer_values: int, late: bool) -> None:
         limits = ServerLimits(
             min_workers=workers, worker_timeout_s=1e6, round_timeout_s=1e6, max_workers=max(workers, 1)
         )
         self.machine = ServerMachine(config, limits, b"r" * 16, 0.0)
         layout = Layout(
             (TensorSpec("w", (dimension,), "float32"),),
-            (TensorSpec("s", (statistics,), "float32"),) if statistics else (),
+            (TensorSpec("s", (num_buffer_values,), "float32"),) if num_buffer_values else (),
         )
-        self.up: dict[tuple[int, int], int] = {}  # (slot, part) -> bytes of its contribution
-        self.answers: dict[int, int] = {}  # part -> bytes
+        self.up: dict[tuple[int, int], int] = {}  # (slot, bucket) -> bytes of the contribution
+        self.down: dict[int, int] = {}  # bucket -> bytes of the aggregate
         self.commit = 0
         self.opened: dict[int, we.RoundOpened] = {}
         self._queue: deque[tuple[int, bytes]] = deque()
         self.engines: list[WorkerEngine] = []
         for slot in range(workers):
             start = np.zeros(dimension, np.float32)
-            stats = np.ones(statistics, np.float32)
-            engine = WorkerEngine(f"w{slot}", (slot + 1).to_bytes(16, "big"), layout, start, stats, slot=slot)
+            buffers = np.ones(num_buffer_values, np.float32)
+            engine = WorkerEngine(f"w{slot}", (slot + 1).to_bytes(16, "big"), layout, start, buffers, slot=slot)
             if late:
                 anchor = engine.anchor
                 anchor.position, anchor.members = Position(LATE, LATE), workers
@@ -348,7 +363,7 @@ class MeteredRun:
             self.engines.append(engine)
         for slot, engine in enumerate(self.engines):
             self._send(slot, engine.make_hello())
-        self.settle()
+        self.deliver_all()
         assert self.machine.phase is Phase.RUNNING
         assert len(self.opened) == workers
 
@@ -359,7 +374,7 @@ class MeteredRun:
             self.up[key] = self.up.get(key, 0) + len(raw)
         self._queue.append((slot, raw))
 
-    def settle(self) -> None:
+    def deliver_all(self) -> None:
         while self._queue:
             slot, raw = self._queue.popleft()
             for effect in self.machine.on_message(slot, decode_worker_message(raw), 1e7):
@@ -371,7 +386,7 @@ class MeteredRun:
         raw = encode_server_message(send.message)
         message = decode_server_message(raw)
         if isinstance(message, m.AggregateChunk):
-            self.answers[message.bucket] = self.answers.get(message.bucket, 0) + len(raw)
+            self.down[message.bucket] = self.down.get(message.bucket, 0) + len(raw)
         elif isinstance(message, m.Commit):
             self.commit += len(raw)
         for slot in send.peers:
@@ -382,24 +397,24 @@ class MeteredRun:
                     self.opened[slot] = effect
 
     def round(self) -> RoundPlan:
-        """Everybody contributes to the open round; returns its plan."""
+        """Let every worker contribute to the open round, and return the round's plan."""
         opened, self.opened = dict(self.opened), {}
-        self.up, self.answers, self.commit = {}, {}, 0
+        self.up, self.down, self.commit = {}, {}, 0
         rng = np.random.default_rng(len(opened))
         values = rng.normal(size=opened[0].indices.size).astype(np.float32)
         for slot, engine in enumerate(self.engines):
-            steps, statistics = LATE + slot, engine.anchor.buffers + np.float32(1)
-            messages = engine.make_contribution(opened[slot], values, statistics, steps, steps)
+            steps, buffers = LATE + slot, engine.anchor.buffers + np.float32(1)
+            messages = engine.make_contribution(opened[slot], values, buffers, steps, steps)
             assert messages
             for message in messages:
                 self._send(slot, message)
-        self.settle()
+        self.deliver_all()
         assert self.commit
         return opened[0].plan
 
 
 SIZES = [
-    # workers, dimension, coordinates: one value, few, many, several parts
+    # (workers, dimension, coordinates), from a single value up to several buckets.
     (1, 1000, 1),
     (3, 1000, 1),
     (8, 4000, 17),
@@ -416,10 +431,10 @@ SIZES = [
 @pytest.mark.parametrize("late", [False, True], ids=["early", "late"])
 @pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.BFLOAT16], ids=lambda v: v.value)
 @pytest.mark.parametrize(("workers", "dimension", "coordinates"), SIZES)
-def test_a_seeded_round_costs_what_it_may(
+def test_shared_selection_round_stays_within_size_budget(
     workers: int, dimension: int, coordinates: int, wire_dtype: WireDtype, late: bool
 ) -> None:
-    """Each way at most 1.01 times the values, and 64 + ⌈n/8⌉ bytes a part."""
+    """Each direction costs at most 1.01 times the values, plus 64 + ⌈n/8⌉ bytes per bucket for n workers."""
 
     config = RunConfig(
         coordinates=coordinates,
@@ -435,43 +450,43 @@ def test_a_seeded_round_costs_what_it_may(
         plan = run.round()
         assert late == (plan.round > LATE)
         assert plan.count == coordinates
-        parts = sorted(run.answers)
+        buckets = sorted(run.down)
         budget = 0.0
-        for part in parts:
-            values = make_buckets(coordinates)[part].size * wire_dtype.itemsize
+        for bucket in buckets:
+            values = make_buckets(coordinates)[bucket].size * wire_dtype.itemsize
             budget += 1.01 * values + extra
             for slot in range(workers):
-                assert values < run.up[slot, part] <= 1.01 * values + extra
-            assert values < run.answers[part] <= 1.01 * values + extra
-        assert len(parts) == len(make_buckets(coordinates))
-        assert sum(run.answers.values()) + run.commit <= budget
+                assert values < run.up[slot, bucket] <= 1.01 * values + extra
+            assert values < run.down[bucket] <= 1.01 * values + extra
+        assert len(buckets) == len(make_buckets(coordinates))
+        assert sum(run.down.values()) + run.commit <= budget
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["early", "late"])
 @pytest.mark.parametrize("kind", [SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL], ids=lambda k: k.value)
-def test_other_selections_and_statistics(kind: SelectionKind, late: bool) -> None:
-    """Statistics are parts of their own: what they cost comes on top, by the same rule."""
-    workers, dimension, statistics = 9, 5000, 70
+def test_other_selections_and_buffers_stay_within_size_budget(kind: SelectionKind, late: bool) -> None:
+    """Buffers are sent in separate buckets, which have the same budget as the other buckets."""
+    workers, dimension, num_buffer_values = 9, 5000, 70
     config = RunConfig(density=0.05, selection=kind, local_steps=1, overlap_steps=0, rounds=1 << 40)
-    run = MeteredRun(config, workers, dimension, statistics, late)
+    run = MeteredRun(config, workers, dimension, num_buffer_values, late)
     plan = run.round()
     extra = 64 + math.ceil(workers / 8)
     size = plan.size(config.seed, dimension)
-    for part, count in ((0, size), (1, statistics)):
+    for bucket, count in ((0, size), (1, num_buffer_values)):
         limit = 1.01 * 4 * count + extra
-        assert all(4 * count < run.up[slot, part] <= limit for slot in range(workers))
-        assert 4 * count < run.answers[part] <= limit
-    assert run.answers[0] + run.commit <= 1.01 * 4 * size + extra
+        assert all(4 * count < run.up[slot, bucket] <= limit for slot in range(workers))
+        assert 4 * count < run.down[bucket] <= limit
+    assert run.down[0] + run.commit <= 1.01 * 4 * size + extra
 
 
 @pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT8], ids=lambda v: v.value)
 @pytest.mark.parametrize(
     ("workers", "dimension", "coordinates"), [(2, 1000, 1), (9, 20_000, 999), (2, 5_000_000, 5_000)]
 )
-def test_a_round_of_the_largest_costs_little_more_than_its_values_and_indices(
+def test_top_k_round_costs_little_more_than_values_and_indices(
     workers: int, dimension: int, coordinates: int, wire_dtype: WireDtype
 ) -> None:
-    """All workers have the same progress here, so that the union is what each of them sends."""
+    """All workers have the same progress, so the union of their selections equals each selection."""
     config = RunConfig(
         coordinates=coordinates,
         selection=SelectionKind.TOPK,
@@ -484,14 +499,14 @@ def test_a_round_of_the_largest_costs_little_more_than_its_values_and_indices(
     run.round()
     choices = math.lgamma(dimension + 1) - math.lgamma(coordinates + 1) - math.lgamma(dimension - coordinates + 1)
     values, indices = payload_size(wire_dtype, coordinates), choices / math.log(2) / 8
-    parts = -(-dimension // Sizes().top_k_bucket_size)
-    limit = 1.01 * values + 1.1 * indices + parts * (64 + math.ceil(workers / 8))
+    num_buckets = -(-dimension // Sizes().top_k_bucket_size)
+    limit = 1.01 * values + 1.1 * indices + num_buckets * (64 + math.ceil(workers / 8))
     for slot in range(workers):
-        sent = sum(run.up[slot, part] for part in range(parts))
+        sent = sum(run.up[slot, bucket] for bucket in range(num_buckets))
         assert values + indices < sent <= limit
-    assert values + indices < sum(run.answers.values()) <= limit
+    assert values + indices < sum(run.down.values()) <= limit
     assert {engine.anchor.position.round for engine in run.engines} == {1}
     counted = {(engine.bytes_up, engine.bytes_down) for engine in run.engines}
     assert len(counted) == 1
-    for figure in counted.pop():
-        assert values + indices <= figure <= limit
+    for num_bytes in counted.pop():
+        assert values + indices <= num_bytes <= limit

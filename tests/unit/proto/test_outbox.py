@@ -1,4 +1,4 @@
-"""The outbox: order, what overtakes, what is dropped, and the size of messages on slow links."""
+"""Tests of the outbox: ordering, urgent and discarded messages, batching, and message sizes on slow links."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from loscar_proto.rpc.outbox import (
 
 
 def _written(fill: Callable[[Outbox], None], *, close: bool = True) -> list[bytes]:
-    """What an outbox writes that was filled before its writer ran."""
+    """Fill an outbox before its writer starts, and return the payloads that it then writes."""
 
     async def run() -> list[bytes]:
         outbox, out = Outbox(), []
@@ -38,7 +38,7 @@ def _written(fill: Callable[[Outbox], None], *, close: bool = True) -> list[byte
     return asyncio.run(run())
 
 
-def test_heartbeats_overtake_data_and_nothing_else_changes_place() -> None:
+def test_urgent_messages_go_first_and_others_keep_order() -> None:
     def fill(outbox: Outbox) -> None:
         outbox.put(b"a", round_=1)
         outbox.put(b"b")
@@ -47,7 +47,7 @@ def test_heartbeats_overtake_data_and_nothing_else_changes_place() -> None:
     assert _written(fill) == [b"!", b"a", b"b"]
 
 
-def test_a_round_that_is_over_takes_its_messages_with_it() -> None:
+def test_discard_through_round_drops_messages_of_finished_rounds() -> None:
     def fill(outbox: Outbox) -> None:
         for round_ in (3, 4, 5):
             outbox.put(b"%d" % round_, round_=round_)
@@ -57,7 +57,7 @@ def test_a_round_that_is_over_takes_its_messages_with_it() -> None:
     assert _written(fill) == [b"5", b"ready"]
 
 
-def test_an_error_drops_what_is_queued_and_what_comes_later() -> None:
+def test_close_with_error_drops_queued_and_later_messages() -> None:
     def fill(outbox: Outbox) -> None:
         outbox.put(b"a")
         outbox.close(MalformedMessageError("no"))
@@ -66,7 +66,7 @@ def test_an_error_drops_what_is_queued_and_what_comes_later() -> None:
     assert _written(fill, close=False) == []
 
 
-def test_drained_is_told_when_the_last_message_is_handed_over() -> None:
+def test_drained_callback_runs_after_last_write() -> None:
     async def run() -> list[str]:
         outbox, seen = Outbox(), []
         written = asyncio.Event()
@@ -92,7 +92,7 @@ def test_drained_is_told_when_the_last_message_is_handed_over() -> None:
 def test_messages_fit_the_measured_rate() -> None:
     meter = RateMeter()
     assert meter.max_message_bytes(1 << 18) == 1 << 18
-    meter.record(1 << 18, 0.001)  # a burst into empty buffers says nothing
+    meter.record(1 << 18, 0.001)  # A burst into empty buffers does not measure the rate.
     assert meter.bytes_per_s is None
     for _ in range(60):
         meter.record(100_000, 1.0)
@@ -105,33 +105,33 @@ def test_messages_fit_the_measured_rate() -> None:
     assert meter.max_message_bytes(1 << 18) == MAX_MESSAGE_BYTES
 
 
-def test_heartbeats_that_nobody_takes_do_not_pile_up() -> None:
-    held = []
+def test_unsent_urgent_messages_are_bounded() -> None:
+    queued_bytes = []
 
     def fill(outbox: Outbox) -> None:
         outbox.put(b"data")
         for i in range(10_000):
             outbox.put(b"%08d" % i, urgent=True)
-        held.append(outbox.queued_bytes)
+        queued_bytes.append(outbox.queued_bytes)
 
     written = _written(fill)
     assert written == [b"%08d" % i for i in range(10_000 - MAX_URGENT_MESSAGES, 10_000)] + [b"data"]
-    assert held == [8 * MAX_URGENT_MESSAGES + 4]
+    assert queued_bytes == [8 * MAX_URGENT_MESSAGES + 4]
 
 
-def test_a_write_says_since_when_it_is_under_way() -> None:
+def test_write_start_time_is_set_during_write() -> None:
     async def run() -> None:
-        outbox, taken = Outbox(), asyncio.Event()
+        outbox, write_started = Outbox(), asyncio.Event()
         before = time.monotonic()
 
         async def write(_: bytes) -> None:
-            taken.set()
+            write_started.set()
             await asyncio.Event().wait()
 
         outbox.put(b"x")
         assert outbox.write_started_s is None
         writing = asyncio.create_task(outbox.write_all(write, lambda _: None, lambda: None))
-        await taken.wait()
+        await write_started.wait()
         assert outbox.write_started_s is not None
         assert before <= outbox.write_started_s <= time.monotonic()
         writing.cancel()
@@ -139,16 +139,16 @@ def test_a_write_says_since_when_it_is_under_way() -> None:
     asyncio.run(run())
 
 
-def test_what_is_encoded_later_is_encoded_when_its_turn_comes() -> None:
+def test_lazy_message_is_encoded_only_when_written() -> None:
     async def scenario() -> None:
         outbox = Outbox()
-        made: list[str] = []
-        started, let_go = asyncio.Event(), asyncio.Event()
+        encoded: list[str] = []
+        started, release = asyncio.Event(), asyncio.Event()
         written: list[bytes] = []
 
-        def later(name: str) -> LazyMessage:
+        def make_lazy(name: str) -> LazyMessage:
             def encode() -> bytes:
-                made.append(name)
+                encoded.append(name)
                 return name.encode() * 3
 
             return LazyMessage(2, encode)
@@ -156,22 +156,22 @@ def test_what_is_encoded_later_is_encoded_when_its_turn_comes() -> None:
         async def write(payload: bytes) -> None:
             written.append(payload)
             started.set()
-            await let_go.wait()
+            await release.wait()
 
         for number, name in enumerate("abc"):
-            outbox.put(later(name), round_=number)
+            outbox.put(make_lazy(name), round_=number)
         assert outbox.queued_bytes == 6
         task = asyncio.create_task(outbox.write_all(write, lambda _: None, lambda: None))
         await started.wait()
-        assert made == ["a"]
+        assert encoded == ["a"]
         outbox.discard_through_round(1)
-        assert outbox.queued_bytes == 4  # "a" is under way
+        assert outbox.queued_bytes == 4  # This includes "a", which is being written.
         outbox.put(b"now", urgent=True)
         outbox.close(None)
-        let_go.set()
+        release.set()
         await task
         assert written == [b"aaa", b"now", b"ccc"]
-        assert made == ["a", "c"]
+        assert encoded == ["a", "c"]
         assert outbox.queued_bytes == 0
 
     asyncio.run(scenario())
@@ -181,7 +181,7 @@ def _join(first: bytes, others: Sequence[bytes]) -> bytes:
     return b"+".join((first, *others))
 
 
-def test_small_messages_ride_along_with_the_one_before_them() -> None:
+def test_small_messages_are_batched_with_preceding_message() -> None:
     large = b"x" * (MAX_BATCHED_MESSAGE_BYTES + 1)
 
     def fill(outbox: Outbox) -> None:
@@ -196,7 +196,7 @@ def test_small_messages_ride_along_with_the_one_before_them() -> None:
     assert _written(fill) == [large + b"+a+b", large, b"later+c"]
 
 
-def test_what_is_large_goes_out_as_it_is_shared_by_all() -> None:
+def test_large_message_is_written_without_copy() -> None:
     large = bytes(MAX_BATCH_BYTES)
 
     def fill(outbox: Outbox) -> None:
@@ -207,11 +207,11 @@ def test_what_is_large_goes_out_as_it_is_shared_by_all() -> None:
 
     first, *others = _written(fill)
     assert first is large
-    assert len(others) == 2, "31 and 19 of them at a time"
+    assert len(others) == 2, "batches of 31 and 19 messages"
     assert all(len(other) <= MAX_BATCH_BYTES + 50 for other in others)
 
 
-def test_a_heartbeat_takes_small_messages_with_it_in_their_order() -> None:
+def test_urgent_message_is_batched_with_small_messages_in_order() -> None:
     def fill(outbox: Outbox) -> None:
         outbox.batch_messages = _join
         outbox.put(b"a")

@@ -1,4 +1,4 @@
-"""Methods of people's own: what a name loads, and what a server cannot make a worker import."""
+"""Tests of loading custom methods by name, and of the modules that a server must not make a worker import."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ METHOD = """
 from loscar.methods import Method
 
 class Still(Method):
-    def merge(self, arrival):
+    def merge(self, merge_input):
         return None
 """
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The current folder, with a package whose import is noticed."""
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory, with a package that creates the file `imported` when it is imported."""
     package = tmp_path / "packed"
     package.mkdir()
     (package / "__init__.py").write_text("open('imported', 'w').close()")
@@ -37,15 +37,15 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_method_of_a_package(folder: Path) -> None:
+def test_method_is_loaded_from_package(directory: Path) -> None:
     method = load_method("packed.method:Still")
     assert method.to_spec() == "packed.method:Still"
     assert load_method(method.to_spec()) == method
-    assert (folder / "imported").exists()
+    assert (directory / "imported").exists()
 
 
-def test_a_file_may_have_a_built_in_methods_name(folder: Path) -> None:
-    (folder / "blend.py").write_text(METHOD)
+def test_module_may_share_name_with_built_in_method(directory: Path) -> None:
+    (directory / "blend.py").write_text(METHOD)
     method = load_method("blend:Still")
     assert method.to_spec() == "blend:Still"
     assert load_method(method.to_spec()) == method
@@ -53,15 +53,15 @@ def test_a_file_may_have_a_built_in_methods_name(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["packed.other:Other", "packed:Still", "antigravity:fly"])
-def test_what_is_no_method_is_not_even_imported(text: str, folder: Path) -> None:
+def test_module_that_is_not_plugin_is_not_imported(text: str, directory: Path) -> None:
     with pytest.raises(ConfigError, match="not a LOSCAR plugin"):
         load_method(text)
-    assert not (folder / "imported").exists()
+    assert not (directory / "imported").exists()
     assert text.partition(":")[0] not in sys.modules
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("nowhere:Still", "method nowhere:Still cannot be loaded: ModuleNotFoundError: No module named 'nowhere'"),
         ("packed.nowhere:Still", "No module named 'packed.nowhere'"),
@@ -73,10 +73,10 @@ def test_what_is_no_method_is_not_even_imported(text: str, folder: Path) -> None
         ("blend:Still", "method blend: 'Still' is not one of its options"),
     ],
 )
-def test_errors(text: str, said: str) -> None:
+def test_invalid_method_spec_has_specific_error(text: str, message: str) -> None:
     with pytest.raises(ConfigError) as raised:
         load_method(text)
-    assert said in str(raised.value)
+    assert message in str(raised.value)
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ class WithOptions(Method):
     ],
     ids=str,
 )
-def test_options_of_a_custom_method_survive_the_way_to_the_workers(method: Method) -> None:
+def test_custom_method_options_round_trip_through_spec(method: Method) -> None:
     assert load_method(method.to_spec()) == method
 
 

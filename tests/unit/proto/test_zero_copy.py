@@ -1,4 +1,4 @@
-"""Values that go past protobuf: the same messages as with it, whatever the bytes are."""
+"""Tests that the zero-copy path, which bypasses protobuf for large values, agrees with protobuf on all input."""
 
 from __future__ import annotations
 
@@ -28,40 +28,40 @@ MESSAGES: list[Any] = [
 
 
 @pytest.fixture(autouse=True, scope="module")
-def small_messages_go_past_protobuf() -> Iterator[None]:
+def _lower_zero_copy_threshold() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(zero_copy, "MIN_ZERO_COPY_BYTES", 4096)
         yield
 
 
-def coders(message: Any) -> tuple[Any, Any, Any]:
-    """(encode, decode, the outer protobuf class) of a message."""
-    own = isinstance(message, m.AggregateChunk) or (
+def codec_for(message: Any) -> tuple[Any, Any, Any]:
+    """Return the encoder, the decoder and the outer protobuf class for `message`."""
+    from_server = isinstance(message, m.AggregateChunk) or (
         isinstance(message, m.SnapshotChunk) and message.kind is m.SnapshotKind.CATCH_UP
     )
-    if own:
+    if from_server:
         return mapping.encode_server_message, mapping.decode_server_message, pb.ServerMessage
     return mapping.encode_worker_message, mapping.decode_worker_message, pb.WorkerMessage
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda x: type(x).__name__)
-def test_protobuf_reads_what_is_put_together_here(message: Any) -> None:
-    encode, decode, outer = coders(message)
+def test_zero_copy_encoding_is_compatible_with_protobuf(message: Any) -> None:
+    encode, decode, outer = codec_for(message)
     data = encode(message)
     read = outer.FromString(data)
     body = getattr(read, read.WhichOneof("body"))
     assert body.values == message.values
     assert decode(data) == message
-    # And the other way round: protobuf's order of fields is another one.
-    theirs = read.SerializeToString(deterministic=True)
-    assert decode(theirs) == message
-    found = decode(theirs).values
-    assert isinstance(found, memoryview), "it was copied"
-    assert found.readonly
+    # Check the other direction too, because protobuf writes the fields in a different order.
+    protobuf_data = read.SerializeToString(deterministic=True)
+    assert decode(protobuf_data) == message
+    values = decode(protobuf_data).values
+    assert isinstance(values, memoryview), "the values were copied"
+    assert values.readonly
 
 
-def whole(decode: Any, data: bytes) -> Any:
-    """What protobuf alone makes of it."""
+def protobuf_outcome(decode: Any, data: bytes) -> Any:
+    """Return the outcome of decoding `data` with the zero-copy path disabled."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(zero_copy, "MIN_ZERO_COPY_BYTES", 1 << 60)
         return outcome(decode, data)
@@ -76,33 +76,33 @@ def outcome(decode: Any, data: bytes) -> Any:
 
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(MESSAGES), st.data())
-def test_broken_bytes_mean_the_same_to_both(message: Any, data: st.DataObject) -> None:
-    encode, decode, outer = coders(message)
+def test_corrupted_message_decodes_as_with_protobuf(message: Any, data: st.DataObject) -> None:
+    encode, decode, outer = codec_for(message)
     raw = bytearray(encode(message))
     if data.draw(st.booleans()):
         raw = bytearray(outer.FromString(bytes(raw)).SerializeToString())
-    # Where the fields are: the values themselves may be anything.
+    # Mutate only the ends, where the other fields are. The values in between may be any bytes.
     edges = st.integers(0, 40) | st.integers(len(raw) - 40, len(raw) - 1)
     for _ in range(data.draw(st.integers(1, 3))):
-        at = min(data.draw(edges), len(raw) - 1)
+        offset = min(data.draw(edges), len(raw) - 1)
         match data.draw(st.sampled_from(["flip", "set", "cut", "insert", "repeat"])):
             case "flip":
-                raw[at] ^= 1 << data.draw(st.integers(0, 7))
+                raw[offset] ^= 1 << data.draw(st.integers(0, 7))
             case "set":
-                raw[at] = data.draw(st.integers(0, 255))
+                raw[offset] = data.draw(st.integers(0, 255))
             case "cut":
-                del raw[max(at, zero_copy.MIN_ZERO_COPY_BYTES + 10) :]
+                del raw[max(offset, zero_copy.MIN_ZERO_COPY_BYTES + 10) :]
             case "insert":
-                raw[at:at] = data.draw(st.binary(min_size=1, max_size=12))
+                raw[offset:offset] = data.draw(st.binary(min_size=1, max_size=12))
             case "repeat":
-                raw += raw[at:]
-    assert outcome(decode, bytes(raw)) == whole(decode, bytes(raw))
+                raw += raw[offset:]
+    assert outcome(decode, bytes(raw)) == protobuf_outcome(decode, bytes(raw))
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda x: type(x).__name__)
-def test_of_several_values_the_last_counts(message: Any) -> None:
-    """As protobuf has it: nobody sends such a message."""
-    encode, decode, outer = coders(message)
+def test_last_of_duplicate_values_fields_wins(message: Any) -> None:
+    """No real peer sends such a message, but the result must match protobuf's."""
+    encode, decode, outer = codec_for(message)
     read = outer.FromString(encode(message))
     name = read.WhichOneof("body")
     body = getattr(read, name)
@@ -111,51 +111,51 @@ def test_of_several_values_the_last_counts(message: Any) -> None:
     number = outer.DESCRIPTOR.fields_by_name[name].number
     data = zero_copy._encode_varint(number << 3 | 2) + zero_copy._encode_varint(len(inner)) + inner
     assert decode(data).values == b"z" * 5000
-    assert decode(data) == whole(decode, data)
+    assert decode(data) == protobuf_outcome(decode, data)
 
 
-def test_checksums_are_the_same_with_and_without_the_faster_library() -> None:
+def test_fast_crc32_matches_zlib() -> None:
     import zlib
 
-    quick = load_crc32()
+    crc32 = load_crc32()
     for start, stop in ((0, 0), (0, 1), (3, 9000), (1, 4097)):
-        piece = memoryview(BIG)[start:stop]
-        assert quick(piece) == zlib.crc32(piece)
-        assert quick(piece, 0x12345678) == zlib.crc32(piece, 0x12345678)
-        assert quick(bytes(piece)) == zlib.crc32(piece)
+        chunk = memoryview(BIG)[start:stop]
+        assert crc32(chunk) == zlib.crc32(chunk)
+        assert crc32(chunk, 0x12345678) == zlib.crc32(chunk, 0x12345678)
+        assert crc32(bytes(chunk)) == zlib.crc32(chunk)
 
 
-ANSWER = m.AggregateChunk(7, 0, 0, BIG, b"\x03")
-RIDERS: list[m.ServerMessage] = [
+AGGREGATE = m.AggregateChunk(7, 0, 0, BIG, b"\x03")
+BATCHED: list[m.ServerMessage] = [
     m.HeartbeatReply(5),
     m.RosterChange((m.SlotAssignment(2, b"i" * 16),)),
     m.AggregateChunk(7, 1, 0, BIG[:300], b"\x01"),
 ]
 
 
-@pytest.mark.parametrize("first", [ANSWER, m.AggregateChunk(7, 0, 0, BIG[:99], b"\x03"), m.HeartbeatReply(9)])
-def test_messages_that_ride_along_are_those_that_were_put_on(first: m.ServerMessage) -> None:
+@pytest.mark.parametrize("first", [AGGREGATE, m.AggregateChunk(7, 0, 0, BIG[:99], b"\x03"), m.HeartbeatReply(9)])
+def test_batched_messages_round_trip(first: m.ServerMessage) -> None:
     data = mapping.batch_server_messages(
-        mapping.encode_server_message(first), [mapping.encode_server_message(r) for r in RIDERS]
+        mapping.encode_server_message(first), [mapping.encode_server_message(r) for r in BATCHED]
     )
-    assert mapping.decode_server_messages(data) == [first, *RIDERS]
-    assert whole(mapping.decode_server_messages, data) == [first, *RIDERS]
-    assert len(pb.ServerMessage.FromString(data).batched) == len(RIDERS)
+    assert mapping.decode_server_messages(data) == [first, *BATCHED]
+    assert protobuf_outcome(mapping.decode_server_messages, data) == [first, *BATCHED]
+    assert len(pb.ServerMessage.FromString(data).batched) == len(BATCHED)
     with pytest.raises(LoscarError, match="expected one message, got a batch of 4"):
         mapping.decode_server_message(data)
 
 
-def test_values_are_not_copied_when_something_rides_along() -> None:
+def test_values_are_not_copied_in_batch() -> None:
     data = mapping.batch_server_messages(
-        mapping.encode_server_message(ANSWER), [mapping.encode_server_message(RIDERS[0])]
+        mapping.encode_server_message(AGGREGATE), [mapping.encode_server_message(BATCHED[0])]
     )
-    [answer, _] = mapping.decode_server_messages(data)
-    assert isinstance(answer, m.AggregateChunk)
-    assert isinstance(answer.values, memoryview), "it was copied"
+    [aggregate, _] = mapping.decode_server_messages(data)
+    assert isinstance(aggregate, m.AggregateChunk)
+    assert isinstance(aggregate.values, memoryview), "the values were copied"
 
 
-def test_a_message_that_rides_along_carries_none_itself() -> None:
-    reply = mapping.encode_server_message(RIDERS[0])
+def test_nested_batch_is_rejected() -> None:
+    reply = mapping.encode_server_message(BATCHED[0])
     inner = mapping.batch_server_messages(reply, [reply])
     with pytest.raises(LoscarError, match="must not be nested"):
         mapping.decode_server_messages(mapping.batch_server_messages(reply, [inner]))
@@ -163,20 +163,20 @@ def test_a_message_that_rides_along_carries_none_itself() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_broken_bytes_of_several_mean_the_same_to_both(data: st.DataObject) -> None:
-    answer = mapping.encode_server_message(ANSWER)
-    raw = bytearray(mapping.batch_server_messages(answer, [mapping.encode_server_message(r) for r in RIDERS]))
-    edges = st.integers(0, 40) | st.integers(len(answer) - 4, len(raw) - 1)
+def test_corrupted_batch_decodes_as_with_protobuf(data: st.DataObject) -> None:
+    aggregate = mapping.encode_server_message(AGGREGATE)
+    raw = bytearray(mapping.batch_server_messages(aggregate, [mapping.encode_server_message(r) for r in BATCHED]))
+    edges = st.integers(0, 40) | st.integers(len(aggregate) - 4, len(raw) - 1)
     for _ in range(data.draw(st.integers(1, 3))):
-        at = min(data.draw(edges), len(raw) - 1)
+        offset = min(data.draw(edges), len(raw) - 1)
         match data.draw(st.sampled_from(["set", "cut", "insert", "repeat"])):
             case "set":
-                raw[at] = data.draw(st.integers(0, 255))
+                raw[offset] = data.draw(st.integers(0, 255))
             case "cut":
-                del raw[max(at, zero_copy.MIN_ZERO_COPY_BYTES + 10) :]
+                del raw[max(offset, zero_copy.MIN_ZERO_COPY_BYTES + 10) :]
             case "insert":
-                raw[at:at] = data.draw(st.binary(min_size=1, max_size=12))
+                raw[offset:offset] = data.draw(st.binary(min_size=1, max_size=12))
             case "repeat":
-                raw += raw[at:]
+                raw += raw[offset:]
     decode = mapping.decode_server_messages
-    assert outcome(decode, bytes(raw)) == whole(decode, bytes(raw))
+    assert outcome(decode, bytes(raw)) == protobuf_outcome(decode, bytes(raw))

@@ -23,8 +23,8 @@ def server(tmp_path: Path) -> Iterator[Server]:
         processes.kill_all()
 
 
-def test_commit_is_sent_together_with_its_answer(server: Server) -> None:
-    def live(worker: HandWorker) -> list[int]:
+def test_commit_is_batched_with_aggregate(server: Server) -> None:
+    def run_rounds(worker: HandWorker) -> list[int]:
         digests = []
         for value in range(1, 7):
             outcome = worker.round(float(value))
@@ -40,7 +40,7 @@ def test_commit_is_sent_together_with_its_answer(server: Server) -> None:
         ThreadPoolExecutor(2) as threads,
     ):
         workers = [HandWorker(first, engine_of("first", 64)), HandWorker(second, engine_of("second", 64))]
-        one, other = threads.map(live, workers)
+        one, other = threads.map(run_rounds, workers)
         assert one == other
         assert len(set(one)) == 6
         assert max(first.together) > 1

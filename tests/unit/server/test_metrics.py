@@ -1,4 +1,4 @@
-"""What a server tells Prometheus: outcomes of contributions, counts by fixed labels, a number of series that stays."""
+"""Tests of the server's Prometheus metrics: contribution outcomes, run state and bounded label cardinality."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from loscar_server.metrics import ERROR_LABELS, REASONS_BY_OUTCOME, ServerMetric
 from loscar_server.service import ParameterService
 
 
-class CountedDesk(Desk):
-    """A desk whose server is counted. Rounds have two parts: values, and statistics."""
+class MeteredServer(Desk):
+    """A scripted server with metrics. Each round has two buckets: parameters and buffers."""
 
     def __init__(self, **options: object) -> None:
         super().__init__(statistics=2, **options)  # type: ignore[arg-type]
@@ -38,14 +38,14 @@ class CountedDesk(Desk):
         self.metrics.set_service(self.service, self.loop)
 
     def _carry(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
-        carried = super()._carry(effects)
+        result = super()._carry(effects)
         for effect in effects:
             if not isinstance(effect, (fx.Send, fx.Close)):
                 self.metrics.record(effect)
-        return carried
+        return result
 
     def scrape(self) -> Scrape:
-        """What an endpoint would answer, by way of the text."""
+        """Return the metrics as an endpoint would serve them, parsed from the text format."""
         registry = CollectorRegistry()
         running = threading.Thread(target=self.loop.run_forever)
         running.start()
@@ -58,40 +58,40 @@ class CountedDesk(Desk):
         return Scrape(text_string_to_metric_families(text))
 
     def contributions(self) -> dict[tuple[str, str], float]:
-        """(outcome, reason) -> how many, those of which there are any."""
-        found = self.scrape().nonzero("loscar_server_contributions_total")
-        return {(dict(labels)["outcome"], dict(labels)["reason"]): count for labels, count in found.items()}
+        """Return the nonzero contribution counts by (outcome, reason)."""
+        metrics = self.scrape().nonzero("loscar_server_contributions_total")
+        return {(dict(labels)["outcome"], dict(labels)["reason"]): count for labels, count in metrics.items()}
 
 
 @contextlib.contextmanager
-def counted(**options: object) -> Iterator[CountedDesk]:
-    desk = CountedDesk(**options)
+def metered_server(**options: object) -> Iterator[MeteredServer]:
+    server = MeteredServer(**options)
     try:
-        yield desk
+        yield server
     finally:
-        desk.loop.close()
+        server.loop.close()
 
 
 # --- contributions ------------------------------------------------------------------------------------------
 
 
-def test_every_contribution_of_a_round_has_one_outcome() -> None:
-    with counted(limits={"round_timeout_s": 100.0}) as desk:
-        desk.start(1, 2, 3, 4, 5, 6, 7, 8, 9)
-        opened = desk.now
-        for whole in (1, 2, 3, 4):
-            desk.contribute(whole)
-        desk.drop(4)  # all of it had come: it counts
-        desk.send(5, desk.contribution(part=0))  # and no more: late
-        desk.send(6, desk.contribution(part=0))
-        desk.drop(6)
-        desk.send(7, desk.contribution(values=np.full(8, np.nan, np.float32).tobytes()))
-        desk.send(8, Leave(Reason.FAILED, "of its own"))
-        assert desk.contributions() == {}, "the round is open"
-        desk.tick(opened + 100)  # 9 has sent nothing
-        assert desk.round == 1
-        [committed] = desk.logged(fx.RoundCommitted)
-        assert desk.contributions() == {
+def test_every_contribution_has_exactly_one_outcome() -> None:
+    with metered_server(limits={"round_timeout_s": 100.0}) as server:
+        server.start(1, 2, 3, 4, 5, 6, 7, 8, 9)
+        opened = server.now
+        for peer in (1, 2, 3, 4):
+            server.contribute(peer)
+        server.drop(4)  # Its contribution was complete, so it counts.
+        server.send(5, server.contribution(part=0))  # Worker 5 sends only one bucket and is late.
+        server.send(6, server.contribution(part=0))
+        server.drop(6)
+        server.send(7, server.contribution(values=np.full(8, np.nan, np.float32).tobytes()))
+        server.send(8, Leave(Reason.FAILED, "worker error"))
+        assert server.contributions() == {}, "nothing is counted while the round is open"
+        server.tick(opened + 100)  # Worker 9 has sent nothing.
+        assert server.round == 1
+        [committed] = server.logged(fx.RoundCommitted)
+        assert server.contributions() == {
             ("included", "complete"): 4,
             ("partial", "late"): 1,
             ("partial", "stream-closed"): 1,
@@ -99,202 +99,202 @@ def test_every_contribution_of_a_round_has_one_outcome() -> None:
             ("missed", "failed"): 1,
             ("missed", "late"): 1,
         }
-        assert sum(desk.contributions().values()) == committed.members == 9
-        found = desk.scrape()
-        assert found.value("loscar_server_round_seconds_count") == 1
-        assert found.value("loscar_server_round_seconds_sum") == 100
-        assert found.value("loscar_server_round_seconds_bucket", le="60.0") == 0
-        assert found.value("loscar_server_round_seconds_bucket", le="120.0") == 1
-        assert found.value("loscar_server_rounds_total", kind="train") == 1
-        assert found.value("loscar_server_overlap_steps_count") == 3, "4 had gone by then"
-        # The next round counts on three, and says nothing of the last one any more.
-        for whole in (1, 2, 3):
-            desk.contribute(whole)
-        assert desk.round == 2
-        assert desk.contributions()["included", "complete"] == 7
-        assert sum(desk.contributions().values()) == 12
+        assert sum(server.contributions().values()) == committed.members == 9
+        metrics = server.scrape()
+        assert metrics.value("loscar_server_round_seconds_count") == 1
+        assert metrics.value("loscar_server_round_seconds_sum") == 100
+        assert metrics.value("loscar_server_round_seconds_bucket", le="60.0") == 0
+        assert metrics.value("loscar_server_round_seconds_bucket", le="120.0") == 1
+        assert metrics.value("loscar_server_rounds_total", kind="train") == 1
+        assert metrics.value("loscar_server_overlap_steps_count") == 3, "worker 4 had left before the commit"
+        # The next round expects three workers and adds no outcomes for the previous round.
+        for peer in (1, 2, 3):
+            server.contribute(peer)
+        assert server.round == 2
+        assert server.contributions()["included", "complete"] == 7
+        assert sum(server.contributions().values()) == 12
 
 
-def test_who_is_late_twice_is_counted_twice() -> None:
-    with counted(limits={"round_timeout_s": 100.0}) as desk:
-        desk.start(1, 2, 3)
+def test_worker_that_is_late_twice_is_counted_twice() -> None:
+    with metered_server(limits={"round_timeout_s": 100.0}) as server:
+        server.start(1, 2, 3)
         for misses in (1, 2):
-            desk.contribute(1)
-            desk.contribute(2)
-            desk.tick(desk.now + 100)
-            assert desk.contributions()["missed", "late"] == misses
-            desk.ready(3)
-            desk.contribute(3)  # to a round that was opened without it: after that it counts again
-            desk.contribute(1)
-            desk.contribute(2)
-        assert desk.contributions() == {("missed", "late"): 2, ("included", "complete"): 8}
+            server.contribute(1)
+            server.contribute(2)
+            server.tick(server.now + 100)
+            assert server.contributions()["missed", "late"] == misses
+            server.ready(3)
+            server.contribute(3)  # This round opened without worker 3, which counts again from the next one.
+            server.contribute(1)
+            server.contribute(2)
+        assert server.contributions() == {("missed", "late"): 2, ("included", "complete"): 8}
 
 
-def test_a_round_that_is_begun_anew_counts_on_those_it_is_begun_with() -> None:
-    """All have gone before anything came; of the two that come then, one goes as well."""
-    with counted() as desk:
-        desk.start(1, 2)
+def test_reopened_round_counts_only_its_new_members() -> None:
+    """All workers leave before contributing. One of the two new workers then leaves as well."""
+    with metered_server() as server:
+        server.start(1, 2)
         for newcomer in (3, 4):
-            desk.hello(newcomer)
-            desk.drained(newcomer)
-            desk.ready(newcomer)
-        desk.drop(1)
-        desk.drop(2)
-        assert desk.machine.open_round is not None
-        assert desk.machine.open_round.reopened
-        assert desk.machine.open_round.members == 2
-        desk.contribute(3)
-        desk.send(4, Leave(Reason.LEFT))
-        assert desk.round == 1
-        assert desk.contributions() == {("included", "complete"): 1, ("missed", "left"): 1}
+            server.hello(newcomer)
+            server.drained(newcomer)
+            server.ready(newcomer)
+        server.drop(1)
+        server.drop(2)
+        assert server.machine.open_round is not None
+        assert server.machine.open_round.reopened
+        assert server.machine.open_round.members == 2
+        server.contribute(3)
+        server.send(4, Leave(Reason.LEFT))
+        assert server.round == 1
+        assert server.contributions() == {("included", "complete"): 1, ("missed", "left"): 1}
 
 
-def test_what_was_closed_of_a_round_before_all_had_gone_is_partial() -> None:
-    with counted() as desk:
-        desk.start(1, 2)
+def test_contributions_are_partial_if_all_workers_leave_after_one_bucket() -> None:
+    with metered_server() as server:
+        server.start(1, 2)
         for peer in (1, 2):
-            desk.send(peer, desk.contribution(part=0))
-        desk.drop(1)
-        desk.send(2, desk.contribution(part=1, checksum=0))
-        desk.hello(3)
-        desk.drained(3)
-        desk.ready(3)
-        assert desk.round == 1
-        assert desk.contributions() == {("partial", "stream-closed"): 1, ("partial", "rejected"): 1}
+            server.send(peer, server.contribution(part=0))
+        server.drop(1)
+        server.send(2, server.contribution(part=1, checksum=0))
+        server.hello(3)
+        server.drained(3)
+        server.ready(3)
+        assert server.round == 1
+        assert server.contributions() == {("partial", "stream-closed"): 1, ("partial", "rejected"): 1}
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_outcomes_add_up_whatever_happens(seed: int) -> None:
-    """Members that come, contribute in pieces, break rules, go and come back in any order."""
+def test_outcomes_add_up_under_random_events(seed: int) -> None:
+    """Members join, send single buckets, violate the protocol, leave and return in random order."""
     rng = random.Random(seed)
-    with counted(limits={"round_timeout_s": 50.0}) as desk:
-        desk.start(1, 2, 3)
+    with metered_server(limits={"round_timeout_s": 50.0}) as server:
+        server.start(1, 2, 3)
         peers, names = {1, 2, 3}, itertools.count(4)
         for _ in range(400):
-            peers = {p for p in peers if p in desk.machine.members.by_peer}
+            peers = {p for p in peers if p in server.machine.members.by_peer}
             action = rng.choice(
-                ["part"] * 6 + ["all"] * 4 + ["come", "ready", "ready", "drop", "leave", "break", "late"]
+                ["bucket"] * 6 + ["all"] * 4 + ["join", "ready", "ready", "drop", "leave", "break", "late"]
             )
             peer = rng.choice(sorted(peers)) if peers else 0
-            current = desk.machine.open_round
+            current = server.machine.open_round
             assert current is not None
-            if action == "come" or not peers:
+            if action == "join" or not peers:
                 peer = next(names)
-                desk.hello(peer, name=f"w{rng.randrange(8)}")
-                desk.drained(peer)
-                desk.ready(peer)
+                server.hello(peer, name=f"w{rng.randrange(8)}")
+                server.drained(peer)
+                server.ready(peer)
                 peers.add(peer)
-            elif action == "part":
-                desk.send(peer, desk.contribution(part=rng.randrange(len(current.buckets))))
+            elif action == "bucket":
+                server.send(peer, server.contribution(part=rng.randrange(len(current.buckets))))
             elif action == "all":
-                desk.contribute(peer)
+                server.contribute(peer)
             elif action == "ready":
-                desk.drained(peer)
-                desk.ready(peer)
+                server.drained(peer)
+                server.ready(peer)
             elif action == "drop":
-                desk.drop(peer)
+                server.drop(peer)
             elif action == "leave":
-                desk.send(peer, Leave(rng.choice([Reason.LEFT, Reason.FAILED])))
+                server.send(peer, Leave(rng.choice([Reason.LEFT, Reason.FAILED])))
             elif action == "break":
-                desk.send(peer, desk.contribution(checksum=0))
+                server.send(peer, server.contribution(checksum=0))
             else:
-                desk.tick(desk.now + 50)
-        counts = desk.contributions()
-        rounds = desk.logged(fx.RoundCommitted)
+                server.tick(server.now + 50)
+        counts = server.contributions()
+        rounds = server.logged(fx.RoundCommitted)
         assert len(rounds) > 10
         assert sum(counts.values()) == sum(r.members for r in rounds)
         assert counts["included", "complete"] == sum(len(r.included) for r in rounds)
         assert len(counts) > 3
 
 
-def test_staleness_is_what_contributors_say() -> None:
-    with counted() as desk:
-        desk.start(1, 2)
+def test_overlap_steps_histogram_uses_reported_values() -> None:
+    with metered_server() as server:
+        server.start(1, 2)
         for peer, overlap in ((1, 0), (2, 7)):
-            desk.send(peer, desk.contribution(part=0, overlap_steps=overlap))
-            desk.send(peer, desk.contribution(part=1))
-        found = desk.scrape()
-        assert found.value("loscar_server_overlap_steps_count") == 2
-        assert found.value("loscar_server_overlap_steps_sum") == 7
-        assert found.value("loscar_server_overlap_steps_bucket", le="0.0") == 1
-        assert found.value("loscar_server_overlap_steps_bucket", le="5.0") == 1
-        assert found.value("loscar_server_overlap_steps_bucket", le="10.0") == 2
+            server.send(peer, server.contribution(part=0, overlap_steps=overlap))
+            server.send(peer, server.contribution(part=1))
+        metrics = server.scrape()
+        assert metrics.value("loscar_server_overlap_steps_count") == 2
+        assert metrics.value("loscar_server_overlap_steps_sum") == 7
+        assert metrics.value("loscar_server_overlap_steps_bucket", le="0.0") == 1
+        assert metrics.value("loscar_server_overlap_steps_bucket", le="5.0") == 1
+        assert metrics.value("loscar_server_overlap_steps_bucket", le="10.0") == 2
 
 
 # --- the run and its members --------------------------------------------------------------------------------
 
 
-def test_members_and_the_run_are_as_the_machine_has_them() -> None:
-    with counted(
+def test_gauges_match_server_machine_state() -> None:
+    with metered_server(
         limits={"round_timeout_s": 100.0}, dimension=100, config={"density": 0.25, "selection": SelectionKind.RANDOM}
-    ) as desk:
-        before = desk.scrape()
+    ) as server:
+        before = server.scrape()
         assert before.nonzero("loscar_server_phase") == {(("phase", "waiting"),): 1}
         assert before.value("loscar_server_num_parameters") == 0
         assert math.isnan(before.value("loscar_server_max_deadline_seconds"))
         assert before.value("loscar_server_round_open_seconds") == 0
-        desk.start(1, 2, 3)
-        desk.hello(4)
+        server.start(1, 2, 3)
+        server.hello(4)
         reports = [WorkerReport(steps=10, loss=1.0, idle_s=1.0, elapsed_s=4.0), WorkerReport(30, 3.0, 0.0, 4.0)]
         for peer, report in enumerate(reports, start=1):
-            desk.send(peer, Heartbeat(0, 0, report))
-        desk.contribute(1)
-        desk.contribute(2)
-        desk.tick(desk.now + 100)
-        found = desk.scrape()
-        assert found.nonzero("loscar_server_phase") == {(("phase", "running"),): 1}
-        assert found.value("loscar_server_members", state="active") == 2
-        assert found.value("loscar_server_members", state="suspended") == 1
-        assert found.value("loscar_server_members", state="joining") == 1
-        assert found.value("loscar_server_round") == 1
-        assert found.value("loscar_server_term") == 1
-        assert found.value("loscar_server_num_parameters") == 100
-        assert found.value("loscar_server_round_coordinates") == desk.machine.config.requested_count(100)
-        assert found.value("loscar_server_max_deadline_seconds") == 100
-        assert found.value("loscar_server_round_open_seconds") >= 0
-        assert found.value("loscar_server_mean_loss") == 2
-        assert found.value("loscar_server_max_steps") == 30
-        assert found.value("loscar_server_mean_idle_ratio") == 1 / 16  # two of four have reported
-        assert found.labels("loscar_server_info")["run_id"] == desk.machine.run_id.hex()
+            server.send(peer, Heartbeat(0, 0, report))
+        server.contribute(1)
+        server.contribute(2)
+        server.tick(server.now + 100)
+        metrics = server.scrape()
+        assert metrics.nonzero("loscar_server_phase") == {(("phase", "running"),): 1}
+        assert metrics.value("loscar_server_members", state="active") == 2
+        assert metrics.value("loscar_server_members", state="suspended") == 1
+        assert metrics.value("loscar_server_members", state="joining") == 1
+        assert metrics.value("loscar_server_round") == 1
+        assert metrics.value("loscar_server_term") == 1
+        assert metrics.value("loscar_server_num_parameters") == 100
+        assert metrics.value("loscar_server_round_coordinates") == server.machine.config.requested_count(100)
+        assert metrics.value("loscar_server_max_deadline_seconds") == 100
+        assert metrics.value("loscar_server_round_open_seconds") >= 0
+        assert metrics.value("loscar_server_mean_loss") == 2
+        assert metrics.value("loscar_server_max_steps") == 30
+        assert metrics.value("loscar_server_mean_idle_ratio") == 1 / 16  # Two of the four workers have reported.
+        assert metrics.labels("loscar_server_info")["run_id"] == server.machine.run_id.hex()
 
 
-def test_rounds_are_counted_by_kind_until_the_last() -> None:
-    with counted(config={"rounds": 3}) as desk:
-        desk.start(1)
-        while desk.machine.open_round is not None:
-            desk.contribute(1)
-        found = desk.scrape()
-        kinds = {dict(labels)["kind"]: n for labels, n in found.nonzero("loscar_server_rounds_total").items()}
+def test_rounds_are_counted_by_kind() -> None:
+    with metered_server(config={"rounds": 3}) as server:
+        server.start(1)
+        while server.machine.open_round is not None:
+            server.contribute(1)
+        metrics = server.scrape()
+        kinds = {dict(labels)["kind"]: n for labels, n in metrics.nonzero("loscar_server_rounds_total").items()}
         assert kinds == {"train": 3, "final": 1}
-        assert found.nonzero("loscar_server_phase") == {(("phase", "finished"),): 1}
-        assert found.value("loscar_server_round_open_seconds") == 0
+        assert metrics.nonzero("loscar_server_phase") == {(("phase", "finished"),): 1}
+        assert metrics.value("loscar_server_round_open_seconds") == 0
         assert RoundKind.END.name.lower() not in {
-            dict(labels)["kind"] for n, labels in found.series if "kind" in dict(labels)
+            dict(labels)["kind"] for n, labels in metrics.series if "kind" in dict(labels)
         }
 
 
 # --- a bound on cardinality ---------------------------------------------------------------------------------
 
 
-class StrangeError(Exception):
-    """One that the server does not know; no LoscarError, or the tree of those would have it in all tests."""
+class UnknownError(Exception):
+    """An error that the server does not know. A subclass of LoscarError would appear in `all_errors` in every test."""
 
 
-def test_the_number_of_series_does_not_depend_on_who_comes() -> None:
-    with counted() as desk:
-        first = desk.scrape()
+def test_number_of_series_does_not_depend_on_peers() -> None:
+    with metered_server() as server:
+        first = server.scrape()
         check_conventions(first)
-        desk.start(1, 2)
-        desk.contribute(1)
-        desk.contribute(2)
-        running = desk.scrape().series
+        server.start(1, 2)
+        server.contribute(1)
+        server.contribute(2)
+        running = server.scrape().series
         reasons = [r for r in Reason if r is not Reason.FINISHED]
         for peer in range(10, 310):
-            desk.hello(peer, name=f"worker-{peer}-{'x' * (peer % 50)}")
-            desk.send(peer, Leave(reasons[peer % len(reasons)], f"detail {peer}"))
-            error = (MalformedMessageError, RejectedError, StrangeError)[peer % 3](f"reason {peer}")
-            desk.service.rejections.record(f"10.0.0.{peer}", f"name {peer}", error, 0.0)
-        last = desk.scrape()
+            server.hello(peer, name=f"worker-{peer}-{'x' * (peer % 50)}")
+            server.send(peer, Leave(reasons[peer % len(reasons)], f"detail {peer}"))
+            error = (MalformedMessageError, RejectedError, UnknownError)[peer % 3](f"reason {peer}")
+            server.service.rejections.record(f"10.0.0.{peer}", f"name {peer}", error, 0.0)
+        last = server.scrape()
         check_conventions(last)
         assert last.series == running
         named = {key for key in running if key[0] != "loscar_server_info"}
@@ -308,22 +308,22 @@ def test_the_number_of_series_does_not_depend_on_who_comes() -> None:
 
 
 def test_labels_come_from_fixed_lists() -> None:
-    with counted() as desk:
-        found = desk.scrape()
+    with metered_server() as server:
+        metrics = server.scrape()
     pairs = {
         (dict(labels)["outcome"], dict(labels)["reason"])
-        for name, labels in found.series
+        for name, labels in metrics.series
         if name == "loscar_server_contributions_total"
     }
     assert pairs == {(outcome, reason) for outcome, reasons in REASONS_BY_OUTCOME.items() for reason in reasons}
-    kinds = {dict(labels)["kind"] for name, labels in found.series if name == "loscar_server_rejections_total"}
+    kinds = {dict(labels)["kind"] for name, labels in metrics.series if name == "loscar_server_rejections_total"}
     assert kinds == set(ERROR_LABELS)
-    left = {dict(labels)["reason"] for name, labels in found.series if name == "loscar_server_departures_total"}
+    left = {dict(labels)["reason"] for name, labels in metrics.series if name == "loscar_server_departures_total"}
     assert left == {reason.value for reason in Reason}
 
 
-def test_a_server_whose_loop_has_ended_tells_nothing() -> None:
-    with counted() as desk:
-        loop = desk.loop
+def test_nothing_is_collected_after_event_loop_closes() -> None:
+    with metered_server() as server:
+        loop = server.loop
     assert loop.is_closed()
-    assert desk.metrics.collect() == []
+    assert server.metrics.collect() == []

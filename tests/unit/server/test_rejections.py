@@ -1,4 +1,4 @@
-"""The table of refusals: right for the few that matter, bounded for the many that do not."""
+"""Tests of the rejection table, which is exact for a few peers and bounded for many."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from loscar_core.errors import MalformedMessageError, ModelMismatchError, Reject
 from loscar_server.rejections import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
 
 
-def test_refusals_are_counted_by_peer_and_kind() -> None:
+def test_rejections_are_counted_by_peer_and_kind() -> None:
     table = RejectionTable()
     assert table.record("10.0.0.1", "w0", MalformedMessageError("one"), 1.0)
     assert not table.record("10.0.0.1", "w0", MalformedMessageError("two"), 2.0)
@@ -16,8 +16,8 @@ def test_refusals_are_counted_by_peer_and_kind() -> None:
     assert table.record("10.0.0.2", "w0", MalformedMessageError("four"), 4.0)
     assert table.record("10.0.0.1", "w1", MalformedMessageError("five"), 5.0)
     assert not table.record("10.0.0.1", "w0", MalformedMessageError("six"), 6.0)
-    found = [(r.address, r.name, r.kind, r.count, r.detail, r.last_rejected_s) for r in table.entries()]
-    assert found == [
+    entries = [(r.address, r.name, r.kind, r.count, r.detail, r.last_rejected_s) for r in table.entries()]
+    assert entries == [
         ("10.0.0.1", "w0", "MalformedMessageError", 3, "six", 6.0),
         ("10.0.0.1", "w1", "MalformedMessageError", 1, "five", 5.0),
         ("10.0.0.2", "w0", "MalformedMessageError", 1, "four", 4.0),
@@ -26,7 +26,7 @@ def test_refusals_are_counted_by_peer_and_kind() -> None:
     assert table.count_by_kind() == {"MalformedMessageError": 5, "ModelMismatchError": 1}
 
 
-def test_a_flood_from_changing_names_and_addresses_does_not_make_it_grow() -> None:
+def test_table_is_bounded_under_flood_of_names_and_addresses() -> None:
     table = RejectionTable()
 
     def flood(start: int) -> None:
@@ -48,7 +48,7 @@ def test_a_flood_from_changing_names_and_addresses_does_not_make_it_grow() -> No
     assert (others.address, others.name) == ("", "")
 
 
-def test_what_is_shown_cannot_move_a_terminal_s_cursor() -> None:
+def test_control_characters_are_replaced() -> None:
     table = RejectionTable()
     table.record("10.0.0.1", "w\x1b[2J", MalformedMessageError("a\nb\x07"), 0.0)
     [entry] = table.entries()

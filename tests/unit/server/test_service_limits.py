@@ -1,4 +1,4 @@
-"""Limits of a running server: who says nothing, takes nothing, comes in crowds or brings too much is sent away."""
+"""Tests that a running server rejects peers that stay silent, do not read, or exceed its limits."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from loscar_server.admission import AdmissionInterceptor
 from loscar_server.config import StreamLimits
 from loscar_server.sockets import normalize_peer
 
-IMPATIENT = Path(__file__).resolve().parents[2] / "harness" / "short_timeouts.py"
+SHORT_TIMEOUTS_SCRIPT = Path(__file__).resolve().parents[2] / "harness" / "short_timeouts.py"
 DIMENSION = 6_000_000
-"""24 MB: more than a connection takes from a peer that does not read."""
+"""A model of 24 MB, which is more than a connection buffers for a peer that does not read."""
 
 FLAGS = [
     "--min-workers",
@@ -46,29 +46,29 @@ FLAGS = [
 FLAGS += ["--joins-per-second", "100000", "--streams-per-host", "6", "--wire-dtype", "float32"]
 
 
-class Site:
-    """An impatient server with a run of one honest worker."""
+class LiveRun:
+    """A server with short timeouts and a run with one well-behaved worker."""
 
     def __init__(self, server: Server, channel: grpc.Channel, honest: HandWorker) -> None:
         self.server = server
         self.channel = channel
         self.honest = honest
 
-    def refused(self, kind: str, name: str = "") -> int:
-        """How often peers of a name were refused for a reason of this kind."""
-        found = status_of(self.server.address).rejections
-        assert all(r.address == "127.0.0.1" for r in found)
-        return sum(r.count for r in found if (r.kind, r.name) == (kind, name))
+    def count_rejections(self, kind: str, name: str = "") -> int:
+        """Return how often peers called `name` were rejected with an error of this kind."""
+        rejections = status_of(self.server.address).rejections
+        assert all(r.address == "127.0.0.1" for r in rejections)
+        return sum(r.count for r in rejections if (r.kind, r.name) == (kind, name))
 
     def members(self) -> set[str]:
         return {m.name for m in status_of(self.server.address).members}
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    processes = Processes(tmp_path_factory.mktemp("site"))
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveRun]:
+    processes = Processes(tmp_path_factory.mktemp("run"))
     try:
-        server = processes.server(*FLAGS, program=[str(IMPATIENT)])
+        server = processes.server(*FLAGS, program=[str(SHORT_TIMEOUTS_SCRIPT)])
         with (
             grpc.insecure_channel(server.address) as channel,
             RawStream(channel, deadline_s=4 * DEADLINE_S) as stream,
@@ -76,69 +76,69 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             honest = HandWorker(stream, engine_of("honest", DIMENSION))
             honest.keep_alive()
             honest.wait_open()
-            yield Site(server, channel, honest)
+            yield LiveRun(server, channel, honest)
         assert "Traceback" not in server.err
     finally:
         processes.kill_all()
 
 
 @pytest.fixture(autouse=True)
-def _the_run_goes_on(request: pytest.FixtureRequest) -> Iterator[None]:
+def _check_run_continues(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
-    if "site" in request.fixturenames:
-        site: Site = request.getfixturevalue("site")
-        assert site.honest.round(1.0).change.tolist() == [1.0] * 100
+    if "run" in request.fixturenames:
+        run: LiveRun = request.getfixturevalue("run")
+        assert run.honest.round(1.0).change.tolist() == [1.0] * 100
 
 
 def resident_bytes(server: Server) -> int:
     return int(psutil.Process(server.pid).memory_info().rss)
 
 
-def channel_of(server: Server) -> grpc.Channel:
-    """A connection of its own, that takes 64 KiB from who is not read: the window does not grow with the network."""
+def separate_channel(server: Server) -> grpc.Channel:
+    """Open a separate connection whose flow control window stays at 64 KiB and does not grow with the bandwidth."""
     options = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
     return grpc.insecure_channel(server.address, options)
 
 
-# --- who says nothing ---------------------------------------------------------------------------------------
+# --- silent peers -------------------------------------------------------------------------------------------
 
 
-def test_a_stream_without_a_hello_is_ended(site: Site) -> None:
-    before = site.refused("MalformedMessageError")
-    with RawStream(site.channel) as stream:
+def test_stream_without_hello_is_closed(run: LiveRun) -> None:
+    before = run.count_rejections("MalformedMessageError")
+    with RawStream(run.channel) as stream:
         assert stream.status() == (
             grpc.StatusCode.INVALID_ARGUMENT,
             "MalformedMessageError: received no Hello message within 0.5 s",
         )
-    assert site.refused("MalformedMessageError") == before + 1
+    assert run.count_rejections("MalformedMessageError") == before + 1
 
 
-def test_a_hello_that_never_comes_to_its_end_is_not_waited_for(site: Site) -> None:
-    """Slow loris: a message is announced, and then arrives byte by byte."""
-    before = site.refused("MalformedMessageError")
-    with Http2(site.server.address) as connection:
+def test_incomplete_hello_times_out(run: LiveRun) -> None:
+    """In this Slowloris attack, a message is announced and then arrives byte by byte."""
+    before = run.count_rejections("MalformedMessageError")
+    with Http2(run.server.address) as connection:
         stream = connection.call(TRAIN_METHOD, 1000)
 
         def dribble() -> bool:
             with contextlib.suppress(OSError):
                 connection.send(stream, b"\n")
-            return site.refused("MalformedMessageError") > before
+            return run.count_rejections("MalformedMessageError") > before
 
-        wait_until(dribble, "the stream is ended")
+        wait_until(dribble, "the stream is closed")
 
 
-@pytest.mark.parametrize("said", [b"", PREFACE], ids=["", "preface"])
-def test_a_connection_without_a_call_is_closed(site: Site, said: bytes) -> None:
-    host, port = site.server.address.rsplit(":", 1)
+@pytest.mark.parametrize("data", [b"", PREFACE], ids=["nothing", "preface"])
+def test_a_connection_without_a_call_is_closed(run: LiveRun, data: bytes) -> None:
+    host, port = run.server.address.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=DEADLINE_S) as connection:
-        connection.sendall(said)
+        connection.sendall(data)
         with contextlib.suppress(ConnectionResetError):
             while connection.recv(4096):
                 pass
 
 
-def test_a_member_that_falls_silent_is_let_go(site: Site) -> None:
-    with RawStream(site.channel) as stream:
+def test_silent_member_loses_its_lease(run: LiveRun) -> None:
+    with RawStream(run.channel) as stream:
         stream.send(engine_of("silent", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
         while not isinstance(message := stream.read(), Goodbye):
@@ -146,14 +146,14 @@ def test_a_member_that_falls_silent_is_let_go(site: Site) -> None:
         assert message.reason is Reason.LEASE_EXPIRED
         code, _ = stream.status()
         assert code is grpc.StatusCode.OK
-    assert "silent" not in site.members()
+    assert "silent" not in run.members()
 
 
-# --- who has no token ---------------------------------------------------------------------------------------
+# --- peers without the token --------------------------------------------------------------------------------
 
 
-def test_nothing_is_received_of_a_call_without_the_token(processes: Processes) -> None:
-    """Messages of 4 MB are announced, and sent but for their last byte: by then the server would hold them all."""
+def test_server_does_not_buffer_unauthenticated_calls(processes: Processes) -> None:
+    """Messages of 4 MB are sent except for their last byte. A server that read them would have to buffer them all."""
     server = processes.server("--token", "secret")
     size, methods = 4_000_000, [STATUS_METHOD, STOP_METHOD, FETCH_MODEL_METHOD, TRAIN_METHOD]
     methods += ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/no.such.Service/Method"]
@@ -169,11 +169,11 @@ def test_nothing_is_received_of_a_call_without_the_token(processes: Processes) -
             connection.read(0.001)
             return not any(left[stream] for stream in connection.open)
 
-        wait_until(sent, "everything is sent, or refused")
+        wait_until(sent, "every message is sent or rejected")
         assert resident_bytes(server) - before < 40 << 20
         wait_until(lambda: connection.read(0.01) or not connection.open, "every call has been answered")
     with Http2(server.address) as connection:
-        connection.frame(4, 0, 0, b"\0\4" + bytes(4))  # answers have to wait
+        connection.frame(4, 0, 0, b"\0\4" + bytes(4))  # A window size of 0 holds back the replies.
         for _ in range(6):
             connection.call("/grpc.health.v1.Health/Check", size)
         server.says("127.0.0.1 has 4 health checks open already")
@@ -189,7 +189,7 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
 
 
-def test_connections_without_the_token_keep_neither_files_nor_others_out(processes: Processes, tmp_path: Path) -> None:
+def test_unauthenticated_connections_do_not_exhaust_file_descriptors(processes: Processes, tmp_path: Path) -> None:
     """The server may open 100 files, and 120 connections are held open. Every round ends with a checkpoint."""
     flags = [
         "--token",
@@ -203,12 +203,12 @@ def test_connections_without_the_token_keep_neither_files_nor_others_out(process
         "--keep-checkpoints",
         "1000",
     ]
-    server = processes.server(*flags, "--checkpoint-every", "10ms", program=["-c", LIMITED, str(IMPATIENT)])
+    server = processes.server(*flags, "--checkpoint-every", "10ms", program=["-c", LIMITED, str(SHORT_TIMEOUTS_SCRIPT)])
     token = [("authorization", "Bearer t")]
-    with contextlib.ExitStack() as opened:
+    with contextlib.ExitStack() as stack:
 
-        def joined(name: str) -> HandWorker | None:
-            stream = opened.enter_context(RawStream(opened.enter_context(channel_of(server)), token))
+        def try_join(name: str) -> HandWorker | None:
+            stream = stack.enter_context(RawStream(stack.enter_context(separate_channel(server)), token))
             worker = HandWorker(stream, engine_of(name, 8))
             try:
                 worker.pump()
@@ -216,58 +216,61 @@ def test_connections_without_the_token_keep_neither_files_nor_others_out(process
                 return None
             return worker
 
-        honest = wait_until(lambda: joined("honest"), "it is in")
+        honest = wait_until(lambda: try_join("honest"), "the first worker has joined")
         honest.keep_alive()
-        strangers = [opened.enter_context(Http2(server.address)) for _ in range(120)]
+        unauthenticated = [stack.enter_context(Http2(server.address)) for _ in range(120)]
         written = len(list(tmp_path.iterdir()))
         for _ in range(20):
             honest.round(1.0)
             time.sleep(0.02)
         wait_until(lambda: len(list(tmp_path.iterdir())) > written + 5, "checkpoints are written")
-        wait_until(lambda: joined("late"), "another one is let in")
-        wait_until(lambda: all(stranger.ended() for stranger in strangers), "nobody else is")
+        wait_until(lambda: try_join("late"), "another worker has joined")
+        wait_until(
+            lambda: all(connection.ended() for connection in unauthenticated),
+            "all unauthenticated connections are closed",
+        )
         honest.round(1.0)
     assert "Too many open files" not in server.err
 
 
-# --- who takes nothing --------------------------------------------------------------------------------------
+# --- peers that do not read ---------------------------------------------------------------------------------
 
 
-def test_a_member_that_never_reads_is_refused_however_much_it_says(site: Site) -> None:
-    with channel_of(site.server) as channel, RawStream(channel) as stream:
+def test_member_that_never_reads_is_rejected_despite_heartbeats(run: LiveRun) -> None:
+    with separate_channel(run.server) as channel, RawStream(channel) as stream:
         stream.send(engine_of("deaf", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
-        before = resident_bytes(site.server)
+        before = resident_bytes(run.server)
         beat = encode_worker_message(Heartbeat(1, 0))
 
-        def beaten() -> int:
+        def send_heartbeats() -> int:
             for _ in range(20):
                 stream.send(beat)
-            return site.refused("RejectedError", "deaf")
+            return run.count_rejections("RejectedError", "deaf")
 
-        assert wait_until(beaten, "it is refused") == 1
-        assert "deaf" not in site.members()
-        assert resident_bytes(site.server) - before < 20 << 20
-        assert not site.refused("MalformedMessageError", "deaf")  # what it said after its end was not even looked at
+        assert wait_until(send_heartbeats, "the member is rejected") == 1
+        assert "deaf" not in run.members()
+        assert resident_bytes(run.server) - before < 20 << 20
+        assert not run.count_rejections("MalformedMessageError", "deaf")  # Messages after the rejection were ignored.
         code, details = stream.status()
-        if code is not grpc.StatusCode.UNAVAILABLE:  # closed as idle before the status could pass
+        if code is not grpc.StatusCode.UNAVAILABLE:  # An idle connection may close before the status arrives.
             assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert details == "RejectedError: the client has read nothing for 1 s"
 
 
-def test_who_fetches_the_model_and_does_not_take_it_is_refused(site: Site) -> None:
-    """Each of them would hold a copy of the model, as long as it likes."""
-    before = site.refused("RejectedError")
-    with channel_of(site.server) as channel:
+def test_stalled_model_download_is_rejected(run: LiveRun) -> None:
+    """Otherwise each stalled download could hold a copy of the model indefinitely."""
+    before = run.count_rejections("RejectedError")
+    with separate_channel(run.server) as channel:
         fetch = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)
         calls = [fetch(b"", timeout=DEADLINE_S) for _ in range(FETCHES)]
         for call in calls:
             next(call)
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             next(fetch(b"", timeout=DEADLINE_S))
-        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert "RejectedError: 2 model downloads are already in progress" in refused.value.details()
-        wait_until(lambda: site.refused("RejectedError") == before + 1 + FETCHES, "they are refused")
+        assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert "RejectedError: 2 model downloads are already in progress" in rejected.value.details()
+        wait_until(lambda: run.count_rejections("RejectedError") == before + 1 + FETCHES, "the downloads are rejected")
         for call in calls:
             with pytest.raises(grpc.RpcError) as ended:
                 for _ in call:
@@ -277,45 +280,45 @@ def test_who_fetches_the_model_and_does_not_take_it_is_refused(site: Site) -> No
     assert sum(len(c.values) for c in chunks) == 4 * DIMENSION
 
 
-# --- who has a strange name ---------------------------------------------------------------------------------
+# --- malicious names ----------------------------------------------------------------------------------------
 
 
-def test_a_name_cannot_write_lines_of_its_own_into_the_log(site: Site) -> None:
-    with RawStream(site.channel) as stream:
+def test_worker_name_cannot_inject_log_lines(run: LiveRun) -> None:
+    with RawStream(run.channel) as stream:
         stream.send(engine_of("x\n07:00:00 run finished\x1b[2J", DIMENSION).make_hello())
         assert stream.status()[0] is grpc.StatusCode.INVALID_ARGUMENT
-    site.server.says(r"rejected 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
+    run.server.says(r"rejected 127.0.0.1 x\n07:00:00 run finished\x1b[2J: a worker's name must be")
 
 
-# --- crowds -------------------------------------------------------------------------------------------------
+# --- capacity limits ----------------------------------------------------------------------------------------
 
 
-def test_more_streams_from_one_address_than_allowed_are_refused(site: Site) -> None:
-    before = site.refused("RejectedError")
-    with contextlib.ExitStack() as opened:
-        streams = [opened.enter_context(RawStream(site.channel)) for _ in range(7)]
-        # The honest worker has one of the six.
+def test_streams_above_per_host_limit_are_rejected(run: LiveRun) -> None:
+    before = run.count_rejections("RejectedError")
+    with contextlib.ExitStack() as stack:
+        streams = [stack.enter_context(RawStream(run.channel)) for _ in range(7)]
+        # The well-behaved worker uses one of the six streams.
         ends = [s.status() for s in streams]
     crowded = [details for code, details in ends if code is grpc.StatusCode.RESOURCE_EXHAUSTED]
     assert crowded == ["RejectedError: 127.0.0.1 has 6 streams already"] * 2
-    assert site.refused("RejectedError") == before + 2
+    assert run.count_rejections("RejectedError") == before + 2
 
 
-def test_more_members_than_allowed_are_refused(site: Site) -> None:
-    with contextlib.ExitStack() as opened:
+def test_members_above_limit_are_rejected(run: LiveRun) -> None:
+    with contextlib.ExitStack() as stack:
         for i in range(3):
-            stream = opened.enter_context(RawStream(site.channel))
+            stream = stack.enter_context(RawStream(run.channel))
             stream.send(engine_of(f"guest {i}", DIMENSION).make_hello())
             assert isinstance(stream.read(), Welcome)
-        stream = opened.enter_context(RawStream(site.channel))
+        stream = stack.enter_context(RawStream(run.channel))
         stream.send(engine_of("too many", DIMENSION).make_hello())
         assert stream.status() == (grpc.StatusCode.RESOURCE_EXHAUSTED, "RejectedError: the server is full: 4 members")
-    wait_until(lambda: site.members() == {"honest"}, "the guests have gone")
-    [entry] = [r for r in status_of(site.server.address).rejections if r.name == "too many"]
+    wait_until(lambda: run.members() == {"honest"}, "the guests have left")
+    [entry] = [r for r in status_of(run.server.address).rejections if r.name == "too many"]
     assert (entry.kind, entry.count) == ("RejectedError", 1)
 
 
-def test_a_model_that_is_larger_than_allowed_is_refused(processes: Processes) -> None:
+def test_model_above_size_limit_is_rejected(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--max-params", "1000")
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(engine_of("large", 1001).make_hello())
@@ -324,8 +327,8 @@ def test_a_model_that_is_larger_than_allowed_is_refused(processes: Processes) ->
     assert "1001 coordinates; this server accepts at most 1000" in details
 
 
-class Call:
-    """A call's context, as far as the door looks at it."""
+class FakeContext:
+    """The methods of a gRPC call context that admission control uses."""
 
     def __init__(self, peer: str = "ipv4:10.0.0.1:5000") -> None:
         self._peer = peer
@@ -345,47 +348,51 @@ class Call:
         raise grpc.RpcError
 
 
-async def enter(door: AdmissionInterceptor, call: Call) -> bool:
+async def try_admit(interceptor: AdmissionInterceptor, call: FakeContext) -> bool:
     try:
-        async with door.admit_member(call):
+        async with interceptor.admit_member(call):
             return True
     except grpc.RpcError:
         return False
 
 
-def test_more_joins_in_a_second_than_allowed_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joins_above_rate_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.monotonic()
     monkeypatch.setattr(admission.time, "monotonic", lambda: now)
-    door = AdmissionInterceptor(None, StreamLimits(joins_per_second=3))
+    interceptor = AdmissionInterceptor(None, StreamLimits(joins_per_second=3))
 
     async def joins() -> None:
         nonlocal now
-        assert [await enter(door, Call(f"ipv4:10.0.0.{i}:1")) for i in range(5)] == [True] * 3 + [False] * 2
+        assert [await try_admit(interceptor, FakeContext(f"ipv4:10.0.0.{i}:1")) for i in range(5)] == [True] * 3 + [
+            False
+        ] * 2
         now += 0.9
-        call = Call()
-        assert not await enter(door, call)
+        call = FakeContext()
+        assert not await try_admit(interceptor, call)
         assert call.aborted == (
             grpc.StatusCode.RESOURCE_EXHAUSTED,
             "RejectedError: more than 3 joins per second",
         )
         now += 0.2
-        assert [await enter(door, Call()) for _ in range(4)] == [True] * 3 + [False]
+        assert [await try_admit(interceptor, FakeContext()) for _ in range(4)] == [True] * 3 + [False]
 
     asyncio.run(joins())
-    assert door.rejections.count_by_kind() == {RejectedError.__name__: 4}
+    assert interceptor.rejections.count_by_kind() == {RejectedError.__name__: 4}
 
 
 @pytest.mark.parametrize(
     ("peer", "host"),
     [("ipv4:10.1.2.3:4567", "10.1.2.3"), ("ipv6:%5B::1%5D:4567", "::1"), ("ipv6:[fe80::1%25eth0]:1", "fe80::1%eth0")],
 )
-def test_an_address_is_shown_as_people_write_it(peer: str, host: str) -> None:
-    assert admission.peer_host(Call(peer)) == host
+def test_peer_host_returns_plain_address(peer: str, host: str) -> None:
+    assert admission.peer_host(FakeContext(peer)) == host
 
 
-def test_a_connection_is_found_by_what_grpc_calls_its_other_end() -> None:
-    """A socket for every address of the machine writes IPv4 as IPv6; a member's would be taken for a stranger's."""
+def test_socket_and_grpc_peer_addresses_normalize_equally() -> None:
+    """A dual-stack socket reports IPv4 addresses as IPv6, which could make a member look unauthenticated."""
     assert normalize_peer("::ffff:10.1.2.3", 4567) == normalize_peer(
-        admission.peer_host(Call("ipv4:10.1.2.3:4567")), 4567
+        admission.peer_host(FakeContext("ipv4:10.1.2.3:4567")), 4567
     )
-    assert normalize_peer("fe80::1%eth0", 1) == normalize_peer(admission.peer_host(Call("ipv6:%5Bfe80::1%252%5D:1")), 1)
+    assert normalize_peer("fe80::1%eth0", 1) == normalize_peer(
+        admission.peer_host(FakeContext("ipv6:%5Bfe80::1%252%5D:1")), 1
+    )

@@ -1,4 +1,4 @@
-"""A run's status: what the server knows, as JSON, and read by programs of other releases."""
+"""Tests of the run status: its contents, its JSON form and its compatibility across releases."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ from loscar_core.server.status import MemberStatus, RunStatus, build_status
 from loscar_proto.convert.status_json import from_json, to_json
 
 
-def test_the_status_is_what_the_server_knows_and_survives_its_way_as_json() -> None:
-    desk = Desk(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
-    desk.start(1, 2, 3)
+def test_status_reflects_server_state_and_round_trips_through_json() -> None:
+    server = Desk(limits={"round_timeout_s": 100.0}, config={"max_steps": 40})
+    server.start(1, 2, 3)
     report = WorkerReport(steps=10, loss=float("nan"), idle_s=1.0, elapsed_s=4.0, sent=3, included=2)
     for _ in range(5):
-        desk.tick(desk.now + 2.0)
-        desk.send(1, Heartbeat(0, 0, report))
-    desk.contribute(1)
-    desk.send(3, Leave(Reason.LEFT, "enough"))
-    found = build_status(desk.machine, desk.now, bytes_in=1 << 40)
-    assert from_json(to_json(found)) == found
-    first, second = found.members
+        server.tick(server.now + 2.0)
+        server.send(1, Heartbeat(0, 0, report))
+    server.contribute(1)
+    server.send(3, Leave(Reason.LEFT, "enough"))
+    status = build_status(server.machine, server.now, bytes_in=1 << 40)
+    assert from_json(to_json(status)) == status
+    first, second = status.members
     assert (first.steps, first.loss, first.idle_fraction, first.sent, first.included) == (10, None, 0.25, 3, 2)
-    assert [m.upload_state for m in found.members] == ["complete", "pending"]
+    assert [m.upload_state for m in status.members] == ["complete", "pending"]
     assert (first.slot, second.slot, second.state) == (0, 1, "active")
-    assert (found.phase, found.bytes_in, found.departure_counts) == ("running", 1 << 40, {"left": 1})
-    assert (found.progress, found.eta_s) == (0.25, 3 * found.elapsed_s)
-    assert (found.departures[0].reason, found.departures[0].detail) == ("left", "enough")
+    assert (status.phase, status.bytes_in, status.departure_counts) == ("running", 1 << 40, {"left": 1})
+    assert (status.progress, status.eta_s) == (0.25, 3 * status.elapsed_s)
+    assert (status.departures[0].reason, status.departures[0].detail) == ("left", "enough")
 
 
-def test_settings_are_spelled_as_the_options_are() -> None:
-    desk = Desk(config={"local_steps": None, "overlap_steps": 0})
-    config = build_status(desk.machine, desk.now).config
+def test_config_values_are_spelled_like_options() -> None:
+    server = Desk(config={"local_steps": None, "overlap_steps": 0})
+    config = build_status(server.machine, server.now).config
     spelled = {name: config[name] for name in ("selection", "wire_dtype", "local_steps", "overlap_steps", "shard")}
     assert spelled | {"selection": ""} == {
         "selection": "", "wire_dtype": "float32", "local_steps": "auto", "overlap_steps": 0, "shard": "0/1"
@@ -48,15 +48,15 @@ def test_settings_are_spelled_as_the_options_are() -> None:
     assert config["selection"].islower()
 
 
-def test_a_server_of_another_release_is_understood() -> None:
-    found = from_json('{"phase": "running", "round": 4, "new": 1, "members": [{"name": "w0", "new": {}}]}')
-    assert (found.round, found.members[0].name, found.heartbeat_s) == (4, "w0", 2.0)
+def test_from_json_tolerates_unknown_and_missing_fields() -> None:
+    status = from_json('{"phase": "running", "round": 4, "new": 1, "members": [{"name": "w0", "new": {}}]}')
+    assert (status.round, status.members[0].name, status.heartbeat_s) == (4, "w0", 2.0)
     with pytest.raises(MalformedMessageError, match="invalid status JSON"):
         from_json('{"round": "four"}')
 
 
-def test_a_figure_that_people_see_is_in_every_view() -> None:
-    """All of them go by the fields of the status: none has a list of its own."""
+def test_field_with_heading_appears_in_every_view() -> None:
+    """Every view is derived from the status fields and has no separate list of them."""
     member = MemberStatus(name="w0", state="active")
     status = RunStatus(phase="running", progress=0.5, eta_s=1.0, members=(member,))
     scalars = status_scalars(status)
@@ -66,13 +66,13 @@ def test_a_figure_that_people_see_is_in_every_view() -> None:
     history = History()
     history.add(status, 0.0)
     page = history.since(0)
-    for each in fields(MemberStatus):
-        if heading := each.metadata["heading"]:
+    for field in fields(MemberStatus):
+        if heading := field.metadata["heading"]:
             assert heading in text
             assert heading in page["columns"]
-            assert each.name == "state" or f"{each.name}/w0" in scalars
-    for each in fields(RunStatus):
-        if heading := each.metadata["heading"]:
+            assert field.name == "state" or f"{field.name}/w0" in scalars
+    for field in fields(RunStatus):
+        if heading := field.metadata["heading"]:
             assert heading in text
             assert heading in page["tiles"]
-            assert each.type == "str" or f"run/{each.name}" in scalars
+            assert field.type == "str" or f"run/{field.name}" in scalars

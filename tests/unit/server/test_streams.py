@@ -1,4 +1,4 @@
-"""The end of a member's stream, however it comes."""
+"""Tests of the cleanup when a member's stream ends."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ HELLO = encode_worker_message(
 )
 
 
-class Peer:
-    """What gRPC gives a handler: a peer that says hello, ends its half, and takes its time over what it is sent."""
+class FakePeer:
+    """A gRPC call context whose peer sends Hello, half-closes the stream on demand and never finishes reading."""
 
     def __init__(self) -> None:
-        self.ends = asyncio.Event()
+        self.half_close = asyncio.Event()
         self.writing = asyncio.Event()
-        self._said = False
+        self._hello_sent = False
 
     def peer(self) -> str:
         return "ipv4:127.0.0.1:1"
@@ -39,10 +39,10 @@ class Peer:
         pass
 
     async def read(self) -> object:
-        if not self._said:
-            self._said = True
+        if not self._hello_sent:
+            self._hello_sent = True
             return HELLO
-        await self.ends.wait()
+        await self.half_close.wait()
         return grpc.aio.EOF
 
     async def write(self, _: bytes) -> None:
@@ -55,19 +55,19 @@ class Peer:
 
 
 @pytest.mark.parametrize("turns", range(12))
-def test_a_stream_that_is_cancelled_while_it_ends_leaves_nothing_behind(turns: int) -> None:
-    """The peer ends its half and breaks the call right after that, as many turns of the loop later as may be."""
+def test_cancellation_during_stream_shutdown_leaves_no_member(turns: int) -> None:
+    """The peer half-closes the stream and cancels the call `turns` iterations of the event loop later."""
 
     async def scenario() -> None:
         machine = ServerMachine(RunConfig(), ServerLimits(), b"r" * 16, time.monotonic())
         service = ParameterService(machine, None, lambda _: None)
-        peer = Peer()
+        peer = FakePeer()
         handler = asyncio.create_task(service.train(peer, peer))  # type: ignore[arg-type]
         writing = asyncio.create_task(peer.writing.wait())
         await asyncio.wait({handler, writing}, return_when=asyncio.FIRST_COMPLETED)
         assert not handler.done(), handler.exception()
         assert len(machine.members) == 1
-        peer.ends.set()
+        peer.half_close.set()
         for _ in range(turns):
             await asyncio.sleep(0)
         handler.cancel()
