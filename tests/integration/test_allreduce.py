@@ -248,7 +248,7 @@ def test_another_size_is_refused_and_the_others_have_theirs(
 
 
 def test_a_server_without_room_says_so(processes: Processes, crew: Crew) -> None:
-    joined(processes, crew, "--max-all-reduce-bytes", "1000", names=("w0",))
+    joined(processes, crew, "--max-all-reduce", "1000", names=("w0",))
     session = crew.sessions["w0"]
     assert torch.equal(session.all_reduce(torch.ones(125)), torch.ones(125))
     with pytest.raises(RejectedError, match="needs 1008 bytes, but its limit is 1000"):
@@ -310,7 +310,7 @@ def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, 
         ([replace(first, label="")], "MalformedMessageError: an all-reduce label must have"),
         ([replace(first, size=0)], "MalformedMessageError: all-reduce 'x': expected float32 or float64 values, got 0"),
         ([replace(first, dtype="int8")], "MalformedMessageError: all-reduce 'x': expected float32 or float64 values"),
-        ([replace(first, timeout_s=float("nan"))], "MalformedMessageError: timeout_s of nan s"),
+        ([replace(first, timeout_s=float("nan"))], "MalformedMessageError: timeout_s must be between"),
         ([replace(first, values=bytes(7))], "MalformedMessageError: all-reduce 'x': 7 bytes at offset 0 do not fit"),
         ([replace(first, values=bytes(20))], "MalformedMessageError: all-reduce 'x': 20 bytes at offset 0 do not fit"),
         ([first, replace(first, offset=4)], "MalformedMessageError: all-reduce 'x': expected the chunk at byte 8"),

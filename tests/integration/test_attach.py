@@ -531,7 +531,7 @@ def test_an_optimizer_given_to_join_counts_its_steps(processes: Processes, kind:
     model = nn.Linear(3, 1)
     SGD(model.parameters())  # from now on PyTorch tells of both steps of a derived class
     optimizer = kind(model.parameters(), lr=0.01)
-    with pytest.raises(ConfigError, match="Linear is no torch"):
+    with pytest.raises(ConfigError, match="Linear is not a torch"):
         loscar.join(server.address, model, optimizer=model)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="trains no parameter of this model"):
         loscar.join(server.address, nn.Linear(3, 1), optimizer=optimizer)

@@ -75,7 +75,7 @@ def test_join_changes_the_allocator_only_on_request_and_never_other_loggers(
     tune_allocator: bool, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[str] = []
-    monkeypatch.setattr(memory, "_call", lambda name, *_: calls.append(name))
+    monkeypatch.setattr(memory, "_call_libc", lambda name, *_: calls.append(name))
     server = processes.server("--min-workers", "1")
     loscar.join(server.address, nn.Linear(2, 1), tune_allocator=tune_allocator).close()
     assert ("mallopt" in calls) is tune_allocator
