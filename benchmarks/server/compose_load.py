@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 import numpy as np
-from engine import Engine, NoEngine, call, sweep, wait_until
+from engine import Engine, EngineUnavailableError, call, remove_orphans, wait_until
 from stack import Stack, packet_rules
 
 from benchmarks import _bench
@@ -99,7 +99,7 @@ def load(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
     flags = f"--min-workers {SYNTHETIC} --density {DENSITY} --final-round none"
     with stack_with(engine, LOSCAR_ROUNDS="1000000", LOSCAR_SERVER_ARGS=flags) as stack:
         stack.up("server")
-        stack.status_when(lambda s: True, "the server answers")
+        stack.wait_for_status(lambda s: True, "the server answers")
         with lossy(stack, case):
             done = stack.compose(
                 "run", "--rm", "-T", "--no-deps", "worker", "loadtest", "--server", "server:50051", "--json",
@@ -182,9 +182,9 @@ def main() -> int:
     arguments = parser.parse_args()
     try:
         engine = Engine.find()
-        sweep()
+        remove_orphans()
         engine.build()
-    except NoEngine as missing:
+    except EngineUnavailableError as missing:
         sys.exit(f"no load test of containers here: {missing}")
     resets = arguments.resets or not can_lose_packets()
     started = time.monotonic()

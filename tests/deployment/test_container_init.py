@@ -1,4 +1,4 @@
-"""A container's first process, which the kernel spares every signal that it has no handler for."""
+"""Tests of `loscar` as PID 1, to which the kernel delivers only the signals that have a handler."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ cli.main([])
 
 
 @pytest.mark.parametrize(("pid", "default", "status"), [(1, "False", 143), (2, "True", -signal.SIGTERM)])
-def test_the_first_process_can_be_told_to_end_from_its_start(pid: int, default: str, status: int) -> None:
-    """Before a command has imported what it needs and installed its own handlers.
+def test_pid_1_handles_sigterm_from_the_start(pid: int, default: str, status: int) -> None:
+    """The signal arrives before the command has installed its own handlers.
 
-    The signal comes in a destructor, as it may during an import: an exception does not get out of that.
+    It arrives in a destructor, as it can during an import, where Python ignores exceptions.
     """
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(pid)], capture_output=True, text=True, timeout=60, check=False
     )
-    assert (done.stdout.strip(), done.returncode) == (default, status), done.stderr
+    assert (result.stdout.strip(), result.returncode) == (default, status), result.stderr

@@ -1,4 +1,4 @@
-"""The Kubernetes manifests: rendered, valid against the API's schemas, and run as processes by the entry point."""
+"""Tests that render the Kubernetes manifests, validate them, and run their containers as plain processes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from loscar_cli.main import build_parser
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 DOCKER = ROOT / "deploy" / "docker"
 OVERLAYS = ("cpu", "gpu")
-# The first release whose API has everything that is used, and later ones.
+# The oldest release that supports every field in the manifests, and some later ones.
 RELEASES = ("1.29", "1.31", "1.33", "1.35")
 USER = 10001
 
@@ -36,11 +36,11 @@ Document = dict[str, Any]
 
 
 def documents(path: Path) -> list[Document]:
-    return [found for found in yaml.safe_load_all(path.read_text(encoding="utf-8")) if found is not None]
+    return [document for document in yaml.safe_load_all(path.read_text(encoding="utf-8")) if document is not None]
 
 
 def merged(base: Any, patch: Any) -> Any:
-    """A strategic merge of what is used here: maps by key, lists of named things by name, all else replaced."""
+    """Apply a simplified strategic merge: merge maps by key and lists of named items by name, and replace the rest."""
     if isinstance(base, dict) and isinstance(patch, dict):
         return base | {key: merged(base.get(key), value) for key, value in patch.items()}
     if isinstance(base, list) and all(isinstance(item, dict) and "name" in item for item in [*base, *patch]):
@@ -54,21 +54,21 @@ def identity(document: Document) -> tuple[str, str]:
     return document["kind"], document["metadata"]["name"]
 
 
-def rendered(folder: Path) -> dict[tuple[str, str], Document]:
-    """What `kubectl kustomize` makes of a folder, of the fields of a kustomization that are used here."""
-    [kustomization] = documents(folder / "kustomization.yaml")
+def rendered(directory: Path) -> dict[tuple[str, str], Document]:
+    """Render a directory like `kubectl kustomize`, supporting only the fields that the manifests use."""
+    [kustomization] = documents(directory / "kustomization.yaml")
     assert set(kustomization) <= {"apiVersion", "kind", "resources", "patches"}
-    found: dict[tuple[str, str], Document] = {}
+    resources: dict[tuple[str, str], Document] = {}
     for resource in kustomization["resources"]:
-        path = folder / resource
-        more = rendered(path) if path.is_dir() else {identity(each): each for each in documents(path)}
-        assert not found.keys() & more.keys()
-        found |= more
+        path = directory / resource
+        more = rendered(path) if path.is_dir() else {identity(document): document for document in documents(path)}
+        assert not resources.keys() & more.keys()
+        resources |= more
     for patch in kustomization.get("patches", []):
         assert set(patch) == {"path"}
-        for change in documents(folder / patch["path"]):
-            found[identity(change)] = merged(found[identity(change)], change)
-    return found
+        for change in documents(directory / patch["path"]):
+            resources[identity(change)] = merged(resources[identity(change)], change)
+    return resources
 
 
 @pytest.fixture(params=OVERLAYS)
@@ -77,8 +77,8 @@ def manifests(request: pytest.FixtureRequest) -> dict[tuple[str, str], Document]
 
 
 def pod_of(document: Document) -> Document | None:
-    found: Document | None = document["spec"]["template"] if document["kind"] in ("StatefulSet", "Job") else None
-    return found
+    pod: Document | None = document["spec"]["template"] if document["kind"] in ("StatefulSet", "Job") else None
+    return pod
 
 
 def pods(manifests: dict[tuple[str, str], Document]) -> Iterator[Document]:
@@ -88,22 +88,22 @@ def pods(manifests: dict[tuple[str, str], Document]) -> Iterator[Document]:
             yield pod
 
 
-# --- rendering and schemas ----------------------------------------------------------------------------------
+# --- Rendering and schemas ---
 
 
 @pytest.mark.parametrize("overlay", OVERLAYS)
-def test_kustomize_renders_the_same(overlay: str) -> None:
-    """What the other tests look at is what a cluster would get."""
+def test_rendering_matches_kustomize(overlay: str) -> None:
+    """This ensures that the other tests check what a cluster would receive."""
     if shutil.which("kustomize"):
         command = ["kustomize", "build"]
     elif shutil.which("kubectl"):
         command = ["kubectl", "kustomize"]
     else:
         pytest.skip("neither kustomize nor kubectl on this machine")
-    folder = MANIFESTS / "overlays" / overlay
-    done = subprocess.run([*command, str(folder)], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    assert {identity(found): found for found in yaml.safe_load_all(done.stdout)} == rendered(folder)
+    directory = MANIFESTS / "overlays" / overlay
+    result = subprocess.run([*command, str(directory)], capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert {identity(document): document for document in yaml.safe_load_all(result.stdout)} == rendered(directory)
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_documents_are_valid(manifests: dict[tuple[str, str], Document], release
 
 
 @pytest.mark.slow
-def test_validation_notices_a_wrong_field() -> None:
+def test_validation_rejects_an_invalid_field() -> None:
     module = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
     job = rendered(MANIFESTS / "overlays" / "cpu")["Job", "loscar-worker"]
     for change in ({"backoffLimitPerIndx": 5}, {"completions": "many"}):
@@ -123,39 +123,39 @@ def test_validation_notices_a_wrong_field() -> None:
             module.validate(merged(job, {"spec": change}), RELEASES[0], strict=True)
 
 
-def test_overlays_differ_where_they_should() -> None:
+def test_overlays_differ_only_in_options_and_worker_job() -> None:
     cpu, gpu = (rendered(MANIFESTS / "overlays" / name) for name in OVERLAYS)
     assert {key for key in cpu if cpu[key] != gpu[key]} == {("ConfigMap", "loscar-options"), ("Job", "loscar-worker")}
-    for found, limits, device in ((cpu, {"cpu"}, "cpu"), (gpu, {"cpu", "nvidia.com/gpu"}, "cuda")):
-        [worker] = found["Job", "loscar-worker"]["spec"]["template"]["spec"]["containers"]
+    for resources, limits, device in ((cpu, {"cpu"}, "cpu"), (gpu, {"cpu", "nvidia.com/gpu"}, "cuda")):
+        [worker] = resources["Job", "loscar-worker"]["spec"]["template"]["spec"]["containers"]
         assert set(worker["resources"]["limits"]) - {"memory", "ephemeral-storage"} == limits
-        assert found["ConfigMap", "loscar-options"]["data"]["LOSCAR_DEVICE"] == device
-        spec = found["Job", "loscar-worker"]["spec"]
-        assert spec["completions"] == spec["parallelism"], "all of them at a time"
+        assert resources["ConfigMap", "loscar-options"]["data"]["LOSCAR_DEVICE"] == device
+        spec = resources["Job", "loscar-worker"]["spec"]
+        assert spec["completions"] == spec["parallelism"], "all workers must run at the same time"
 
 
-# --- what the documents say to each other -------------------------------------------------------------------
+# --- Consistency between documents ---
 
 
 def selects(selector: Document, pod: Document) -> bool:
     return bool(selector.items() <= pod["metadata"]["labels"].items())
 
 
-def test_selectors_find_their_pods(manifests: dict[tuple[str, str], Document]) -> None:
+def test_selectors_and_ports_match_their_pods(manifests: dict[tuple[str, str], Document]) -> None:
     server = manifests["StatefulSet", "loscar-server"]["spec"]
     worker = manifests["Job", "loscar-worker"]["spec"]["template"]
-    wanted = {
+    expected = {
         ("Service", "loscar-server"): server["template"],
         ("StatefulSet", "loscar-server"): server["template"],
         ("PodDisruptionBudget", "loscar-server"): server["template"],
         ("NetworkPolicy", "loscar-server"): server["template"],
         ("NetworkPolicy", "loscar-worker"): worker,
     }
-    for key, pod in wanted.items():
+    for key, pod in expected.items():
         spec = manifests[key]["spec"]
         selector = spec.get("selector", spec.get("podSelector"))
         selector = selector.get("matchLabels", selector)
-        assert [selects(selector, each) for each in pods(manifests)].count(True) == 1
+        assert [selects(selector, item) for item in pods(manifests)].count(True) == 1
         assert selects(selector, pod), key
     [rule] = manifests["NetworkPolicy", "loscar-server"]["spec"]["ingress"]
     assert selects(rule["from"][0]["podSelector"]["matchLabels"], worker)
@@ -165,15 +165,15 @@ def test_selectors_find_their_pods(manifests: dict[tuple[str, str], Document]) -
     host, _, port = manifests["ConfigMap", "loscar-options"]["data"]["LOSCAR_SERVERS"].partition(":")
     assert host == f"loscar-server-0.{server['serviceName']}"
     [container] = server["template"]["spec"]["containers"]
-    ports = {each["name"]: each["containerPort"] for each in container["ports"]}
+    ports = {item["name"]: item["containerPort"] for item in container["ports"]}
     assert {int(port)} == set(ports.values()) == {rule["ports"][0]["port"]} == {out["ports"][0]["port"]}
     assert ports[manifests["Service", "loscar-server"]["spec"]["ports"][0]["targetPort"]] == int(port)
 
 
-def test_pods_have_no_rights(manifests: dict[tuple[str, str], Document]) -> None:
-    found = list(pods(manifests))
-    assert len(found) == 2
-    for pod in found:
+def test_pods_are_unprivileged(manifests: dict[tuple[str, str], Document]) -> None:
+    all_pods = list(pods(manifests))
+    assert len(all_pods) == 2
+    for pod in all_pods:
         spec = pod["spec"]
         assert spec["automountServiceAccountToken"] is False
         assert spec["enableServiceLinks"] is False
@@ -199,8 +199,8 @@ def test_pods_have_no_rights(manifests: dict[tuple[str, str], Document]) -> None
         assert f"USER {USER}:{USER}\n" in dockerfile
 
 
-def test_a_server_may_be_moved_and_updated(manifests: dict[tuple[str, str], Document]) -> None:
-    """It pauses its run, so that the cluster needs no special care; but for a checkpoint it must have its time."""
+def test_server_can_be_evicted_and_updated(manifests: dict[tuple[str, str], Document]) -> None:
+    """The server pauses its run on SIGTERM, and only needs a grace period in which to write a checkpoint."""
     spec = manifests["StatefulSet", "loscar-server"]["spec"]
     assert spec["updateStrategy"]["type"] == "RollingUpdate"
     assert manifests["PodDisruptionBudget", "loscar-server"]["spec"]["maxUnavailable"] == spec["replicas"] == 1
@@ -209,10 +209,12 @@ def test_a_server_may_be_moved_and_updated(manifests: dict[tuple[str, str], Docu
     [container] = pod["containers"]
     probes = [probe for name, probe in container.items() if name.endswith("Probe")]
     assert len(probes) == 3
-    assert all(probe.get("terminationGracePeriodSeconds", 60) > 10 for probe in probes), "goodbyes take up to 5 s"
+    assert all(probe.get("terminationGracePeriodSeconds", 60) > 10 for probe in probes), (
+        "closing connections takes up to 5 s"
+    )
 
 
-def test_the_token_is_a_secret_that_is_not_here(manifests: dict[tuple[str, str], Document]) -> None:
+def test_token_comes_from_an_external_secret(manifests: dict[tuple[str, str], Document]) -> None:
     assert not [kind for kind, _ in manifests if kind == "Secret"]
     for pod in pods(manifests):
         secrets = [volume["secret"] for volume in pod["spec"]["volumes"] if "secret" in volume]
@@ -221,7 +223,7 @@ def test_the_token_is_a_secret_that_is_not_here(manifests: dict[tuple[str, str],
     assert "LOSCAR_TOKEN" not in json.dumps(list(manifests.values()))
 
 
-def test_hopeless_exit_codes_are_those_of_the_systemd_unit(manifests: dict[tuple[str, str], Document]) -> None:
+def test_fatal_exit_codes_match_the_systemd_unit(manifests: dict[tuple[str, str], Document]) -> None:
     unit = (ROOT / "deploy" / "systemd" / "loscar-worker@.service").read_text(encoding="utf-8")
     [codes] = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.MULTILINE)
     spec = manifests["Job", "loscar-worker"]["spec"]
@@ -231,41 +233,41 @@ def test_hopeless_exit_codes_are_those_of_the_systemd_unit(manifests: dict[tuple
     assert rules["FailIndex"]["onExitCodes"]["containerName"] == container["name"]
 
 
-# --- command lines ------------------------------------------------------------------------------------------
+# --- Command lines ---
 
 
 def environment_of(container: Document, manifests: dict[tuple[str, str], Document]) -> dict[str, str]:
-    """A container's variables, as kubelet sets them."""
-    found: dict[str, str] = {}
+    """Return a container's environment variables as the kubelet sets them."""
+    environment: dict[str, str] = {}
     for source in container["envFrom"]:
-        found |= manifests["ConfigMap", source["configMapRef"]["name"]]["data"]
+        environment |= manifests["ConfigMap", source["configMapRef"]["name"]]["data"]
     for variable in container["env"]:
         if "value" in variable:
-            found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], variable["value"])
+            environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], variable["value"])
         else:
             key = variable["valueFrom"]["configMapKeyRef"]
-            found[variable["name"]] = manifests["ConfigMap", key["name"]]["data"][key["key"]]
-    return found
+            environment[variable["name"]] = manifests["ConfigMap", key["name"]]["data"][key["key"]]
+    return environment
 
 
 def command_of(container: Document, environment: dict[str, str]) -> list[str]:
-    """A container's words: `command` or the image's entry point, then `args`, with $(X) put in; every X must be set."""
+    """Return a container's command line: `command` or the image's entry point, then `args`, with $(X) expanded."""
     image = container["image"].partition(":")[0].removeprefix("loscar-")
     dockerfile = (DOCKER / f"{image}.Dockerfile").read_text(encoding="utf-8")
     [entry] = re.findall(r"^ENTRYPOINT (\[.*\])$", dockerfile, re.MULTILINE)
     command = container.get("command", json.loads(entry))
-    assert command[-1:] == json.loads(entry), "whatever is before it, the image's entry point is what is run"
+    assert command[-1:] == json.loads(entry), "the command must end with the image's entry point"
     return [re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], word) for word in (*command, *container["args"])]
 
 
-def programs(folder: Path, line: str) -> str:
-    """A PATH on which the entry point is that of the images, and `loscar` is the given line of a shell script."""
-    folder.mkdir()
-    shutil.copy(DOCKER / "entry.sh", folder / "loscar-entry")
-    (folder / "loscar").write_text(f"#!/bin/sh\n{line}\n", encoding="utf-8")
-    for program in folder.iterdir():
+def programs(directory: Path, line: str) -> str:
+    """Return a PATH with the images' entry point and with a fake `loscar` that runs the shell command `line`."""
+    directory.mkdir()
+    shutil.copy(DOCKER / "entry.sh", directory / "loscar-entry")
+    (directory / "loscar").write_text(f"#!/bin/sh\n{line}\n", encoding="utf-8")
+    for program in directory.iterdir():
         program.chmod(0o755)
-    return f"{folder}:{os.environ['PATH']}"
+    return f"{directory}:{os.environ['PATH']}"
 
 
 def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], tmp_path: Path) -> None:
@@ -273,7 +275,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
     for pod in pods(manifests):
         [container] = pod["spec"]["containers"]
         environment = environment_of(container, manifests)
-        done = subprocess.run(
+        result = subprocess.run(
             command_of(container, environment),
             env={**environment, "PATH": path},
             capture_output=True,
@@ -281,7 +283,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             timeout=30,
             check=True,
         )
-        words = done.stdout.split("\0")[:-1]
+        words = result.stdout.split("\0")[:-1]
         args = build_parser().parse_args(words)
         assert words[0] == container["name"]
         assert args.token_file == Path("/etc/loscar/token")
@@ -289,7 +291,7 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             options.read_run_config(args)
             options.read_server_limits(args)
             options.parse_seconds("--linger", args.linger)
-            assert args.resume, "or a pod that is replaced ends the run"
+            assert args.resume, "without --resume, replacing the pod would lose the run"
         else:
             assert args.server == environment["LOSCAR_SERVERS"]
         mounts = [Path(mount["mountPath"]) for mount in container["volumeMounts"]]
@@ -298,45 +300,45 @@ def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], 
             None, (getattr(args, name, None) for name in ("checkpoint_dir", "checkpoint", "save_model"))
         ):
             [inside] = (file.relative_to(mount) for mount in mounts if file.is_relative_to(mount))
-            assert inside.parts[0] == environment["LOSCAR_RUN_NAME"], "another run would replace it"
+            assert inside.parts[0] == environment["LOSCAR_RUN_NAME"], "another run would overwrite the file"
 
 
 class Node:
-    """Starts containers of the manifests as plain processes, with their folders under one of the test's."""
+    """Runs the manifests' containers as plain processes, with their volumes in a temporary directory."""
 
-    def __init__(self, folder: Path, processes: Processes) -> None:
-        folder.mkdir()
-        self._folder = folder
+    def __init__(self, directory: Path, processes: Processes) -> None:
+        directory.mkdir()
+        self._directory = directory
         self._processes = processes
         self._manifests = rendered(MANIFESTS / "overlays" / "cpu")
-        self._path = programs(folder / "bin", f'exec {sys.executable} -m loscar_cli "$@"')
+        self._path = programs(directory / "bin", f'exec {sys.executable} -m loscar_cli "$@"')
         for name in ("states", "models", "checkpoints", "data", "etc"):
-            (folder / name).mkdir()
-        (folder / "etc" / "token").write_text("a long random text\n", encoding="utf-8")
+            (directory / name).mkdir()
+        (directory / "etc" / "token").write_text("a long random text\n", encoding="utf-8")
 
     def container(self, kind: str, name: str) -> Document:
-        [found] = self._manifests[kind, name]["spec"]["template"]["spec"]["containers"]
-        return found
+        [container] = self._manifests[kind, name]["spec"]["template"]["spec"]["containers"]
+        return container
 
     def start(self, kind: str, name: str, **changes: str) -> Process:
         container = self.container(kind, name)
         environment = environment_of(container, self._manifests) | changes
-        places = {"/var/lib/loscar": str(self._folder), "/etc/loscar": str(self._folder / "etc")}
+        mounts = {"/var/lib/loscar": str(self._directory), "/etc/loscar": str(self._directory / "etc")}
 
-        def here(text: str) -> str:
-            for place, instead in places.items():
-                text = text.replace(place, instead)
+        def localize(text: str) -> str:
+            for mount, local_path in mounts.items():
+                text = text.replace(mount, local_path)
             return text
 
-        words = [here(word) for word in command_of(container, environment)]
-        own = {name: here(value) for name, value in environment.items()} | {"PATH": self._path}
+        words = [localize(word) for word in command_of(container, environment)]
+        local_environment = {name: localize(value) for name, value in environment.items()} | {"PATH": self._path}
         words[0] = shutil.which(words[0], path=self._path) or words[0]
-        return self._processes._start(Process, words, HARNESS, own)
+        return self._processes._start(Process, words, HARNESS, local_environment)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_containers_train_answer_their_probes_and_drain(tmp_path: Path, processes: Processes) -> None:
+def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes: Processes) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{probe.getsockname()[1]}"
@@ -345,13 +347,13 @@ def test_containers_train_answer_their_probes_and_drain(tmp_path: Path, processe
     server = node.start("StatefulSet", "loscar-server", **listening)
     server.says("listening on")
 
-    # Without the token, as kubelet asks.
+    # The kubelet sends its probes without the token.
     container = node.container("StatefulSet", "loscar-server")
     for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
-        asked = container[kind]["grpc"]
-        assert asked["port"] == 50051
+        grpc_probe = container[kind]["grpc"]
+        assert grpc_probe["port"] == 50051
         with grpc.insecure_channel(address) as channel:
-            check = health_pb2.HealthCheckRequest(service=asked["service"])
+            check = health_pb2.HealthCheckRequest(service=grpc_probe["service"])
             reply = health_pb2_grpc.HealthStub(channel).Check(check, timeout=DEADLINE_S)
         assert reply.status == health_pb2.HealthCheckResponse.SERVING
 
@@ -363,13 +365,13 @@ def test_containers_train_answer_their_probes_and_drain(tmp_path: Path, processe
     }
     worker = node.start("Job", "loscar-worker", **changes)
     worker.says("joined run")
-    # Evicted: it leaves in order, and its index is not done.
+    # An evicted worker drains, and exits with a nonzero status so that its index does not count as complete.
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
     server.says("loscar-worker-0 left: left")
     worker = node.start("Job", "loscar-worker", **changes)
     worker.says("resumes from")
-    # The server's pod is replaced: the next one goes on, at the same address.
+    # The server's pod is replaced, and the new server resumes the run at the same address.
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM, server.err
     server = node.start("StatefulSet", "loscar-server", **listening)
@@ -382,6 +384,6 @@ def test_containers_train_answer_their_probes_and_drain(tmp_path: Path, processe
     assert server.wait() == 0, server.err
     assert (tmp_path / "node" / "models" / "loscar" / "loscar-worker-0.safetensors").is_file()
 
-    # A wrong option's code comes through.
+    # The entry point passes on the exit code of an invalid option.
     worker = node.start("Job", "loscar-worker", **changes, LOSCAR_SEED="x")
     assert worker.wait() == 3, worker.err

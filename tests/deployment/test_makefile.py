@@ -1,4 +1,4 @@
-"""What `make run` installs on which machine; nothing is installed."""
+"""Dry-run tests of the PyTorch build that the Makefile installs on each platform."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CPU_BUILDS = "--extra-index-url https://download.pytorch.org/whl/cpu"
 
 @pytest.mark.skipif(shutil.which("make") is None, reason="no make on this machine")
 @pytest.mark.parametrize(
-    ("system", "own", "expected"),
+    ("system", "overrides", "expected"),
     [
         ("Linux aarch64", [], CPU_BUILDS),
         ("Linux x86_64", [], ""),
@@ -25,7 +25,9 @@ CPU_BUILDS = "--extra-index-url https://download.pytorch.org/whl/cpu"
         ("Linux x86_64", ["TORCH_INDEX_URL=https://example.org/whl"], "--extra-index-url https://example.org/whl"),
     ],
 )
-def test_a_machine_without_cuda_does_not_fetch_it(system: str, own: list[str], expected: str, tmp_path: Path) -> None:
+def test_pytorch_index_depends_on_the_platform(
+    system: str, overrides: list[str], expected: str, tmp_path: Path
+) -> None:
     name, machine = system.split()
     uname = tmp_path / "uname"
     uname.write_text(f'#!/bin/sh\ncase "$1" in -s) echo {name};; -m) echo {machine};; *) exit 1;; esac\n')
@@ -33,13 +35,13 @@ def test_a_machine_without_cuda_does_not_fetch_it(system: str, own: list[str], e
     environment = {**os.environ, "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
     environment.pop("TORCH_INDEX_URL", None)
     for target, extra in (("run", "lab"), ("test", "test")):
-        command = ["make", "--dry-run", target, f"VENV={tmp_path}/venv", *own]
-        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
-        assert done.returncode == 0, done.stderr
+        command = ["make", "--dry-run", target, f"VENV={tmp_path}/venv", *overrides]
+        result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+        assert result.returncode == 0, result.stderr
         install = r"pip install --quiet --no-compile --constraint constraints.txt (.*)--editable"
-        (found,) = re.findall(rf"{install} '\.\[{extra}\]'", done.stdout)
-        assert found.strip() == expected
+        (index_option,) = re.findall(rf"{install} '\.\[{extra}\]'", result.stdout)
+        assert index_option.strip() == expected
 
 
-def test_the_quickstart_says_the_same() -> None:
+def test_quickstart_names_the_cpu_index() -> None:
     assert CPU_BUILDS in (ROOT / "docs" / "quickstart.md").read_text(encoding="utf-8")

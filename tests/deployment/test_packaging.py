@@ -1,4 +1,4 @@
-"""Wheel and sdist in environments without this repository; the public names and their types; the shells' completion."""
+"""Tests of the public API, shell completion, and the wheel and sdist in clean environments."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ EXPORTED = {
     "loscar_core": {"PROTOCOL_VERSION"},
 }
 SESSION = {"all_reduce", "close", "finished", "state_dict", "step", "stop_run"}
-"""What a loop of one's own calls; there is more for the command line."""
+"""Members of `Session` that a custom training loop needs."""
 
-# --- names and types ----------------------------------------------------------------------------------------
+# --- Names and types ---
 
 
 @pytest.mark.parametrize("package", EXPORTED)
@@ -63,17 +63,16 @@ def test_exported_names(package: str) -> None:
         assert hasattr(module, name), name
 
 
-def test_what_the_pages_call_is_there() -> None:
-    """`session.…` in the documentation, and what a loop needs."""
-    said = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("*.md"))
-    named = set(re.findall(r"`session\.(\w+)", said)) - {"py"}
+def test_documented_session_members_exist() -> None:
+    pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("*.md"))
+    named = set(re.findall(r"`session\.(\w+)", pages)) - {"py"}
     assert {"step", "state_dict", "all_reduce"} <= named
-    attributes = {"finished", "name", "slot", "steps"}  # of an instance
+    attributes = {"finished", "name", "slot", "steps"}  # Instance attributes.
     missing = {name for name in SESSION | named if not hasattr(loscar.Session, name)}
     assert missing <= attributes
 
 
-def test_every_error_is_exported_where_it_is_documented() -> None:
+def test_every_error_is_available_from_the_errors_module() -> None:
     errors = importlib.import_module("loscar_core.errors")
     for error in all_errors():
         if error.__module__ == errors.__name__:
@@ -95,10 +94,10 @@ def test_the_public_api_is_typed() -> None:
             )
 
 
-def test_versions_are_told_and_semantic(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as done:
+def test_version_is_printed_and_semantic(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exited:
         main(["--version"])
-    assert done.value.code == 0
+    assert exited.value.code == 0
     version = metadata.version("loscar")
     assert capsys.readouterr().out == f"loscar {version} (protocol {PROTOCOL_VERSION})\n"
     assert re.fullmatch(r"\d+\.\d+\.\d+(?:(?:a|b|rc)\d+)?", version)
@@ -106,43 +105,45 @@ def test_versions_are_told_and_semantic(capsys: pytest.CaptureFixture[str]) -> N
     assert re.search(rf"^## (Unreleased|{re.escape(version)}\b)", changes, re.MULTILINE)
 
 
-# --- completion ---------------------------------------------------------------------------------------------
+# --- Shell completion ---
 
 
 @pytest.fixture(scope="module")
 def script(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """bash's."""
+    """Return the path of the completion script for bash."""
     path = tmp_path_factory.mktemp("completion") / "loscar.bash"
     with pytest.MonkeyPatch.context() as patch, path.open("w") as file:
         patch.setattr(sys, "stdout", file)
-        with pytest.raises(SystemExit) as done:
+        with pytest.raises(SystemExit) as exited:
             main(["--print-completion", "bash"])
-    assert done.value.code == 0
+    assert exited.value.code == 0
     return path
 
 
-def completed(script: Path, line: str, cwd: Path) -> set[str]:
-    """What bash offers for the last word of a line."""
+def completions(script: Path, line: str, cwd: Path) -> set[str]:
+    """Return the completions that bash offers for the last word of `line`."""
     words = [*shlex.split(line), *([""] if line.endswith(" ") else [])]
-    ask = f"source {shlex.quote(str(script))}; COMP_WORDS=({shlex.join(words)}); COMP_CWORD={len(words) - 1}; "
-    ask += "_shtab_loscar; printf '%s\\n' \"${COMPREPLY[@]}\""
-    done = subprocess.run(["bash", "-c", ask], cwd=cwd, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
-    assert done.stderr == ""
-    return set(done.stdout.split())
+    command = f"source {shlex.quote(str(script))}; COMP_WORDS=({shlex.join(words)}); COMP_CWORD={len(words) - 1}; "
+    command += "_shtab_loscar; printf '%s\\n' \"${COMPREPLY[@]}\""
+    result = subprocess.run(
+        ["bash", "-c", command], cwd=cwd, capture_output=True, text=True, timeout=DEADLINE_S, check=True
+    )
+    assert result.stderr == ""
+    return set(result.stdout.split())
 
 
 def test_bash_completes_commands_options_values_and_files(script: Path, tmp_path: Path) -> None:
     commands = next(a.choices for a in build_parser()._actions if a.dest == "command" or a.metavar == "COMMAND")
     assert commands is not None
-    assert completed(script, "loscar ", tmp_path) >= set(commands)
-    assert completed(script, "loscar st", tmp_path) == {"status", "stop"}
-    assert completed(script, "loscar run --output", tmp_path) == {"--output"}
-    assert completed(script, "loscar run --report-to ", tmp_path) == {"tensorboard", "wandb"}
+    assert completions(script, "loscar ", tmp_path) >= set(commands)
+    assert completions(script, "loscar st", tmp_path) == {"status", "stop"}
+    assert completions(script, "loscar run --output", tmp_path) == {"--output"}
+    assert completions(script, "loscar run --report-to ", tmp_path) == {"tensorboard", "wandb"}
     (tmp_path / "folder").mkdir()
     (tmp_path / "file.pem").touch()
-    assert completed(script, "loscar run --output f", tmp_path) == {"folder"}
-    assert "file.pem" in completed(script, "loscar server --tls-cert f", tmp_path)
-    assert "--exit-with-parent" not in completed(script, "loscar run --e", tmp_path)
+    assert completions(script, "loscar run --output f", tmp_path) == {"folder"}
+    assert "file.pem" in completions(script, "loscar server --tls-cert f", tmp_path)
+    assert "--exit-with-parent" not in completions(script, "loscar run --e", tmp_path)
 
 
 def test_every_option_of_every_command_is_completed(script: Path, tmp_path: Path) -> None:
@@ -150,11 +151,11 @@ def test_every_option_of_every_command_is_completed(script: Path, tmp_path: Path
     assert len(commands) > 10
     for name, parser in commands.items():
         shown = {o for a in parser._actions if a.help != argparse.SUPPRESS for o in a.option_strings if o[:2] == "--"}
-        assert completed(script, f"loscar {name} --", tmp_path) >= shown, name
+        assert completions(script, f"loscar {name} --", tmp_path) >= shown, name
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_every_shell_gets_a_script_that_it_can_read(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_completion_script_is_valid_for_every_shell(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--print-completion", shell])
     text = capsys.readouterr().out
@@ -164,52 +165,54 @@ def test_every_shell_gets_a_script_that_it_can_read(shell: str, capsys: pytest.C
         subprocess.run([shell, "-n"], input=text, text=True, timeout=DEADLINE_S, check=True)
 
 
-def test_another_shell_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as done:
+def test_unknown_shell_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exited:
         main(["--print-completion", "cmd"])
-    assert done.value.code == 2
+    assert exited.value.code == 2
     assert "zsh" in capsys.readouterr().err
 
 
-# --- wheel and sdist ----------------------------------------------------------------------------------------
+# --- Wheel and sdist ---
 
 
 def run(*words: str | Path, cwd: Path, deadline_s: float = DEADLINE_S) -> str:
-    """A command's standard output, without anything of this repository or its environment on its path."""
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("PYTHON", "LOSCAR", "VIRTUAL_ENV"))}
-    done = subprocess.run(words, cwd=cwd, env=kept, capture_output=True, text=True, timeout=deadline_s, check=False)
-    assert done.returncode == 0, f"{words}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+    """Run a command without this repository or its environment variables, and return its standard output."""
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("PYTHON", "LOSCAR", "VIRTUAL_ENV"))}
+    result = subprocess.run(
+        words, cwd=cwd, env=environment, capture_output=True, text=True, timeout=deadline_s, check=False
+    )
+    assert result.returncode == 0, f"{words}\n{result.stdout}\n{result.stderr}"
+    return result.stdout
 
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """(sdist, wheel): those of `make release`, or new ones. The wheel is built from the sdist and nothing else."""
+    """Return the sdist and wheel of `make release`, or build the sdist and then the wheel from the sdist alone."""
     if "LOSCAR_DIST" in os.environ:
         [sdist], [wheel] = (
             list(Path(os.environ["LOSCAR_DIST"]).glob(f"loscar-*.{kind}")) for kind in ("tar.gz", "whl")
         )
         return sdist, wheel
-    folder = tmp_path_factory.mktemp("built")
-    run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", folder, cwd=ROOT)
-    [sdist] = folder.glob("loscar-*.tar.gz")
+    directory = tmp_path_factory.mktemp("built")
+    run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", directory, cwd=ROOT)
+    [sdist] = directory.glob("loscar-*.tar.gz")
     with tarfile.open(sdist) as archive:
-        archive.extractall(folder / "unpacked", filter="data")
-    [source] = (folder / "unpacked").iterdir()
-    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder, cwd=source)
-    [wheel] = folder.glob("loscar-*.whl")
+        archive.extractall(directory / "unpacked", filter="data")
+    [source] = (directory / "unpacked").iterdir()
+    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", directory, cwd=source)
+    [wheel] = directory.glob("loscar-*.whl")
     return sdist, wheel
 
 
-def _environment(folder: Path) -> Path:
-    """A new one; returns its folder of programs."""
-    venv.create(folder, with_pip=True)
-    return folder / "bin"
+def _environment(directory: Path) -> Path:
+    """Create a virtual environment and return its bin directory."""
+    venv.create(directory, with_pip=True)
+    return directory / "bin"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_what_is_in_them(built: tuple[Path, Path]) -> None:
+def test_wheel_and_sdist_contain_the_expected_files(built: tuple[Path, Path]) -> None:
     sdist, wheel = built
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
@@ -232,8 +235,8 @@ def test_what_is_in_them(built: tuple[Path, Path]) -> None:
 
 
 @pytest.fixture(scope="module")
-def bare(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The programs of an environment with the wheel and what it asks for itself."""
+def minimal_env(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the bin directory of an environment with only the wheel and its required dependencies."""
     programs = _environment(tmp_path_factory.mktemp("bare") / "venv")
     install = [
         "-m",
@@ -250,41 +253,48 @@ def bare(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_server_serves_from_the_wheel_and_what_it_depends_on(bare: Path, tmp_path: Path) -> None:
+def test_server_runs_from_the_wheel_without_extras(minimal_env: Path, tmp_path: Path) -> None:
     version = metadata.version("loscar")
-    assert run(bare / "loscar", "--version", cwd=tmp_path) == f"loscar {version} (protocol {PROTOCOL_VERSION})\n"
-    where = run(bare / "python", "-c", "import loscar_core; print(loscar_core.__file__)", cwd=tmp_path).strip()
-    assert Path(where).is_relative_to(bare.parent)
-    assert "_shtab_loscar" in run(bare / "loscar", "--print-completion", "bash", cwd=tmp_path)
-    findings = json.loads(run(bare / "loscar", "doctor", "--json", cwd=tmp_path))
-    assert {f["check"]: f["state"] for f in findings}["torch"] == "warning", "nothing of this environment is seen there"
-    command = [bare / "loscar", "server", "--listen", "0.0.0.0:0", "--checkpoint-dir", tmp_path, "--json"]
+    assert run(minimal_env / "loscar", "--version", cwd=tmp_path) == f"loscar {version} (protocol {PROTOCOL_VERSION})\n"
+    location = run(
+        minimal_env / "python", "-c", "import loscar_core; print(loscar_core.__file__)", cwd=tmp_path
+    ).strip()
+    assert Path(location).is_relative_to(minimal_env.parent)
+    assert "_shtab_loscar" in run(minimal_env / "loscar", "--print-completion", "bash", cwd=tmp_path)
+    findings = json.loads(run(minimal_env / "loscar", "doctor", "--json", cwd=tmp_path))
+    assert {f["check"]: f["state"] for f in findings}["torch"] == "warning", (
+        "the clean environment must not see PyTorch"
+    )
+    command = [minimal_env / "loscar", "server", "--listen", "0.0.0.0:0", "--checkpoint-dir", tmp_path, "--json"]
     command += ["--dashboard", "127.0.0.1:0"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as server:
         try:
             assert server.stdout is not None
-            told = json.loads(server.stdout.readline())
-            answer = json.loads(run(bare / "loscar", "status", "--join", told["join"], "--json", cwd=tmp_path))
-            assert answer["run_id"] == told["run_id"]
+            server_info = json.loads(server.stdout.readline())
+            status = json.loads(
+                run(minimal_env / "loscar", "status", "--join", server_info["join"], "--json", cwd=tmp_path)
+            )
+            assert status["run_id"] == server_info["run_id"]
         finally:
             server.kill()
 
 
 @pytest.fixture(scope="module")
-def whole(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same with PyTorch, which is borrowed from here: it is too large to be installed for a test."""
-    folder = tmp_path_factory.mktemp("whole") / "venv"
-    programs = _environment(folder)
+def torch_env(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the bin directory of an environment with the wheel that borrows PyTorch from the test environment."""
+    directory = tmp_path_factory.mktemp("whole") / "venv"
+    programs = _environment(directory)
     run(programs / "python", "-m", "pip", "install", "--quiet", "--no-deps", built[1], cwd=programs, deadline_s=120)
-    [own] = folder.glob("lib/python*/site-packages")
-    # A path in a .pth file comes after the environment's own, and .pth files there are not read: not ours, above all.
-    (own / "borrowed.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    [site_packages] = directory.glob("lib/python*/site-packages")
+    # A path in a .pth file comes after the environment's own packages, and .pth files under it are not read. The
+    # editable install of this repository is therefore not visible.
+    (site_packages / "borrowed.pth").write_text(sysconfig.get_path("purelib") + "\n")
     return programs
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_run_from_the_wheel(whole: Path, tmp_path: Path) -> None:
+def test_training_runs_from_the_wheel(torch_env: Path, tmp_path: Path) -> None:
     shutil.copy(HARNESS / "tiny_task.py", tmp_path)
     flags = [
         "--task",
@@ -299,9 +309,9 @@ def test_a_run_from_the_wheel(whole: Path, tmp_path: Path) -> None:
         "--output",
         "out",
     ]
-    summary = json.loads(run(whole / "python", "-m", "loscar_cli", "run", *flags, cwd=tmp_path, deadline_s=120))
+    summary = json.loads(run(torch_env / "python", "-m", "loscar_cli", "run", *flags, cwd=tmp_path, deadline_s=120))
     assert summary["rounds"] == 3
-    where = "import loscar_cli, loscar; print(loscar_cli.__file__, loscar.__file__)"
-    for path in run(whole / "python", "-c", where, cwd=tmp_path).split():
-        assert Path(path).is_relative_to(whole.parent)
-    assert run(whole / "loscar", "--version", cwd=tmp_path).startswith("loscar ")
+    code = "import loscar_cli, loscar; print(loscar_cli.__file__, loscar.__file__)"
+    for path in run(torch_env / "python", "-c", code, cwd=tmp_path).split():
+        assert Path(path).is_relative_to(torch_env.parent)
+    assert run(torch_env / "loscar", "--version", cwd=tmp_path).startswith("loscar ")

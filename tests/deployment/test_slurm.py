@@ -1,4 +1,4 @@
-"""The Slurm script, run by bash as Slurm would: its variables, its signals, a stand-in for scontrol, real processes."""
+"""Tests that run the Slurm script in bash with Slurm's variables and signals, and with a fake scontrol."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ SCRIPT = Path(__file__).resolve().parent.parent.parent / "deploy" / "slurm" / "l
 pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(shutil.which("bash") is None, reason="no bash on this machine"),
-    pytest.mark.timeout(300),  # several processes one after the other, each of which imports torch
+    pytest.mark.timeout(300),  # Several processes start one after the other, and each imports PyTorch.
 ]
 
 
 class Cluster:
-    """A job array on this machine: its shared folder, and what was asked of scontrol."""
+    """An emulated job array, with its shared directory and a record of the calls to scontrol."""
 
-    def __init__(self, folder: Path, processes: Processes) -> None:
-        self.shared = folder / "shared"
+    def __init__(self, directory: Path, processes: Processes) -> None:
+        self.shared = directory / "shared"
         self.shared.mkdir()
         (self.shared / "token").write_text("a long random text\n", encoding="utf-8")
-        self._requeued = folder / "requeued"
+        self._requeued = directory / "requeued"
         self._processes = processes
-        programs = folder / "bin"
+        programs = directory / "bin"
         programs.mkdir()
         self._program(programs / "loscar", f'exec {sys.executable} -m loscar_cli "$@"')
         self._program(programs / "scontrol", f'echo "$@" >>{self._requeued}')
@@ -56,8 +56,8 @@ class Cluster:
         path.chmod(0o755)
 
     def element(self, index: int, **environment: str) -> Process:
-        own = {**self._environment, "SLURM_ARRAY_TASK_ID": str(index), **environment}
-        return self._processes._start(Process, ["bash", str(SCRIPT)], HARNESS, own)
+        variables = {**self._environment, "SLURM_ARRAY_TASK_ID": str(index), **environment}
+        return self._processes._start(Process, ["bash", str(SCRIPT)], HARNESS, variables)
 
     @property
     def requeued(self) -> list[str]:
@@ -74,40 +74,40 @@ def cluster(tmp_path: Path, processes: Processes) -> Cluster:
     return Cluster(tmp_path, processes)
 
 
-def times(process: Process, text: str, count: int) -> Callable[[], bool]:
-    def found() -> bool:
+def logged_at_least(process: Process, text: str, count: int) -> Callable[[], bool]:
+    def condition() -> bool:
         assert process.popen.poll() is None, f"ended early:\n{process.err}"
         return process.err.count(text) >= count
 
-    return found
+    return condition
 
 
-def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Cluster) -> None:
+def test_elements_resume_after_requeue_and_finish_together(cluster: Cluster) -> None:
     first, second = cluster.element(0), cluster.element(1)
     for element in (first, second):
-        wait_until(times(element, "joined run", 1), "both train")
+        wait_until(logged_at_least(element, "joined run", 1), "the worker joins")
     assert wait_until(lambda: "training at round" in cluster.server_log, "the run has started")
 
-    # The time limit is near for an element that has only a worker.
+    # An element that runs only a worker approaches its time limit.
     second.signal(signal.SIGUSR1)
     assert second.wait() == 0, second.err
     assert cluster.requeued == ["requeue 77_1"]
     assert (cluster.shared / "states" / "worker-1.state").is_file()
     second = cluster.element(1)
-    wait_until(times(second, "resumes from", 1), "it goes on from its state")
+    wait_until(logged_at_least(second, "resumes from", 1), "the worker resumes from its checkpoint")
 
-    # That with the server is pre-empted: every process of it gets SIGTERM. The run goes on where the server comes back.
-    was = (cluster.shared / "server").read_text(encoding="utf-8")
+    # The server's element is preempted, so all its processes receive SIGTERM. The run resumes at a new address.
+    old_address = (cluster.shared / "server").read_text(encoding="utf-8")
     wait_until(lambda: list((cluster.shared / "checkpoints").glob("*.safetensors")), "a checkpoint")
     os.killpg(first.pid, signal.SIGTERM)
     assert first.wait() == 0, first.err
-    assert cluster.requeued == ["requeue 77_1"], "Slurm itself puts a pre-empted job back"
+    assert cluster.requeued == ["requeue 77_1"], "Slurm requeues a preempted job by itself"
     assert not (cluster.shared / "finished").exists()
     first = cluster.element(0)
-    wait_until(times(first, "resumes from", 1), "the other element's worker goes on as well")
-    assert (cluster.shared / "server").read_text(encoding="utf-8") != was
-    wait_until(times(second, "joined run", 2), "the worker finds the server at its new address")
-    assert "looking again" in second.err
+    wait_until(logged_at_least(first, "resumes from", 1), "the first element's worker resumes")
+    assert (cluster.shared / "server").read_text(encoding="utf-8") != old_address
+    wait_until(logged_at_least(second, "joined run", 2), "the worker finds the server at its new address")
+    assert ": retrying" in second.err
     assert "resuming run" in cluster.server_log
     assert cluster.server_log.count("pausing the run") == 1
     assert cluster.server_log.count("which is saved") == 1
@@ -122,22 +122,22 @@ def test_elements_train_come_back_from_the_queue_and_end_together(cluster: Clust
     assert models[0]
     assert all((models[1][name] == values).all() for name, values in models[0].items())
 
-    # Whoever is started now has nothing to do.
+    # An element that starts after the end of the run has nothing to do.
     late = cluster.element(1)
     assert late.wait() == 0
-    assert "is left unchanged" in late.err
+    assert "has finished" in late.err
     assert len(cluster.requeued) == 1
 
 
-def test_a_crashed_server_is_started_again_by_its_element(cluster: Cluster) -> None:
+def test_element_restarts_its_crashed_server(cluster: Cluster) -> None:
     element = cluster.element(0)
-    wait_until(times(element, "joined run", 1), "it trains")
+    wait_until(logged_at_least(element, "joined run", 1), "the worker joins")
     wait_until(lambda: list((cluster.shared / "checkpoints").glob("*.safetensors")), "a checkpoint")
     [server] = [child for child in descendants(element.pid) if "server" in child.cmdline()]
     server.kill()
-    wait_until(times(element, "resumes from", 1), "server and worker are back")
+    wait_until(logged_at_least(element, "resumes from", 1), "server and worker are back")
     assert "resuming run" in cluster.server_log
-    # The time limit is near: the server does not end the run either.
+    # When the time limit approaches, the server pauses the run instead of ending it.
     element.signal(signal.SIGUSR1)
     assert element.wait() == 0, element.err
     assert cluster.requeued == ["requeue 77_0"]
@@ -146,10 +146,10 @@ def test_a_crashed_server_is_started_again_by_its_element(cluster: Cluster) -> N
     assert not (cluster.shared / "finished").exists()
 
 
-def test_a_server_that_is_there_already_is_taken(cluster: Cluster, processes: Processes) -> None:
+def test_element_uses_an_existing_server(cluster: Cluster, processes: Processes) -> None:
     server = processes.server("--start-delay", "0s", "--run-name", "tiny", "--token", "a long random text")
     element = cluster.element(0, LOSCAR_SERVER=server.address)
-    wait_until(times(element, "joined run", 1), "it trains")
+    wait_until(logged_at_least(element, "joined run", 1), "the worker joins")
     assert not (cluster.shared / "server").exists()
     element.signal(signal.SIGTERM)
     assert element.wait() == 0, element.err
@@ -163,20 +163,22 @@ def test_a_server_that_is_there_already_is_taken(cluster: Cluster, processes: Pr
         pytest.param({"SLURM_ARRAY_TASK_ID": ""}, 1, "sbatch --array=0-3", id="no array"),
     ],
 )
-def test_what_is_wrong_ends_the_element(cluster: Cluster, environment: dict[str, str], status: int, cause: str) -> None:
+def test_invalid_configuration_ends_the_element(
+    cluster: Cluster, environment: dict[str, str], status: int, cause: str
+) -> None:
     element = cluster.element(0, **environment)
     assert element.wait() == status, element.err
     assert cause in element.err
     assert cluster.requeued == []
 
 
-def test_the_signal_before_the_time_limit_is_one_that_the_script_handles() -> None:
+def test_script_handles_the_time_limit_signal() -> None:
     text = SCRIPT.read_text(encoding="utf-8")
     [(name, seconds)] = re.findall(r"^#SBATCH --signal=B:(\w+)@(\d+)$", text, re.MULTILINE)
     [handled] = re.findall(r"^for signal in (.*); do$", text, re.MULTILINE)
     assert name in handled.split()
-    assert int(seconds) >= 60, "a large state takes its time"
+    assert int(seconds) >= 60, "saving a large checkpoint takes time"
     assert "#SBATCH --requeue\n" in text
-    # Directives are read until the first command only.
+    # Slurm ignores directives after the first command.
     first = next(i for i, line in enumerate(text.splitlines()) if line and not line.startswith("#"))
     assert all(not line.startswith("#SBATCH") for line in text.splitlines()[first:])

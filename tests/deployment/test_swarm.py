@@ -1,4 +1,4 @@
-"""The stack file for a swarm: read by Compose, running what compose.yaml runs, with nothing that a swarm ignores."""
+"""Tests that deploy/stack.yaml is valid, matches compose.yaml, and has no settings that a swarm ignores."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ from loscar_cli.main import build_parser
 STACK = ROOT / "deploy" / "stack.yaml"
 COMPOSE = ROOT / "deploy" / "compose.yaml"
 DOCKER = ROOT / "deploy" / "docker"
-# What `docker stack deploy` leaves out with a warning or refuses, and what it reads under another name.
+# Keys that `docker stack deploy` ignores, rejects, or expects under another name.
 IGNORED = {"build", "depends_on", "restart", "security_opt", "tmpfs", "cpus", "container_name", "links", "network_mode"}
 
 
-def loaded(path: Path) -> dict[str, Any]:
-    """A file with the defaults of its variables put in."""
+def load_with_defaults(path: Path) -> dict[str, Any]:
+    """Load a Compose file with each variable replaced by its default."""
     text = path.read_text(encoding="utf-8")
-    found: dict[str, Any] = yaml.safe_load(re.sub(r"\$\{\w+(?::?-([^}]*))?\}", lambda match: match[1] or "", text))
-    return found
+    document: dict[str, Any] = yaml.safe_load(re.sub(r"\$\{\w+(?::?-([^}]*))?\}", lambda match: match[1] or "", text))
+    return document
 
 
 @pytest.fixture(scope="module")
 def stack() -> dict[str, Any]:
-    return loaded(STACK)
+    return load_with_defaults(STACK)
 
 
 @pytest.fixture(scope="module")
 def compose() -> dict[str, Any]:
-    return loaded(COMPOSE)
+    return load_with_defaults(COMPOSE)
 
 
 def variables(path: Path) -> dict[str, set[str]]:
-    """The variables of a file and their defaults."""
-    found: dict[str, set[str]] = {}
+    """Return the defaults of each variable in a Compose file."""
+    defaults: dict[str, set[str]] = {}
     for name, default in re.findall(r"\$\{(\w+)([^}]*)\}", path.read_text(encoding="utf-8")):
-        found.setdefault(name, set()).add(default)
-    return found
+        defaults.setdefault(name, set()).add(default)
+    return defaults
 
 
-def test_compose_reads_it(stack: dict[str, Any]) -> None:
-    """Compose checks a file of version 3 against the schema that `docker stack deploy` has."""
+def test_compose_accepts_the_stack_file(stack: dict[str, Any]) -> None:
+    """Compose validates a version 3 file against the same schema as `docker stack deploy`."""
     if shutil.which("docker-compose"):
         command = ["docker-compose"]
     elif shutil.which("docker"):
@@ -61,7 +61,7 @@ def test_compose_reads_it(stack: dict[str, Any]) -> None:
     else:
         pytest.skip("no Compose on this machine")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("LOSCAR_", "COMPOSE_"))}
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "-f", str(STACK), "config"],
         capture_output=True,
         text=True,
@@ -69,13 +69,13 @@ def test_compose_reads_it(stack: dict[str, Any]) -> None:
         env=environment,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    read = yaml.safe_load(done.stdout)
-    assert read["services"].keys() == stack["services"].keys()
-    assert read["services"]["worker"]["deploy"]["replicas"] == 1
+    assert result.returncode == 0, result.stderr
+    resolved = yaml.safe_load(result.stdout)
+    assert resolved["services"].keys() == stack["services"].keys()
+    assert resolved["services"]["worker"]["deploy"]["replicas"] == 1
 
 
-def test_it_runs_what_compose_runs(stack: dict[str, Any], compose: dict[str, Any]) -> None:
+def test_stack_file_matches_the_compose_file(stack: dict[str, Any], compose: dict[str, Any]) -> None:
     assert stack["services"].keys() == compose["services"].keys()
     for name, service in stack["services"].items():
         other = compose["services"][name]
@@ -88,7 +88,7 @@ def test_it_runs_what_compose_runs(stack: dict[str, Any], compose: dict[str, Any
         assert [volume["target"] for volume in service["volumes"] if volume not in named] == other["tmpfs"]
         if name != "server":
             assert float(service["deploy"]["resources"]["limits"]["cpus"]) == float(other["cpus"])
-        # The environment but for the token, which is a secret here.
+        # The environments are equal except for the token, which is a secret in a swarm.
         secured = {"LOSCAR_SECURITY", "LOSCAR_TOKEN"}
         assert {key: value for key, value in service["environment"].items() if key not in secured} == {
             key: value for key, value in other["environment"].items() if key not in secured
@@ -99,17 +99,17 @@ def test_it_runs_what_compose_runs(stack: dict[str, Any], compose: dict[str, Any
     assert {name: variables(STACK)[name] for name in shared} == {name: variables(COMPOSE)[name] for name in shared}
 
 
-def test_nothing_is_left_to_a_swarm_to_ignore(stack: dict[str, Any]) -> None:
+def test_stack_file_has_no_settings_that_a_swarm_ignores(stack: dict[str, Any]) -> None:
     for name, service in stack["services"].items():
         assert not IGNORED & service.keys(), name
         policy = service["deploy"]["restart_policy"]
         assert policy["condition"] == "on-failure"
         assert int(policy["max_attempts"]) > 0
-        assert service["healthcheck"] == {"disable": True}, "a swarm ends who is not healthy"
+        assert service["healthcheck"] == {"disable": True}, "a swarm kills unhealthy containers"
     assert stack["networks"]["run"] == {"driver": "overlay", "driver_opts": {"encrypted": ""}}
 
 
-def test_names_of_workers_are_unique_and_stay(stack: dict[str, Any]) -> None:
+def test_worker_names_are_unique_and_stable(stack: dict[str, Any]) -> None:
     names = [service["hostname"] for name, service in stack["services"].items() if name != "server"]
     assert len(names) == len(set(names)) == 3
     assert all(name.endswith("-{{.Task.Slot}}") for name in names)
@@ -125,7 +125,7 @@ def test_the_token_is_a_secret_of_the_swarm(stack: dict[str, Any]) -> None:
 
 
 def test_command_lines_are_accepted(stack: dict[str, Any], tmp_path: Path) -> None:
-    """As the images' entry point completes them."""
+    """The command lines include the options that the images' entry point adds."""
     shutil.copy(DOCKER / "entry.sh", tmp_path / "loscar-entry")
     (tmp_path / "loscar").write_text('#!/bin/sh\nfor word; do printf "%s\\0" "$word"; done\n', encoding="utf-8")
     for program in tmp_path.iterdir():
@@ -134,7 +134,7 @@ def test_command_lines_are_accepted(stack: dict[str, Any], tmp_path: Path) -> No
         dockerfile = (DOCKER / f"{service['image'].removeprefix('loscar-')}.Dockerfile").read_text(encoding="utf-8")
         [entry] = re.findall(r"^ENTRYPOINT (\[.*\])$", dockerfile, re.MULTILINE)
         assert json.loads(entry) == ["loscar-entry"]
-        done = subprocess.run(
+        result = subprocess.run(
             ["loscar-entry", *shlex.split(service["command"])],
             env={**service["environment"], "PATH": f"{tmp_path}:{os.environ['PATH']}"},
             capture_output=True,
@@ -142,13 +142,13 @@ def test_command_lines_are_accepted(stack: dict[str, Any], tmp_path: Path) -> No
             timeout=30,
             check=True,
         )
-        words = done.stdout.split("\0")[:-1]
+        words = result.stdout.split("\0")[:-1]
         args = build_parser().parse_args(words)
         assert words[0] == name.partition("-")[0]
         assert args.token_file == Path("/run/secrets/token")
         if words[0] == "server":
             options.read_run_config(args)
             options.read_server_limits(args)
-            assert args.resume, "or a server that is updated ends the run"
+            assert args.resume, "without --resume, updating the server would lose the run"
         else:
             assert args.server == "server:50051"

@@ -1,4 +1,4 @@
-"""The systemd units: accepted by systemd, their command lines by `loscar`, and their policies fit its exit codes."""
+"""Tests of the systemd units: their syntax, their command lines, and their restart policies."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ EXAMPLES = {"loscar-server.service": "server.env.example", "loscar-worker@.servi
 PROGRAM = "/opt/loscar/bin/loscar"
 USAGE = 2
 pytestmark = pytest.mark.long
-# The codes after which a start with the same files would end in the same way, or do harm.
-IN_VAIN: dict[str, set[type[LoscarError]]] = {
+# Errors after which a restart with the same files would fail in the same way, or do harm.
+FATAL: dict[str, set[type[LoscarError]]] = {
     "loscar-server.service": {
         errors.ConfigError,
         errors.RunMismatchError,
         errors.AuthenticationError,
-        errors.ServerLostError,  # the run goes on at another server
+        errors.ServerLostError,  # The run continues on another server.
     },
     "loscar-worker@.service": {
         errors.ConfigError,
@@ -47,13 +47,13 @@ IN_VAIN: dict[str, set[type[LoscarError]]] = {
         errors.AuthenticationError,
         errors.ProtocolError,
         errors.NonFiniteError,
-        errors.SupersededError,  # two processes would take the name from each other for ever
+        errors.SupersededError,  # Two processes would take the name from each other forever.
         errors.ReplicaDivergedError,
         errors.ModelChangedError,
     },
 }
-# What another attempt may cure, from the saved state or a checkpoint.
-CURABLE: set[type[LoscarError]] = {
+# Errors that a restart from a checkpoint may fix.
+RECOVERABLE: set[type[LoscarError]] = {
     LoscarError,
     errors.ConnectError,
     errors.PortInUseError,
@@ -61,17 +61,16 @@ CURABLE: set[type[LoscarError]] = {
     errors.SessionFailedError,
     errors.ResourceError,
 }
-# A server does not meet these, and a worker not the last.
-ELSEWHERE: dict[str, set[type[LoscarError]]] = {
-    "loscar-server.service": IN_VAIN["loscar-worker@.service"]
-    | {errors.WorkerFailedError, errors.ModelUnavailableError},
+# Errors that the unit's process never raises.
+NOT_RAISED: dict[str, set[type[LoscarError]]] = {
+    "loscar-server.service": FATAL["loscar-worker@.service"] | {errors.WorkerFailedError, errors.ModelUnavailableError},
     "loscar-worker@.service": {errors.WorkerFailedError, errors.ModelUnavailableError},
 }
-ASKED_FOR = {errors.InterruptedRunError.exit_code, 128 + signal.SIGTERM}
+REQUESTED_EXIT_CODES = {errors.InterruptedRunError.exit_code, 128 + signal.SIGTERM}
 
 
 def unit(name: str) -> ConfigParser:
-    """A unit's sections; settings that may be given several times are joined by newlines."""
+    """Parse a unit file. The values of a repeated setting are joined by newlines."""
 
     class Joined(dict[str, object]):
         def __setitem__(self, key: str, value: object) -> None:
@@ -89,19 +88,19 @@ def unit(name: str) -> ConfigParser:
 
 
 def settings(file: Path) -> dict[str, str]:
-    """The assignments of an environment file."""
+    """Return the assignments in an environment file."""
     lines = [line for line in file.read_text(encoding="utf-8").splitlines() if line and not line.startswith("#")]
     return dict(line.split("=", 1) for line in lines)
 
 
 def expanded(name: str, instance: str, environment: Mapping[str, str]) -> list[str]:
-    """The words of ExecStart as systemd makes them: ${X} is one word, $X is split at spaces; every X must be set."""
+    """Expand ExecStart as systemd does: ${X} is one word and $X is split at spaces. Every X must be set."""
     words: list[str] = []
     for word in shlex.split(unit(name)["Service"]["ExecStart"].replace("%i", instance)):
         if re.fullmatch(r"\$\w+", word):
             words += environment[word[1:]].split()
         else:
-            words.append(re.sub(r"\$\{(\w+)\}", lambda found: environment[found[1]], word))
+            words.append(re.sub(r"\$\{(\w+)\}", lambda match: environment[match[1]], word))
     return words
 
 
@@ -110,14 +109,14 @@ def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze")
     if analyze is None:
         pytest.skip("no systemd-analyze on this machine")
-    # Everything but the place of the program, which need not be installed here.
+    # Replace the path of the program, which need not be installed on this machine.
     path = tmp_path / name
     path.write_text((UNITS / name).read_text(encoding="utf-8").replace(PROGRAM, sys.executable), encoding="utf-8")
-    done = subprocess.run(
+    result = subprocess.run(
         [analyze, "verify", "--man=no", str(path)], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout + done.stderr == ""
+    assert result.returncode == 0, result.stderr
+    assert result.stdout + result.stderr == ""
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -127,7 +126,7 @@ def test_the_command_line_with_the_example_settings_is_accepted(name: str) -> No
     program, *words = expanded(name, "w0", environment)
     assert program == PROGRAM
     args = build_parser().parse_args(words)
-    assert args.token is None, "a token on a command line can be listed"
+    assert args.token is None, "other users can read a token on the command line"
     assert args.token_file == Path("/run/credentials/x/token")
     if words[0] == "server":
         options.read_run_config(args)
@@ -140,7 +139,7 @@ def test_the_command_line_with_the_example_settings_is_accepted(name: str) -> No
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_another_run_keeps_what_the_last_one_has_left(name: str) -> None:
+def test_runs_with_different_names_use_different_files(name: str) -> None:
     given = settings(UNITS / EXAMPLES[name]) | {"STATE_DIRECTORY": "/var/lib/loscar/x", "CREDENTIALS_DIRECTORY": "/run"}
     one, other = (
         {word for word in expanded(name, "w0", given | {"LOSCAR_RUN_NAME": run}) if word.startswith("/var/lib")}
@@ -151,34 +150,34 @@ def test_another_run_keeps_what_the_last_one_has_left(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_example_sets_what_the_unit_reads_and_no_secret(name: str) -> None:
+def test_example_settings_match_the_unit_and_have_no_secrets(name: str) -> None:
     section = unit(name)["Service"]
     read = set(re.findall(r"\$\{?(\w+)", section["ExecStart"])) - {"STATE_DIRECTORY", "CREDENTIALS_DIRECTORY"}
     given = set(settings(UNITS / EXAMPLES[name]))
     assert read <= given
-    assert given - read <= {"LOSCAR_DATA_DIR"}, "what the program itself reads"
-    # Every credential that is read is loaded, and the other way round.
+    assert given - read <= {"LOSCAR_DATA_DIR"}, "only variables that loscar reads itself may be unused"
+    # The unit loads exactly the credentials that it uses.
     loaded = {line.partition(":")[0] for line in section["LoadCredential"].split("\n")}
     assert loaded == set(re.findall(r"\$\{CREDENTIALS_DIRECTORY\}/([\w.-]+)", section["ExecStart"]))
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_restarts_fit_the_exit_codes(name: str) -> None:
+def test_restart_policy_matches_the_exit_codes(name: str) -> None:
     section = unit(name)["Service"]
     assert section["Restart"] == "on-failure"
     prevented = {int(code) for code in section["RestartPreventExitStatus"].split()}
-    assert prevented == {USAGE, *(cls.exit_code for cls in IN_VAIN[name])}
-    # A worker that lost its server has saved its state.
-    curable = CURABLE | ({errors.ServerLostError} - IN_VAIN[name])
-    assert not prevented & {cls.exit_code for cls in curable}
-    # A code that is new has to be put into one of the tables.
-    known = IN_VAIN[name] | curable | ELSEWHERE[name] | {errors.InterruptedRunError}
+    assert prevented == {USAGE, *(cls.exit_code for cls in FATAL[name])}
+    # A worker that lost its server has saved a checkpoint.
+    recoverable = RECOVERABLE | ({errors.ServerLostError} - FATAL[name])
+    assert not prevented & {cls.exit_code for cls in recoverable}
+    # A new exit code must be added to one of the tables above.
+    known = FATAL[name] | recoverable | NOT_RAISED[name] | {errors.InterruptedRunError}
     assert {cls.exit_code for cls in all_errors()} == {cls.exit_code for cls in known}
-    assert {int(code) for code in section["SuccessExitStatus"].split()} == ASKED_FOR
+    assert {int(code) for code in section["SuccessExitStatus"].split()} == REQUESTED_EXIT_CODES
     assert section["KillSignal"] == "SIGTERM"
 
 
-def test_the_limit_stops_who_fails_at_once_and_not_who_waits_for_a_server() -> None:
+def test_start_limit_stops_crash_loops_but_not_a_worker_waiting_for_its_server() -> None:
     worker = unit("loscar-worker@.service")
     window_s = options.parse_seconds("StartLimitIntervalSec", worker["Unit"]["StartLimitIntervalSec"])
     pause_s = options.parse_seconds("RestartSec", worker["Service"]["RestartSec"])
@@ -188,8 +187,8 @@ def test_the_limit_stops_who_fails_at_once_and_not_who_waits_for_a_server() -> N
     assert burst * pause_s < window_s < burst * (pause_s + connect_s)
 
 
-def test_both_commands_train_with_tls_and_a_token_and_sigterm_ends_no_run(tmp_path: Path, processes: Processes) -> None:
-    """What systemd would start, with its credentials and state folders as plain ones."""
+def test_units_train_with_tls_and_survive_sigterm(tmp_path: Path, processes: Processes) -> None:
+    """The test runs the units' command lines, with plain directories for credentials and state."""
     credentials = tmp_path / "credentials"
     make_certificates(credentials, ["127.0.0.1"], ["worker"])
     (credentials / "token").write_text("a long random text\n", encoding="utf-8")
@@ -216,25 +215,25 @@ def test_both_commands_train_with_tls_and_a_token_and_sigterm_ends_no_run(tmp_pa
         cwd=HARNESS,
     )  # fmt: skip
     worker.says("joined run")
-    wait_until((states["worker"] / "unit.state").exists, "the worker's state")
+    wait_until((states["worker"] / "unit.state").exists, "the worker saves a checkpoint")
     kill = getattr(signal, unit("loscar-worker@.service")["Service"]["KillSignal"])
     worker.signal(kill)
     assert worker.wait() == 0, worker.err
     server.says("w0 left: left")
-    again = processes.loscar(*worker.arguments[3:], cwd=HARNESS)
-    again.says("resumes from")
+    restarted = processes.loscar(*worker.arguments[3:], cwd=HARNESS)
+    restarted.says("resumes from")
     # `systemctl restart` of the server.
     server.signal(getattr(signal, unit("loscar-server.service")["Service"]["KillSignal"]))
-    assert server.wait() in ASKED_FOR, server.err
+    assert server.wait() in REQUESTED_EXIT_CODES, server.err
     assert "paused run" in server.err
     server = processes.loscar(*server.arguments[3:])
-    again.says("connected again")
+    restarted.says("connected again")
     assert "resuming run" in server.err
     flags = ["--server", listen, "--token-file", str(credentials / "token"), "--tls-ca", str(credentials / "ca.pem")]
     flags += ["--tls-cert", str(credentials / "worker.pem"), "--tls-key", str(credentials / "worker-key.pem")]
     stop = processes.loscar("stop", *flags)
     assert stop.wait() == 0, stop.err
-    assert again.wait() == 0, again.err
+    assert restarted.wait() == 0, restarted.err
     assert server.wait() == 0, server.err
     assert (states["worker"] / "unit.safetensors").is_file()
     assert list((states["server"] / "checkpoints" / "unit").glob("*.safetensors"))

@@ -1,4 +1,4 @@
-"""One compute thread in this process too: the workers have the other cores."""
+"""Limits PyTorch to one thread in the test process, to leave the other cores to the workers."""
 
 from __future__ import annotations
 

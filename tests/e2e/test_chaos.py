@@ -1,4 +1,4 @@
-"""A short chaos run: real processes and links that fail, and an audit that must find nothing."""
+"""A short chaos run, in which real processes and links fail and the audit must find no errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from processes import Processes
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [(), ("--density", "0.1", "--local-steps", "5")], ids=["default", "fixed"])
-def test_nothing_is_lost_in_a_short_chaos(processes: Processes, settings: tuple[str, ...]) -> None:
+def test_short_chaos_run_loses_no_contributions(processes: Processes, settings: tuple[str, ...]) -> None:
     options = ("--workers", "4", "--seconds", "8", "--faults", "1.5", "--seed", "2", "--no-baseline", "--json")
     run = processes.python("-m", "chaos_run", *options, *settings, PYTHONPATH=str(HARNESS))
     assert run.wait(120) == 0, run.err
@@ -19,7 +19,7 @@ def test_nothing_is_lost_in_a_short_chaos(processes: Processes, settings: tuple[
     assert verdict["failures"] == []
     assert verdict["passed"]
     assert verdict["faults_total"] >= 6
-    assert len(verdict["faults"]) >= 3, "of several kinds"
+    assert len(verdict["faults"]) >= 3, "too few kinds of faults were injected"
     assert verdict["contributions_in_consensus"] > 100
     assert verdict["contributions_lost"] == verdict["contributions_doubled"] == 0
     assert verdict["left_behind"] == []

@@ -1,4 +1,4 @@
-"""A method of one's own in a run of real processes: each machine needs its file, and says so."""
+"""Tests of a custom method in a run of real processes, each of which must be able to import its module."""
 
 from __future__ import annotations
 

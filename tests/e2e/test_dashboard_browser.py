@@ -1,6 +1,6 @@
-"""The dashboard in a real headless browser, watching a real run in which a worker is killed; and a report on a phone.
+"""Tests of the dashboard and the HTML report in a headless browser, against a real run.
 
-Needs the extra `loscar[browser]` and a Chromium: Debian's package `chromium`, or another one on the path.
+They need the extra `loscar[browser]` and Chromium on the PATH, such as Debian's package `chromium`.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ TOKEN = "open-sesame"
 RUN = ["--local-steps", "3", "--density", "0.5", "--seed", "5", "--token", TOKEN, "--dashboard", "127.0.0.1:0"]
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s", "--token", TOKEN]
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
-ALONE = [
+BROWSER_FLAGS = [
     *("--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
 ]
-"""A test may run as root, and the browser has nothing to fetch from anywhere."""
+"""Chromium flags that allow running as root and disable background network access."""
 SIZES = {"desktop": {"width": 1280, "height": 900}, "phone": {"width": 360, "height": 740}}
-SHOWN = "#headline dd"
+HEADLINE_VALUES = "#headline dd"
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
 @dataclass
-class Watched:
-    """A run with two workers, and where its page is."""
+class DashboardRun:
+    """A run with two workers, and the URL of its dashboard."""
 
     server: Server
     url: str
@@ -49,8 +49,8 @@ class Watched:
 
 
 @dataclass
-class Seen:
-    """What a page has said and asked for."""
+class PageActivity:
+    """The errors that a page logged and the URLs that it requested."""
 
     errors: list[str] = field(default_factory=list)
     requests: list[str] = field(default_factory=list)
@@ -63,10 +63,10 @@ def serve(processes: Processes, *flags: str) -> tuple[Server, str]:
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DashboardRun]:
     processes = Processes(tmp_path_factory.mktemp("watched"))
     try:
-        watched = Watched(*serve(processes, "--min-workers", "2"), processes)
+        watched = DashboardRun(*serve(processes, "--min-workers", "2"), processes)
         for name in ("w0", "w1"):
             watched.join(name)
         yield watched
@@ -81,24 +81,24 @@ def browser() -> Iterator[Any]:
         pytest.skip(f"no Chromium on the path: none of {', '.join(PROGRAMS)}")
     playwright.expect.set_options(timeout=DEADLINE_S * 1000)
     with playwright.sync_playwright() as driver:
-        started = driver.chromium.launch(executable_path=program, args=ALONE)
+        started = driver.chromium.launch(executable_path=program, args=BROWSER_FLAGS)
         try:
             yield started
         finally:
             started.close()
 
 
-Opened = Callable[..., Any]
+OpenUrl = Callable[..., Any]
 
 
 @pytest.fixture
-def seen() -> Seen:
-    return Seen()
+def activity() -> PageActivity:
+    return PageActivity()
 
 
 @pytest.fixture
-def opened(browser: Any, seen: Seen) -> Iterator[Opened]:
-    """Opens a page in a browser session of its own."""
+def open_url(browser: Any, activity: PageActivity) -> Iterator[OpenUrl]:
+    """Yield a function that opens a page in a new browser context."""
     contexts = []
 
     def open_page(url: str, size: str = "desktop", **options: Any) -> Any:
@@ -106,9 +106,9 @@ def opened(browser: Any, seen: Seen) -> Iterator[Opened]:
         contexts.append(context)
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
-        page.on("console", lambda m: seen.errors.append(m.text) if m.type == "error" else None)
-        page.on("pageerror", lambda e: seen.errors.append(str(e)))
-        page.on("request", lambda r: seen.requests.append(r.url))
+        page.on("console", lambda m: activity.errors.append(m.text) if m.type == "error" else None)
+        page.on("pageerror", lambda e: activity.errors.append(str(e)))
+        page.on("request", lambda r: activity.requests.append(r.url))
         page.goto(url)
         return page
 
@@ -117,12 +117,12 @@ def opened(browser: Any, seen: Seen) -> Iterator[Opened]:
         context.close()
 
 
-def watching(opened: Opened, run: Watched, size: str = "desktop", **options: Any) -> Any:
-    """The page of a run at work, with both workers' reports on it."""
-    page = opened(f"{run.url}#token={TOKEN}", size, **options)
+def open_dashboard(open_url: OpenUrl, run: DashboardRun, size: str = "desktop", **options: Any) -> Any:
+    """Open the run's dashboard and wait until it shows both workers."""
+    page = open_url(f"{run.url}#token={TOKEN}", size, **options)
     for name in ("w0", "w1"):
-        lane = page.locator(".timeline", has=page.get_by_role("heading", name=name, exact=True))
-        playwright.expect(lane).to_contain_text("computing")
+        timeline = page.locator(".timeline", has=page.get_by_role("heading", name=name, exact=True))
+        playwright.expect(timeline).to_contain_text("computing")
     playwright.expect(page.locator("#loss polyline")).not_to_have_count(0)
     return page
 
@@ -132,21 +132,21 @@ def tile(page: Any, name: str) -> str:
     return text
 
 
-# --- the story ----------------------------------------------------------------------------------------------
+# --- Events of a run ---
 
 
-def test_a_worker_that_is_killed(run: Watched, opened: Opened, seen: Seen) -> None:
-    """It joins and is killed while the page is open, which says so with the reason, by itself."""
-    page = watching(opened, run)
-    assert page.url == run.url, "the token does not stay in the address"
+def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, activity: PageActivity) -> None:
+    """The open page shows the worker's arrival, and then its departure with the reason, without a reload."""
+    page = open_dashboard(open_url, run)
+    assert page.url == run.url, "the token must be removed from the URL"
     assert page.title().startswith("running · round ")
     assert tile(page, "phase") == "running"
     assert tile(page, "term") == "1"
     victim = run.join("victim")
-    lane = page.locator(".timeline", has=page.get_by_role("heading", name="victim", exact=True))
+    timeline = page.locator(".timeline", has=page.get_by_role("heading", name="victim", exact=True))
     events = page.locator("#events li")
     playwright.expect(events.filter(has_text="victim joined at slot")).to_have_count(1)
-    playwright.expect(lane).to_contain_text("computing")
+    playwright.expect(timeline).to_contain_text("computing")
     playwright.expect(page.locator("#links tbody tr", has_text="victim")).to_have_count(1)
     active = int(tile(page, "members").split()[0])
     victim.signal(signal.SIGKILL)
@@ -154,22 +154,22 @@ def test_a_worker_that_is_killed(run: Watched, opened: Opened, seen: Seen) -> No
     playwright.expect(left).to_have_count(1)
     playwright.expect(left).to_contain_text("the connection broke, or the process died")
     playwright.expect(left).to_contain_text("stream-closed")
-    playwright.expect(lane).to_contain_text("stream-closed")
+    playwright.expect(timeline).to_contain_text("stream-closed")
     playwright.expect(page.locator("#links tbody tr", has_text="victim")).to_have_count(0)
     playwright.expect(page.locator("#loss li", has_text="victim")).to_contain_text("(left)")
     playwright.expect(page.locator("#announce")).to_contain_text("victim left")
     assert int(tile(page, "members").split()[0]) == active - 1
     before = int(tile(page, "round").replace(",", ""))
-    wait_until(lambda: int(tile(page, "round").replace(",", "")) > before, "the run goes on, and the page with it")
-    assert seen.errors == []
-    assert {url.partition("?")[0] for url in seen.requests} == {
+    wait_until(lambda: int(tile(page, "round").replace(",", "")) > before, "the page shows a later round")
+    assert activity.errors == []
+    assert {url.partition("?")[0] for url in activity.requests} == {
         run.url + name for name in ("", "page.js", "page.css", "state.json")
-    }, "nothing from elsewhere, and no token in an address"
+    }, "the page must load only its own resources, with no token in their URLs"
 
 
-def test_a_server_that_is_gone_is_missed(processes: Processes, opened: Opened) -> None:
+def test_page_reports_a_lost_server_and_reconnects(processes: Processes, open_url: OpenUrl) -> None:
     server, url = serve(processes, "--min-workers", "2")
-    page = opened(f"{url}#token={TOKEN}")
+    page = open_url(f"{url}#token={TOKEN}")
     playwright.expect(page.locator("#no-timelines")).to_be_visible()
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
     assert tile(page, "phase") == "waiting"
@@ -182,25 +182,29 @@ def test_a_server_that_is_gone_is_missed(processes: Processes, opened: Opened) -
     playwright.expect(page.locator("#headline")).to_contain_text("none; round 1 waits for 3")
 
 
-def test_how_to_take_part_and_then_how_to_take_the_model(processes: Processes, opened: Opened, tmp_path: Path) -> None:
+def test_page_shows_the_join_command_and_then_the_fetch_command(
+    processes: Processes, open_url: OpenUrl, tmp_path: Path
+) -> None:
     server, url = serve(processes, "--min-workers", "1", "--duration", "5s")
-    page = opened(f"{url}#token={TOKEN}", "phone")
-    reach = page.locator("#connection-help")
+    page = open_url(f"{url}#token={TOKEN}", "phone")
+    help_text = page.locator("#connection-help")
     options = f"--server {server.address} --token-file token"
-    playwright.expect(reach).to_contain_text(f"Another worker joins with loscar worker {options}")
+    playwright.expect(help_text).to_contain_text(f"Another worker joins with loscar worker {options}")
     processes.loscar(*WORKER, "--server", server.address, cwd=HARNESS)
-    playwright.expect(reach).to_contain_text(f"The run has finished. Download its model with loscar fetch {options}")
+    playwright.expect(help_text).to_contain_text(
+        f"The run has finished. Download its model with loscar fetch {options}"
+    )
     assert float(tile(page, "loss")) > 0
     assert TOKEN not in page.content()
     server.signal(signal.SIGTERM)
     playwright.expect(page.locator("#connection")).to_contain_text("The run has finished and its server has stopped.")
 
 
-# --- the token ----------------------------------------------------------------------------------------------
+# --- Token ---
 
 
-def test_the_page_asks_for_the_token(run: Watched, opened: Opened) -> None:
-    page = opened(run.url)
+def test_the_page_asks_for_the_token(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_url(run.url)
     field_ = page.get_by_label("Join URL or token")
     playwright.expect(field_).to_be_focused()
     assert page.locator("#page").is_hidden()
@@ -211,41 +215,41 @@ def test_the_page_asks_for_the_token(run: Watched, opened: Opened) -> None:
     playwright.expect(field_).to_be_focused()
     page.keyboard.type(TOKEN)
     page.keyboard.press("Enter")
-    playwright.expect(page.locator(SHOWN).first).to_be_visible()
+    playwright.expect(page.locator(HEADLINE_VALUES).first).to_be_visible()
     playwright.expect(page.locator("#run-id")).to_contain_text(run.server.run_id[:8])
     assert page.locator("#login").is_hidden()
     page.reload()
-    playwright.expect(page.locator(SHOWN).first).to_be_visible()
-    assert page.evaluate("localStorage.length") == 0, "it stays in this tab"
+    playwright.expect(page.locator(HEADLINE_VALUES).first).to_be_visible()
+    assert page.evaluate("localStorage.length") == 0, "the token must stay in this tab"
     assert page.context.cookies() == []
 
 
-# --- for everybody ------------------------------------------------------------------------------------------
+# --- Accessibility ---
 
 
 @pytest.mark.parametrize(("size", "scheme"), [("desktop", "light"), ("phone", "dark")])
-def test_accessibility_rules(run: Watched, opened: Opened, size: str, scheme: str) -> None:
-    """Those of axe-core, text contrast of 4.5 among them, with everything unfolded."""
-    page = watching(opened, run, size, color_scheme=scheme)
+def test_page_passes_the_accessibility_rules(run: DashboardRun, open_url: OpenUrl, size: str, scheme: str) -> None:
+    """The rules are those of axe-core, including a text contrast of 4.5. All sections are expanded."""
+    page = open_dashboard(open_url, run, size, color_scheme=scheme)
     page.evaluate("for (const d of document.querySelectorAll('details')) d.open = true")
     dark = page.evaluate("getComputedStyle(document.body).backgroundColor")
     assert (dark == "rgb(15, 18, 22)") == (scheme == "dark")
-    found = axe.Axe().run(page)
-    assert found.violations_count == 0, found.generate_report()
-    passed = {rule["id"] for rule in found.response["passes"]}
+    results = axe.Axe().run(page)
+    assert results.violations_count == 0, results.generate_report()
+    passed = {rule["id"] for rule in results.response["passes"]}
     assert {"color-contrast", "html-has-lang", "document-title", "svg-img-alt"} <= passed
 
 
-def test_the_form_too(run: Watched, opened: Opened) -> None:
-    page = opened(run.url)
+def test_login_form_passes_the_accessibility_rules(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_url(run.url)
     playwright.expect(page.locator("#login")).to_be_visible()
-    found = axe.Axe().run(page)
-    assert found.violations_count == 0, found.generate_report()
+    results = axe.Axe().run(page)
+    assert results.violations_count == 0, results.generate_report()
 
 
-def luminance(colour: str) -> float:
-    parts = [int(colour[i : i + 2], 16) / 255 for i in (1, 3, 5)]
-    r, g, b = (c / 12.92 if c <= 0.03928 else ((c + 0.055) / 1.055) ** 2.4 for c in parts)
+def luminance(color: str) -> float:
+    channels = [int(color[i : i + 2], 16) / 255 for i in (1, 3, 5)]
+    r, g, b = (c / 12.92 if c <= 0.03928 else ((c + 0.055) / 1.055) ** 2.4 for c in channels)
     return 0.2126 * r + 0.7152 * g + 0.0722 * b
 
 
@@ -255,22 +259,22 @@ def contrast(one: str, other: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_what_is_drawn_stands_out(run: Watched, opened: Opened, scheme: str) -> None:
-    """Lanes and curves against what is behind them: 3, as for graphics."""
-    page = opened(run.url, color_scheme=scheme)
+def test_graphics_have_enough_contrast(run: DashboardRun, open_url: OpenUrl, scheme: str) -> None:
+    """Timelines and curves need a contrast ratio of 3 against their background."""
+    page = open_url(run.url, color_scheme=scheme)
     named = "name => getComputedStyle(document.documentElement).getPropertyValue('--' + name).trim()"
-    colour = {name: page.evaluate(named, name) for name in ("off", "card", "merge", "compute", "ink")}
+    color = {name: page.evaluate(named, name) for name in ("off", "card", "merge", "compute", "ink")}
     for name in ("compute", "wait", "pending", "arriving", "complete", "inactive", "silent", "bad"):
-        assert contrast(page.evaluate(named, name), colour["off"]) >= 3, name
+        assert contrast(page.evaluate(named, name), color["off"]) >= 3, name
     for i in range(6):
-        assert contrast(page.evaluate(named, f"c{i}"), colour["card"]) >= 3, i
-    assert contrast(colour["merge"], colour["compute"]) >= 3
-    assert contrast(colour["merge"], colour["card"]) >= 3
+        assert contrast(page.evaluate(named, f"c{i}"), color["card"]) >= 3, i
+    assert contrast(color["merge"], color["compute"]) >= 3
+    assert contrast(color["merge"], color["card"]) >= 3
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_nothing_is_wider_than_the_screen(run: Watched, opened: Opened, size: str) -> None:
-    page = watching(opened, run, size)
+def test_nothing_is_wider_than_the_screen(run: DashboardRun, open_url: OpenUrl, size: str) -> None:
+    page = open_dashboard(open_url, run, size)
     page.evaluate("for (const d of document.querySelectorAll('details')) d.open = true")
     wide, screen = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
     assert wide <= screen == SIZES[size]["width"]
@@ -278,30 +282,30 @@ def test_nothing_is_wider_than_the_screen(run: Watched, opened: Opened, size: st
     for canvas in page.locator(".timeline canvas").all():
         assert canvas.bounding_box()["width"] > 200
     drawn = "c => new Set(c.getContext('2d').getImageData(0, 0, c.width, c.height).data).size"
-    assert page.locator(".timeline canvas").first.evaluate(drawn) > 5, "something is drawn"
+    assert page.locator(".timeline canvas").first.evaluate(drawn) > 5, "the canvas is blank"
     if size == "phone":
         cell = page.locator("#links tbody td").first
         label = cell.evaluate("e => getComputedStyle(e, '::before').content")
-        assert label == '"state"', "a figure without its heading"
+        assert label == '"state"', "a table cell has no label"
 
 
-def test_a_report_fits_on_a_phone(processes: Processes, opened: Opened, tmp_path: Path) -> None:
+def test_a_report_fits_on_a_phone(processes: Processes, open_url: OpenUrl, tmp_path: Path) -> None:
     simulated = ["--task", "tiny_task:Tiny", "--workers", "2", "--rounds", "6", "--output", str(tmp_path / "run")]
     assert processes.loscar("simulate", *simulated, cwd=HARNESS).wait() == 0
     assert processes.loscar("report", str(tmp_path / "run")).wait() == 0
-    page = opened((tmp_path / "run" / "report" / "report.html").as_uri(), "phone")
+    page = open_url((tmp_path / "run" / "report" / "report.html").as_uri(), "phone")
     cut = "[...document.querySelectorAll('*')].filter(e => e.clientWidth && e.scrollWidth > e.clientWidth).length"
     assert page.evaluate(cut) == 0
     page.evaluate("for (const t of document.querySelectorAll('table')) t.className = ''")
-    assert page.evaluate(cut) > 0, "as they are on a screen, the tables are too wide"
+    assert page.evaluate(cut) > 0, "without their phone styles, the tables should overflow"
 
 
-def test_the_keyboard_reaches_everything(run: Watched, opened: Opened) -> None:
-    page = watching(opened, run)
+def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_dashboard(open_url, run)
     reached = []
     for _ in range(12):
         page.keyboard.press("Tab")
-        here = page.evaluate(
+        focused = page.evaluate(
             """() => {
               const e = document.activeElement;
               const style = getComputedStyle(e);
@@ -310,10 +314,10 @@ def test_the_keyboard_reaches_everything(run: Watched, opened: Opened) -> None:
                       style.outlineStyle !== "none" && parseFloat(style.outlineWidth) >= 2];
             }"""
         )
-        if here[1] == "body":
+        if focused[1] == "body":
             break
-        assert here[2], f"{here[:2]}: the focus cannot be seen"
-        reached.append(tuple(here[:2]))
+        assert focused[2], f"{focused[:2]}: the focus is not visible"
+        reached.append(tuple(focused[:2]))
     assert reached[:6] == [
         ("pause", "button"),
         ("h-timelines", "summary"),
@@ -323,16 +327,16 @@ def test_the_keyboard_reaches_everything(run: Watched, opened: Opened) -> None:
         ("h-links", "summary"),
     ]
     page.locator("#loss > svg").focus()
-    read = page.locator("#loss .readout")
-    assert "arrow keys" in read.inner_text()
+    readout = page.locator("#loss .readout")
+    assert "arrow keys" in readout.inner_text()
     page.keyboard.press("Home")
-    first = read.inner_text()
+    first = readout.inner_text()
     assert re.match(r".+: .*w0 [\d.]+, w1 [\d.]+", first)
-    assert read.get_attribute("aria-live") == "polite"
+    assert readout.get_attribute("aria-live") == "polite"
     page.keyboard.press("End")
-    playwright.expect(read).not_to_have_text(first)
+    playwright.expect(readout).not_to_have_text(first)
     page.keyboard.press("Tab")
-    playwright.expect(read).to_contain_text("arrow keys")
+    playwright.expect(readout).to_contain_text("arrow keys")
     page.locator("#pause").focus()
     page.keyboard.press("Enter")
     playwright.expect(page.locator("#connection")).to_contain_text("paused at")
@@ -341,33 +345,33 @@ def test_the_keyboard_reaches_everything(run: Watched, opened: Opened) -> None:
     playwright.expect(page.locator("#connection")).to_have_text("live, every second")
 
 
-def test_paused_is_paused(run: Watched, opened: Opened, seen: Seen) -> None:
-    page = watching(opened, run)
+def test_paused_page_does_not_update(run: DashboardRun, open_url: OpenUrl, activity: PageActivity) -> None:
+    page = open_dashboard(open_url, run)
     page.locator("#pause").click()
     playwright.expect(page.locator("#connection")).to_contain_text("paused at")
     page.wait_for_load_state("networkidle")
-    asked, round_ = len(seen.requests), tile(page, "round")
-    other = watching(opened, run)  # takes several looks, of which this page must see nothing
+    num_requests, round_ = len(activity.requests), tile(page, "round")
+    other = open_dashboard(open_url, run)  # This takes several polls, which the paused page must not show.
     later = tile(other, "round")
-    wait_until(lambda: tile(other, "round") != later, "the run goes on")
+    wait_until(lambda: tile(other, "round") != later, "the run advances")
     assert tile(page, "round") == round_
-    assert sum("state.json" in url for url in seen.requests[:asked]) > 0
+    assert sum("state.json" in url for url in activity.requests[:num_requests]) > 0
     page.locator("#pause").click()
     playwright.expect(page.locator(".tiles div", has_text="round").first).not_to_contain_text(f" {round_} ")
-    wait_until(lambda: tile(page, "round") != round_, "it goes on where the run is")
+    wait_until(lambda: tile(page, "round") != round_, "the page catches up with the run")
 
 
-def test_less_motion_for_who_wants_less(run: Watched, opened: Opened) -> None:
-    page = watching(opened, run, reduced_motion="reduce")
+def test_reduced_motion_disables_animations_and_slows_updates(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_dashboard(open_url, run, reduced_motion="reduce")
     playwright.expect(page.locator("#connection")).to_have_text("live, every 5 s")
     moving = "[...document.querySelectorAll('*')].filter(e => e.getAnimations().length).length"
     assert page.evaluate(moving) == 0
 
 
-def test_one_region_speaks_and_only_of_news(run: Watched, opened: Opened) -> None:
-    page = watching(opened, run)
+def test_single_live_region_announces_only_new_events(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_dashboard(open_url, run)
     live = page.locator("[aria-live=polite], [aria-live=assertive], [role=status], [role=log]")
     assert [e.get_attribute("id") for e in live.all()] == ["announce"]
     before = tile(page, "round")
     wait_until(lambda: tile(page, "round") != before, "an update")
-    assert page.locator("#announce").inner_text() == "", "neither the past nor a new round is news"
+    assert page.locator("#announce").inner_text() == "", "past events and new rounds must not be announced"

@@ -1,5 +1,7 @@
-"""Real machines of unequal speed share a data set, while one is killed, one comes late and the server restarts: counted
-sample by sample."""
+"""Tests that workers of unequal speed train on every sample of a split dataset, despite failures.
+
+One worker is killed, another joins late, and the server restarts.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +20,10 @@ from loscar_server.checkpoint import read_checkpoint
 
 pytestmark = pytest.mark.timeout(900)
 LENGTH = 400
-BEGIN_S = 300.0
-"""Four processes import large libraries at a time."""
+STARTUP_TIMEOUT_S = 300.0
+"""Startup timeout. Four processes import large libraries at the same time."""
 LIBRARIES = {"datasets": "datasets", "stream": "datasets", "trainer": "transformers", "lightning": "lightning"}
-"""What each kind needs."""
+"""The library that each kind of data source needs."""
 
 
 def with_library(kind: str) -> Any:
@@ -29,15 +31,17 @@ def with_library(kind: str) -> Any:
     return pytest.param(kind, marks=[pytest.mark.long, missing])
 
 
-def said_to_be_trained(checkpoint: Path) -> Counter[int]:
-    """How often each sample was trained, as the server knows."""
-    [told] = read_checkpoint(checkpoint).data
+def recorded_sample_counts(checkpoint: Path) -> Counter[int]:
+    """Return how often each sample was trained on, according to the server's checkpoint."""
+    [assignment] = read_checkpoint(checkpoint).data
     known = (
-        n for start, stop in subtract_ranges([(0, told.assigned[-1][0])], told.assigned) for n in range(start, stop)
+        n
+        for start, stop in subtract_ranges([(0, assignment.assigned[-1][0])], assignment.assigned)
+        for n in range(start, stop)
     )
-    size = LENGTH // told.length  # of a unit
-    places = (place for n in known for place in sample_indices((n, n + 1), told.length, told.seed))
-    return Counter(place * size + i for place in places for i in range(size))
+    size = LENGTH // assignment.length  # Samples per item.
+    indices = (index for n in known for index in sample_indices((n, n + 1), assignment.length, assignment.seed))
+    return Counter(index * size + i for index in indices for i in range(size))
 
 
 @pytest.mark.parametrize(
@@ -47,7 +51,7 @@ def said_to_be_trained(checkpoint: Path) -> Counter[int]:
         *map(with_library, LIBRARIES),
     ],
 )
-def test_every_sample_is_trained_whatever_fails(kind: str, processes: Processes, tmp_path: Path) -> None:
+def test_every_sample_is_trained_despite_failures(kind: str, processes: Processes, tmp_path: Path) -> None:
     saved = tmp_path / "saved"
     flags = [
         "--run-name",
@@ -59,7 +63,7 @@ def test_every_sample_is_trained_whatever_fails(kind: str, processes: Processes,
         "--worker-timeout",
         "4s",
     ]
-    flags += ["--recovery-timeout", "6s"]  # so long the run's end may wait for the doomed one
+    flags += ["--recovery-timeout", "6s"]  # How long the end of the run may wait for the killed worker.
     server = processes.server(*flags, "--min-workers", "3")
 
     def start(name: str, pause_s: float) -> Process:
@@ -71,20 +75,20 @@ def test_every_sample_is_trained_whatever_fails(kind: str, processes: Processes,
         return Counter(int(number) for file in files for number in file.read_text(encoding="utf-8").split())
 
     slow, doomed, fast = start("slow", 0.04), start("doomed", 0.01), start("fast", 0.01)
-    wait_until(lambda: trained().total() > LENGTH, "an epoch", BEGIN_S)
+    wait_until(lambda: trained().total() > LENGTH, "an epoch", STARTUP_TIMEOUT_S)
     doomed.signal(signal.SIGKILL)
     late = start("late", 0.01)
-    wait_until(lambda: trained("late").total() > 100, "the late one trains", BEGIN_S)
+    wait_until(lambda: trained("late").total() > 100, "the late worker trains", STARTUP_TIMEOUT_S)
 
     before, checkpoints = trained().total(), set(saved.glob("state*"))
     wait_until(lambda: set(saved.glob("state*")) - checkpoints, "a checkpoint")
     server.signal(signal.SIGKILL)
     server.wait()
     killed = trained().total()
-    wait_until(lambda: trained().total() > killed + 100, "they train on without a server")
+    wait_until(lambda: trained().total() > killed + 100, "the workers train without a server")
     server = processes.server(*flags, "--linger", "100s", "--resume", listen=server.address)
     wait_until(
-        lambda: sum(m.steps > 0 for m in status_of(server.address).members) == 3, "all have said what they trained"
+        lambda: sum(m.steps > 0 for m in status_of(server.address).members) == 3, "all workers report their progress"
     )
     in_doubt = trained().total() - before + trained("doomed").total()
 
@@ -92,11 +96,11 @@ def test_every_sample_is_trained_whatever_fails(kind: str, processes: Processes,
     wait_until(lambda: status_of(server.address).epochs > goal, "two more epochs")
     assert processes.loscar("stop", "--server", server.address).wait() == 0
     assert [machine.wait() for machine in (slow, fast, late)] == [0, 0, 0], slow.err + fast.err + late.err
-    counts, known = trained(), said_to_be_trained(max(saved.glob("state*")))
+    counts, known = trained(), recorded_sample_counts(max(saved.glob("state*")))
     assert known.total() > 2 * LENGTH
     assert counts >= known, "samples were lost"
     twice = counts.total() - round(status_of(server.address).epochs * LENGTH)
-    assert 0 <= twice <= in_doubt, "samples were trained twice without a reason"
+    assert 0 <= twice <= in_doubt, "more samples were repeated than the failures explain"
     assert trained("fast").total() > trained("slow").total()
     server.signal(signal.SIGINT)
     assert server.wait() == 0

@@ -1,4 +1,4 @@
-"""A server at the other end of a slow link is reached by one-off calls and by workers, whose channels are the same."""
+"""Tests that a client reaches a server over a high-latency link. Workers use the same kind of channel."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from loscar_proto.rpc.auth import ClientSecurity
 
 
 @pytest.mark.slow
-def test_a_server_behind_a_satellite_is_reached(processes: Processes) -> None:
-    """Connecting takes one and a half round trips: that is no reason to give up and start again."""
+def test_client_reaches_a_server_over_a_satellite_link(processes: Processes) -> None:
+    """Connecting takes one and a half round trips, and the client must not time out and start over."""
     host, port = parse_address(processes.server().address, "server")
 
     async def phase() -> str:
         farm = LinkFarm(host, port, (LinkSpec.parse("satellite"),))
-        [near] = await farm.start()
-        client = Client(f"127.0.0.1:{near}", ClientSecurity())
+        [proxy_port] = await farm.start()
+        client = Client(f"127.0.0.1:{proxy_port}", ClientSecurity())
         try:
             return (await client.status()).phase
         finally:

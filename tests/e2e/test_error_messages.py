@@ -1,4 +1,4 @@
-"""What somebody new meets first: each mistake ends in a bounded time, with its own code, a cause and a next step."""
+"""Tests that common mistakes fail promptly with a specific exit code, a cause and a hint."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torch import nn
 
 import loscar
 from loscar_cli.main import main
-from loscar_cli.run_dir import writer as run_folder
+from loscar_cli.run_dir import writer as run_writer
 from loscar_cli.run_dir.reader import RUN_DIR_HINT
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import (
@@ -37,43 +37,43 @@ from loscar_proto.rpc.errors import from_status
 TINY = ["--task", "tiny_task:Tiny"]
 
 
-def told(process: Process, code: int) -> str:
-    """The cause in the error's one line; the next step is the line below it."""
+def error_cause(process: Process, code: int) -> str:
+    """Check that the process failed with `code`, a cause and a hint, and return the cause."""
     assert process.wait() == code, process.err
     assert "Traceback" not in process.err
-    cause, step = process.err.strip().splitlines()[-2:]
+    cause, hint = process.err.strip().splitlines()[-2:]
     assert cause.startswith("loscar: ")
-    assert step.startswith("  ")
+    assert hint.startswith("  ")
     return cause.removeprefix("loscar: ")
 
 
-# --- addresses ----------------------------------------------------------------------------------------------
+# --- Addresses ---
 
 
 @pytest.fixture
-def held() -> Iterator[str]:
-    """An address that somebody else listens at."""
+def busy_address() -> Iterator[str]:
+    """Yield an address on which another socket is listening."""
     with socket.create_server(("127.0.0.1", 0)) as holder:
         yield f"127.0.0.1:{holder.getsockname()[1]}"
 
 
-def test_a_terminal_that_lacks_our_characters(processes: Processes) -> None:
-    """As with a Latin-1 locale: a run must not end because of a dash."""
+def test_help_works_without_unicode(processes: Processes) -> None:
+    """A command must not fail because the terminal's encoding lacks a character, such as a dash."""
     for encoding in ("latin-1", "ascii"):
-        helped = processes.line("loscar server --help", PYTHONIOENCODING=encoding)
-        assert helped.wait() == 0, helped.err
-        assert "--advertise HOST[:PORT][,...]" in helped.out
+        process = processes.line("loscar server --help", PYTHONIOENCODING=encoding)
+        assert process.wait() == 0, process.err
+        assert "--advertise HOST[:PORT][,...]" in process.out
 
 
-def test_where_nothing_listens(processes: Processes) -> None:
+def test_closed_port_is_reported(processes: Processes) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-        said = told(processes.loscar("status", "--server", address), 4)
-    assert said == f"{address}: nothing listens there (Connection refused)"
+        message = error_cause(processes.loscar("status", "--server", address), 4)
+    assert message == f"{address}: nothing listens there (Connection refused)"
 
 
-def test_where_another_program_listens(processes: Processes, tmp_path: Path) -> None:
+def test_port_of_another_program_is_reported(processes: Processes, tmp_path: Path) -> None:
     page = processes.python("-m", "http.server", "0", "--bind", "127.0.0.1", cwd=tmp_path)
     page.says("Serving HTTP on")
     address = "127.0.0.1:" + page.out.partition("port ")[2].split()[0]
@@ -86,7 +86,7 @@ def test_where_another_program_listens(processes: Processes, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("details", "said"),
+    ("details", "message"),
     [
         (
             "errors resolving no.invalid:1: [field:hostname lookup error:address lookup failed for no.invalid:1: "
@@ -102,95 +102,98 @@ def test_where_another_program_listens(processes: Processes, tmp_path: Path) -> 
         (
             "failed to connect to all addresses; last error: UNAVAILABLE: ipv4:127.0.0.1:5: recvmsg:Connection reset "
             "by peer (104)",
-            "127.0.0.1:5: the server closed the connection; it may require TLS or a client certificate (Connection reset)",
+            "127.0.0.1:5: the server closed the connection; it may require TLS or a client certificate "
+            "(Connection reset)",
         ),
         ("Socket closed", "Socket closed"),
         ("anything else", "anything else"),
     ],
 )
-def test_what_grpc_says_is_said_in_other_words(details: str, said: str) -> None:
-    found = from_status(grpc.StatusCode.UNAVAILABLE, details)
-    assert isinstance(found, ConnectError)
-    assert str(found).startswith(said)
+def test_grpc_errors_are_explained(details: str, message: str) -> None:
+    error = from_status(grpc.StatusCode.UNAVAILABLE, details)
+    assert isinstance(error, ConnectError)
+    assert str(error).startswith(message)
 
 
-def test_a_url_is_no_address() -> None:
+def test_url_is_rejected_as_an_address() -> None:
     with pytest.raises(ConfigError, match=r"expected HOST:PORT without http://\n"):
         parse_address("http://server:50051", "--server")
 
 
-def test_tls_to_a_server_without_it_names_both_ways_out() -> None:
+def test_tls_to_a_plaintext_server_suggests_both_fixes() -> None:
     details = "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:1: Ssl handshake failed: "
     details += "SSL_ERROR_SSL: error:100000f7:SSL routines:OPENSSL_internal:WRONG_VERSION_NUMBER: Invalid certificate "
-    found = str(from_status(grpc.StatusCode.UNAVAILABLE, details + "verification context: OK"))
-    assert found == (
+    error = str(from_status(grpc.StatusCode.UNAVAILABLE, details + "verification context: OK"))
+    assert error == (
         "the server does not speak TLS: omit --tls-ca, or start the server with --tls-cert (WRONG_VERSION_NUMBER)"
     )
 
 
-def test_a_clock_that_is_off_is_asked_about(processes: Processes, tmp_path: Path) -> None:
-    """Certificates of a machine whose clock is days ahead; or this machine's is behind."""
+def test_certificate_that_is_not_yet_valid_suggests_checking_the_clock(processes: Processes, tmp_path: Path) -> None:
+    """Either the issuer's clock is days ahead, or this machine's clock is behind."""
     make_certificates(tmp_path, ["127.0.0.1"], [], starts_in_days=2)
     pair = ["--tls-cert", str(tmp_path / "server.pem"), "--tls-key", str(tmp_path / "server-key.pem")]
     server = processes.server(*pair)
-    ask = processes.loscar("status", "--server", server.address, "--tls-ca", str(tmp_path / "ca.pem"))
-    said = told(ask, 11)
-    assert said.startswith("the server's certificate is not valid yet: is this machine's clock right? ("), said
+    status = processes.loscar("status", "--server", server.address, "--tls-ca", str(tmp_path / "ca.pem"))
+    message = error_cause(status, 11)
+    assert message.startswith("the server's certificate is not valid yet: is this machine's clock right? ("), message
     with pytest.raises(AuthenticationError, match="is this machine's clock right"):
         loscar.join(server.address, nn.Linear(2, 2), tls_ca=str(tmp_path / "ca.pem"), connect_timeout_s=20.0)
 
 
-# --- ports --------------------------------------------------------------------------------------------------
+# --- Ports ---
 
 
 @pytest.mark.parametrize("option", ["--metrics", "--dashboard"])
-def test_a_taken_port_has_its_code_whatever_it_was_for(option: str, held: str, processes: Processes) -> None:
-    server = processes.server(option, held, wait=False)
-    assert told(server, 10) == f"{option}: cannot listen on {held}: Address already in use"
-    assert "--listen" not in PortInUseError.hint, "it may be any option's"
+def test_port_in_use_has_the_same_exit_code_for_every_option(
+    option: str, busy_address: str, processes: Processes
+) -> None:
+    server = processes.server(option, busy_address, wait=False)
+    assert error_cause(server, 10) == f"{option}: cannot listen on {busy_address}: Address already in use"
+    assert "--listen" not in PortInUseError.hint, "the hint must apply to every option"
 
 
-def test_a_run_whose_server_cannot_start_ends_with_its_code(held: str, processes: Processes, tmp_path: Path) -> None:
-    run = processes.loscar("run", *TINY, "--dashboard", held, "--output", str(tmp_path / "out"), cwd=HARNESS)
-    assert told(run, 10).startswith(f"the server did not start: --dashboard: cannot listen on {held}: ")
+def test_run_exits_with_the_code_of_its_failed_server(busy_address: str, processes: Processes, tmp_path: Path) -> None:
+    run = processes.loscar("run", *TINY, "--dashboard", busy_address, "--output", str(tmp_path / "out"), cwd=HARNESS)
+    assert error_cause(run, 10).startswith(f"the server did not start: --dashboard: cannot listen on {busy_address}: ")
 
 
-def test_addresses_that_are_not_to_be_had_have_a_step_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(PortInUseError) as found:
+def test_unavailable_addresses_have_specific_hints(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(PortInUseError) as error:
         check_port_free("192.0.2.1", 5000)
-    assert "address of this machine" in found.value.hint
+    assert "address of this machine" in error.value.hint
 
-    def refused(*_: Any) -> None:
+    def deny(*_: Any) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(socket.socket, "bind", refused)
+    monkeypatch.setattr(socket.socket, "bind", deny)
     with pytest.raises(PortInUseError) as denied:
         check_port_free("127.0.0.1", 80)
     assert "below 1024" in denied.value.hint
-    assert PortInUseError.hint not in (found.value.hint, denied.value.hint), "the class keeps its own"
+    assert PortInUseError.hint not in (error.value.hint, denied.value.hint), "the class's default hint must not change"
 
 
-# --- files --------------------------------------------------------------------------------------------------
+# --- Files ---
 
 
 @pytest.mark.parametrize("command", ["evaluate", "report"])
-def test_what_is_no_run_folder(command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_run_directory_is_reported(command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for path in (tmp_path, tmp_path / "nowhere"):
         assert main([command, str(path)]) == 9
-        cause, step = capsys.readouterr().err.splitlines()
+        cause, hint = capsys.readouterr().err.splitlines()
         assert str(path) in cause
-        assert step == f"  {RUN_DIR_HINT}"
+        assert hint == f"  {RUN_DIR_HINT}"
 
 
-def test_a_full_disk_is_said_with_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = RunDirectory(tmp_path / "out")
+def test_full_disk_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = RunDirectory(tmp_path / "out")
 
     def full(_: object) -> str:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(run_folder, "to_json", full)
+    monkeypatch.setattr(run_writer, "to_json", full)
     with pytest.raises(ResourceError, match=r"out/metrics\.jsonl cannot be written: No space left on device"):
-        folder.append_metrics(RunStatus())
+        directory.append_metrics(RunStatus())
 
 
 # --- Ctrl+C -------------------------------------------------------------------------------------------------
@@ -207,24 +210,24 @@ sys.exit(main())
 """
 
 
-def loaded(before: str) -> subprocess.CompletedProcess[str]:
-    """`loscar --version`, with something happening while it is loaded."""
+def run_version(before: str) -> subprocess.CompletedProcess[str]:
+    """Run `loscar --version`, and execute the statement `before` while the CLI is being imported."""
     code = LOADING.replace("BEFORE", before)
     return subprocess.run(
         [sys.executable, "-c", code, "--version"], capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
 
 
-def test_ctrl_c_while_the_command_is_loaded_ends_it_without_a_word() -> None:
-    done = loaded("_signal.raise_signal(_signal.SIGINT)")
-    assert (done.returncode, done.stdout, done.stderr) == (-signal.SIGINT, "", "")
+def test_ctrl_c_while_loading_exits_silently() -> None:
+    result = run_version("_signal.raise_signal(_signal.SIGINT)")
+    assert (result.returncode, result.stdout, result.stderr) == (-signal.SIGINT, "", "")
 
 
-def test_loaded_it_treats_ctrl_c_as_before() -> None:
+def test_sigint_handler_is_restored_after_loading() -> None:
     after = "; import atexit; atexit.register(lambda: print(_signal.getsignal(_signal.SIGINT)))"
-    done = loaded("pass" + after)
-    assert done.returncode == 0
-    assert "default_int_handler" in done.stdout
+    result = run_version("pass" + after)
+    assert result.returncode == 0
+    assert "default_int_handler" in result.stdout
     with_nohup = subprocess.run(
         ["sh", "-c", "trap '' INT; exec \"$0\" \"$@\"", sys.executable, "-m", "loscar_cli", "--version"],
         capture_output=True, text=True, timeout=DEADLINE_S, check=True,
@@ -247,7 +250,7 @@ sys.meta_path.insert(0, Interrupting())
 from loscar_cli.entry import main
 sys.exit(main())
 """
-"""Ctrl+C comes while a module is looked for, in a destructor: an exception does not get out of that."""
+"""Script that raises SIGINT while MODULE is imported, in a destructor, where Python ignores exceptions."""
 
 
 @pytest.mark.slow
@@ -262,21 +265,21 @@ sys.exit(main())
         ("torch", "worker --server 127.0.0.1:1 --connect-timeout 1s"),
     ],
 )
-def test_ctrl_c_while_a_command_imports_what_it_needs_is_not_lost(
+def test_ctrl_c_during_a_lazy_import_is_not_lost(
     module: str, command: str, processes: Processes, tmp_path: Path
 ) -> None:
-    where = {"PYTHONPATH": str(HARNESS)}
-    process = processes.python("-c", IMPORTING.replace("MODULE", module), *command.split(), cwd=tmp_path, **where)
+    environment = {"PYTHONPATH": str(HARNESS)}
+    process = processes.python("-c", IMPORTING.replace("MODULE", module), *command.split(), cwd=tmp_path, **environment)
     assert process.wait() == 130, process.err
     assert (process.out.split(), process.err) == ([module], "")
     assert not descendants(process.pid)
     assert not any(tmp_path.glob("runs/*/logs/*"))
 
 
-# --- all of them --------------------------------------------------------------------------------------------
+# --- All errors ---
 
 
-def test_every_error_has_a_code_a_cause_and_a_step() -> None:
+def test_every_error_has_a_summary_and_a_hint() -> None:
     for error in all_errors():
         assert error.summary, error.__name__
         assert len(error.hint.split()) > 3, error.__name__

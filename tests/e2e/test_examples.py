@@ -1,4 +1,4 @@
-"""The examples, in their short form, by the commands of their page: a real server and two worker processes each."""
+"""Runs a short version of each example with the commands in its README, using a server and two workers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TEXT = "the quick brown fox jumps over the lazy dog\n" * 40
 
 @dataclass(frozen=True)
 class Commands:
-    """What the page shows for one example, as words: what comes first, the server, the workers."""
+    """The commands of one example, split into words: preparation, server and workers."""
 
     first: list[list[str]]
     server: list[str]
@@ -33,18 +33,22 @@ class Commands:
 
 
 def commands() -> dict[str, Commands]:
-    """The console blocks of the page, by the example's name."""
+    """Return the commands in the README's console blocks, by example name."""
     page = (EXAMPLES / "README.md").read_text(encoding="utf-8")
-    found: dict[str, Commands] = {}
+    by_name: dict[str, Commands] = {}
     for block in re.findall(r"^```console\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
         if "loscar server" not in block:
-            continue  # it is no worker
+            continue  # This example does not train with a server.
         lines = [shlex.split(line.removeprefix("$ ").removesuffix(" &")) for line in block.splitlines()]
-        at = next(i for i, words in enumerate(lines) if words[:2] == ["loscar", "server"])
-        assert all(words[0] == "python" for words in [*lines[:at], *lines[at + 1 :]])
+        server_index = next(i for i, words in enumerate(lines) if words[:2] == ["loscar", "server"])
+        assert all(words[0] == "python" for words in [*lines[:server_index], *lines[server_index + 1 :]])
         name = Path(lines[-1][1]).stem
-        found[name] = Commands([words[1:] for words in lines[:at]], lines[at][1:], [w[1:] for w in lines[at + 1 :]])
-    return found
+        by_name[name] = Commands(
+            [words[1:] for words in lines[:server_index]],
+            lines[server_index][1:],
+            [w[1:] for w in lines[server_index + 1 :]],
+        )
+    return by_name
 
 
 COMMANDS = commands()
@@ -62,7 +66,7 @@ def test_every_example_is_on_the_page() -> None:
 
 @pytest.fixture
 def example(processes: Processes, tmp_path: Path, request: pytest.FixtureRequest) -> tuple[list[str], list[Any]]:
-    """What the two workers of an example said, and the models that they saved."""
+    """Run an example, and return the outputs of its two workers and the models that they saved."""
     shown = COMMANDS[request.param]
     (tmp_path / "input.txt").write_text(TEXT, encoding="utf-8")
 
@@ -79,9 +83,9 @@ def example(processes: Processes, tmp_path: Path, request: pytest.FixtureRequest
     server = processes.server(*flags[2:])
     workers = []
     for i, words in enumerate(shown.workers):
-        here = [server.address if word == ADDRESS else word for word in words]
-        assert server.address in here
-        workers.append(processes.python(*script(here, "--save", f"{i}.pt"), cwd=tmp_path))
+        arguments = [server.address if word == ADDRESS else word for word in words]
+        assert server.address in arguments
+        workers.append(processes.python(*script(arguments, "--save", f"{i}.pt"), cwd=tmp_path))
     for worker in workers:
         assert worker.wait(WORKER_S) == 0, worker.err
         assert re.search(r"the run is over after [1-9]\d* steps", worker.out)
@@ -98,19 +102,19 @@ def example(processes: Processes, tmp_path: Path, request: pytest.FixtureRequest
 @pytest.mark.slow
 @pytest.mark.parametrize("example", ["from_scratch"], indirect=True)
 def test_from_scratch(example: tuple[list[str], list[dict[str, Tensor]]]) -> None:
-    said, _ = example
-    found = [re.search(r"test accuracy (\d\.\d+)$", text.strip()) for text in said]
-    assert found[0] is not None
-    assert found[1] is not None
-    assert float(found[0][1]) == float(found[1][1])
+    outputs, _ = example
+    matches = [re.search(r"test accuracy (\d\.\d+)$", text.strip()) for text in outputs]
+    assert matches[0] is not None
+    assert matches[1] is not None
+    assert float(matches[0][1]) == float(matches[1][1])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("example", ["gpt"], indirect=True)
 def test_gpt(example: tuple[list[str], list[dict[str, Tensor]]]) -> None:
-    said, models = example
-    texts = [text.split(" steps\n", 1)[1] for text in said]
-    assert texts[0] == texts[1], "equal models and an equal seed draw the same text"
+    outputs, models = example
+    texts = [text.split(" steps\n", 1)[1] for text in outputs]
+    assert texts[0] == texts[1], "equal models and seeds must generate the same text"
     assert len(texts[0]) == 1 + 500 + 1
     assert set(texts[0]) <= set(TEXT)
     assert len(set(texts[0])) > 5
@@ -120,8 +124,8 @@ def test_gpt(example: tuple[list[str], list[dict[str, Tensor]]]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("example", ["finetune_frozen"], indirect=True)
 def test_finetune_frozen(example: tuple[list[str], list[dict[str, Tensor]]]) -> None:
-    said, (model, _, base) = example
-    assert "1.3% of the parameters were trained" in said[0]
+    outputs, (model, _, base) = example
+    assert "1.3% of the parameters were trained" in outputs[0]
     assert model.keys() == base.keys()
     for name, value in model.items():
         assert torch.equal(value, base[name]) == name.startswith("0."), name
@@ -130,8 +134,8 @@ def test_finetune_frozen(example: tuple[list[str], list[dict[str, Tensor]]]) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("example", ["lora"], indirect=True)
 def test_lora(example: tuple[list[str], list[dict[str, Tensor]]]) -> None:
-    """Each worker's trainer has made its own A at first."""
-    said, (adapters, _) = example
-    assert "384 of " in said[0], "B has 8 columns for each of 48 outputs"
+    """Each worker initializes its A matrices differently, but both end with the same adapters."""
+    outputs, (adapters, _) = example
+    assert "384 of " in outputs[0], "B has 8 columns for each of 48 outputs"
     assert {name.rpartition("lora_")[2] for name in adapters} == {"A.weight", "B.weight"}
     assert all(value.any() for value in adapters.values())

@@ -1,5 +1,4 @@
-"""On a disk that gets full, every file that the project writes is what it was before: nothing is left of what had no
-room."""
+"""Tests that a full disk leaves existing files unchanged and no partial files behind."""
 
 from __future__ import annotations
 
@@ -37,82 +36,84 @@ from loscar_server.process import ServerProcess
 
 
 @contextmanager
-def room_for(size: int) -> Iterator[None]:
-    """Files cannot grow beyond so many bytes: a write takes what there is room for, and the next one fails."""
-    _, most = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, most))
+def file_size_limit(size: int) -> Iterator[None]:
+    """Limit files to `size` bytes. A write that crosses the limit is truncated, and the next write fails."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard_limit))
     try:
         yield
     finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (most, most))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (hard_limit, hard_limit))
 
 
-def contents(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def contents(directory: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def state(folder: Path) -> None:
-    save_worker_checkpoint(folder / "w.state", {"session": {"live": torch.rand(500)}, "optimizer": {}, "batches": {}})
+def state(directory: Path) -> None:
+    save_worker_checkpoint(
+        directory / "w.state", {"session": {"live": torch.rand(500)}, "optimizer": {}, "batches": {}}
+    )
 
 
-def model(folder: Path) -> None:
+def model(directory: Path) -> None:
     layout = Layout((TensorSpec("weight", (500,), "float32"),))
-    save_model(folder / "m.safetensors", layout, np.random.rand(500).astype(np.float32), np.empty(0, np.float32))
+    save_model(directory / "m.safetensors", layout, np.random.rand(500).astype(np.float32), np.empty(0, np.float32))
 
 
-def figures(folder: Path) -> None:
-    write_json(folder / "w.json", np.random.rand(100).tolist())
+def results(directory: Path) -> None:
+    write_json(directory / "w.json", np.random.rand(100).tolist())
 
 
-def identity(folder: Path) -> None:
-    create_identity(folder / JoinUrlIssuer.IDENTITY_FILE)
+def identity(directory: Path) -> None:
+    create_identity(directory / JoinUrlIssuer.IDENTITY_FILE)
 
 
-def picture(folder: Path) -> None:
+def plot(directory: Path) -> None:
     figure = plots.new_figure(2, 3)
     figure.text(0.1, 0.5, str(np.random.rand()))
-    plots.save(figure, folder / "picture.png")
+    plots.save(figure, directory / "picture.png")
 
 
-def summary(folder: Path) -> None:
-    run = RunDirectory(folder, resume=True)
+def summary(directory: Path) -> None:
+    run = RunDirectory(directory, resume=True)
     run.write_options(Namespace(**{f"option{i}": float(np.random.rand()) for i in range(40)}))
 
 
-def status(folder: Path) -> None:
-    RunDirectory(folder, resume=True).append_metrics(RunStatus(run_name="x" * 1000))
+def status(directory: Path) -> None:
+    RunDirectory(directory, resume=True).append_metrics(RunStatus(run_name="x" * 1000))
 
 
-def evaluation(folder: Path) -> None:
-    RunDirectory(folder, resume=True).append_evaluation({"values": np.random.rand(50).tolist()})
+def evaluation(directory: Path) -> None:
+    RunDirectory(directory, resume=True).append_evaluation({"values": np.random.rand(50).tolist()})
 
 
 @pytest.mark.parametrize(
     "write",
-    [state, model, figures, identity, picture, summary, status, evaluation],
+    [state, model, results, identity, plot, summary, status, evaluation],
     ids=lambda w: w.__name__,
 )
-def test_a_file_stays_what_it_was(write: Callable[[Path], None], tmp_path: Path) -> None:
+def test_failed_write_leaves_the_file_unchanged(write: Callable[[Path], None], tmp_path: Path) -> None:
     write(tmp_path)
     before = contents(tmp_path)
-    share = 1.5 if write in (status, evaluation) else 0.5  # these append
-    with room_for(int(share * max(map(len, before.values())))), pytest.raises((OSError, LoscarError)):
+    factor = 1.5 if write in (status, evaluation) else 0.5  # These two append to their files.
+    with file_size_limit(int(factor * max(map(len, before.values())))), pytest.raises((OSError, LoscarError)):
         write(tmp_path)
     assert contents(tmp_path) == before
     write(tmp_path)
     assert contents(tmp_path) != before
 
 
-def test_a_large_state_says_why_it_cannot_be_written(tmp_path: Path) -> None:
+def test_large_checkpoint_reports_the_os_error(tmp_path: Path) -> None:
     large = {"session": {"live": torch.rand(100_000)}, "optimizer": {}, "batches": {}}
-    with room_for(10_000), pytest.raises(OSError, match="File too large"):
+    with file_size_limit(10_000), pytest.raises(OSError, match="File too large"):
         save_worker_checkpoint(tmp_path / "w.state", large)
 
 
-def test_a_file_that_is_mapped_has_its_room_from_the_beginning(tmp_path: Path) -> None:
-    """Otherwise the process ends by a signal once the disk is full."""
+def test_memory_mapped_file_is_preallocated(tmp_path: Path) -> None:
+    """Otherwise a full disk would kill the process with SIGBUS."""
     path = tmp_path / "w.slots"
-    with room_for(50_000), pytest.raises(OSError, match="large"):
+    with file_size_limit(50_000), pytest.raises(OSError, match="large"):
         EvalSnapshotWriter(path, 100_000)
     assert list(tmp_path.iterdir()) == []
     EvalSnapshotWriter(path, 100_000)
@@ -120,21 +121,21 @@ def test_a_file_that_is_mapped_has_its_room_from_the_beginning(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_what_only_records_a_run_never_ends_it(processes: Processes, tmp_path: Path) -> None:
-    """The disk under its tables is full from the start, or gets full; it trains to its end and saves the model."""
+def test_unwritable_logs_do_not_end_the_run(processes: Processes, tmp_path: Path) -> None:
+    """Some logs are unwritable from the start and one fills up, but the run finishes and saves its model."""
     out, events = tmp_path / "out", tmp_path / "events"
     metrics, rounds = out / "metrics.jsonl", out / "workers" / "w0.rounds.jsonl"
     rounds.parent.mkdir(parents=True)
     for path in (metrics, events):
         path.symlink_to("/dev/full")
     options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --eval-every 20 --output {out}"
-    run = processes.line(f"ulimit -f 8; exec loscar run {options}", cwd=HARNESS)  # no file may have more than 8 KiB
+    run = processes.line(f"ulimit -f 8; exec loscar run {options}", cwd=HARNESS)  # Limit files to 8 KiB.
     assert run.wait() == 0, run.err
     assert load_file(out / "model.safetensors")
     assert json.loads((out / "summary.json").read_text())["rounds"] == 60
     assert f"{metrics} cannot be written: No space left on device; continuing without it" in run.err
-    said = f"--rounds-log {rounds} cannot be written: File too large; continuing without it"
-    assert (out / "logs" / "w0.log").read_text().count(said) == 1
+    message = f"--rounds-log {rounds} cannot be written: File too large; continuing without it"
+    assert (out / "logs" / "w0.log").read_text().count(message) == 1
     assert 0 < len(rounds.read_text().splitlines()) < 60
     server = processes.server("--event-log", str(events))
     server.signal(signal.SIGTERM)
@@ -144,8 +145,8 @@ def test_what_only_records_a_run_never_ends_it(processes: Processes, tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_run_waits_for_room_for_its_model(processes: Processes, tmp_path: Path) -> None:
-    """It is nowhere else: the processes that had it end with the run."""
+def test_run_retries_saving_its_model(processes: Processes, tmp_path: Path) -> None:
+    """The model exists nowhere else, because the processes that held it exit when the run ends."""
     model = tmp_path / "out" / "model.safetensors"
     model.parent.mkdir()
     model.symlink_to("/dev/full")
@@ -157,17 +158,17 @@ def test_a_run_waits_for_room_for_its_model(processes: Processes, tmp_path: Path
     assert load_file(model)
 
 
-def test_a_disk_that_is_full_from_the_start_is_no_wrong_option(tmp_path: Path) -> None:
-    """systemd starts a server again after this error, and not after one that another attempt does not change."""
-    with room_for(0), pytest.raises(ResourceError, match=f"checkpoints in {tmp_path}: File too large"):
+def test_full_disk_at_startup_is_a_resource_error(tmp_path: Path) -> None:
+    """systemd restarts a server after a `ResourceError`, but not after a `ConfigError`."""
+    with file_size_limit(0), pytest.raises(ResourceError, match=f"checkpoints in {tmp_path}: File too large"):
         ServerProcess(ServerOptions(checkpoint_dir=tmp_path))
 
 
-def test_events_after_a_full_disk_are_whole(tmp_path: Path) -> None:
+def test_event_log_has_no_partial_lines_after_a_full_disk(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     log = EventLog(path)
     log.write("notice", 1, text="one")
-    with room_for(path.stat().st_size + 20):
+    with file_size_limit(path.stat().st_size + 20):
         log.write("notice", 1, text="two")
     log.write("notice", 1, text="three")
     log.close()
@@ -175,10 +176,10 @@ def test_events_after_a_full_disk_are_whole(tmp_path: Path) -> None:
     assert path.read_text().count("\n") == 2
 
 
-def test_decoded_images_are_kept_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_decoded_image_cache_is_written_atomically(tmp_path: Path) -> None:
     image = tmp_path / "0.JPEG"
     Image.new("RGB", (64, 64), (200, 10, 10)).save(image)
-    with room_for(5000):
+    with file_size_limit(5000):
         decoded = _pixels(tmp_path, "train", [image])
     assert [path.name for path in tmp_path.iterdir()] == ["0.JPEG"]
     assert (_pixels(tmp_path, "train", [image]) == decoded).all()

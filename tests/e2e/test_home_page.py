@@ -1,4 +1,4 @@
-"""docs/home.md, followed to its end with a tiny model: two computers, one of them switched off and on again."""
+"""Follows docs/home.md with a tiny model and two workers, one of which is killed and restarted."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ PAGE = ROOT / "docs" / "home.md"
 WORKER_S = 200.0
 
 
-def save_base(folder: Path) -> None:
-    """A model with random weights, and a tokenizer of bytes, as the Hub would have them."""
+def save_base(directory: Path) -> None:
+    """Save a randomly initialized model and a byte tokenizer in the Hugging Face format."""
     from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
 
     tokenizer = ByT5Tokenizer()
-    tokenizer.save_pretrained(folder)
+    tokenizer.save_pretrained(directory)
     config = GPT2Config(vocab_size=len(tokenizer), n_positions=128, n_embd=16, n_layer=1, n_head=2)
-    GPT2LMHeadModel(config).save_pretrained(folder)
+    GPT2LMHeadModel(config).save_pretrained(directory)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_page_leads_to_a_model_that_talks(processes: Processes, tmp_path: Path) -> None:
+def test_documented_steps_produce_a_model_that_generates_text(processes: Processes, tmp_path: Path) -> None:
     save_base(tmp_path / "base")
     train, talk = (body for language, body in fences(PAGE) if language == "python")
     assert 'BASE = "' in train
@@ -41,25 +41,25 @@ def test_the_page_leads_to_a_model_that_talks(processes: Processes, tmp_path: Pa
     line = shown[1].replace("50051", f"{port} --advertise 127.0.0.1").replace("--dashboard 0.0.0.0:8080", "")
     server = processes.line(line, cwd=tmp_path)
     server.says("To create or revoke join URLs")
-    ticket = re.search(r"loscar://\S+", server.out)
-    assert ticket is not None
+    join_url = re.search(r"loscar://\S+", server.out)
+    assert join_url is not None
 
     def computer(name: str) -> Process:
-        return processes.python("train.py", name, "letters.txt", cwd=tmp_path, LOSCAR_JOIN=ticket[0])
+        return processes.python("train.py", name, "letters.txt", cwd=tmp_path, LOSCAR_JOIN=join_url[0])
 
     anna, ben = computer("anna"), computer("ben")
     wait_until(lambda: any((tmp_path / "ben").glob("checkpoint-*/loscar.pt")), "ben has a checkpoint", WORKER_S)
     ben.signal(signal.SIGKILL)
-    again = computer("ben")
+    restarted = computer("ben")
     wait_until(lambda: "ben is back" in server.err or server.err.count("ben joined") > 1, "ben is back", WORKER_S)
-    stop = processes.loscar("stop", cwd=tmp_path, LOSCAR_JOIN=ticket[0])
+    stop = processes.loscar("stop", cwd=tmp_path, LOSCAR_JOIN=join_url[0])
     assert stop.wait() == 0, stop.err
-    for worker in (anna, again):
+    for worker in (anna, restarted):
         assert worker.wait(WORKER_S) == 0, worker.err
     fetch = "loscar fetch --config-from anna --output gardener"
     assert fetch in text
-    fetched = processes.line(fetch, cwd=tmp_path, LOSCAR_JOIN=ticket[0])
+    fetched = processes.line(fetch, cwd=tmp_path, LOSCAR_JOIN=join_url[0])
     assert fetched.wait() == 0, fetched.err
-    said = processes.python("talk.py", cwd=tmp_path)
-    assert said.wait(WORKER_S) == 0, said.err
-    assert said.out.startswith("Dear neighbour,")
+    generation = processes.python("talk.py", cwd=tmp_path)
+    assert generation.wait(WORKER_S) == 0, generation.err
+    assert generation.out.startswith("Dear neighbour,")

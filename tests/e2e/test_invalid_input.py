@@ -1,4 +1,4 @@
-"""Wrong values and missing things: one line that says what, one that says what to do, a documented exit code."""
+"""Tests that invalid input fails with one line for the cause, one for the hint, and a documented exit code."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import machine as worker_engine
 
-NOBODY = "127.0.0.1:1"
-"""No server is there; nothing here should get as far as to ask it."""
+UNUSED_ADDRESS = "127.0.0.1:1"
+"""An address without a server. The commands should fail before they connect to it."""
 
-Refused = Callable[..., str]
-OWN_HINTS = {
+RunFailing = Callable[..., str]
+SPECIFIC_HINTS = {
     RUN_DIR_HINT,
     "give an address of this machine, or 0.0.0.0 for all interfaces",
     "choose another directory with --checkpoint-dir",
 }
-"""Of errors whose next step is not their class's."""
+"""Hints that differ from the default hint of their error class."""
 
 
 @pytest.fixture(autouse=True)
-def _as_it_was(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Commands run in this process: its signal handlers, folder and environment are given back."""
+def _restore_process_state(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Restore the signal handlers, working directory and environment, because the commands run in this process."""
     monkeypatch.chdir(HARNESS)
     for name in ("LOSCAR_TOKEN", "LOSCAR_JOIN", "LOSCAR_DATA_DIR"):
         monkeypatch.delenv(name, raising=False)
@@ -53,29 +53,29 @@ def _as_it_was(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
-    """Runs a command that must fail with an exit code; returns the line that says what is wrong."""
+def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
+    """Return a function that runs a command, checks its exit code and hint, and returns the cause."""
 
     def run(code: int, *arguments: object) -> str:
         children = psutil.Process().children()
         assert main([str(a) for a in arguments]) == code
         captured = capsys.readouterr()
         assert captured.out == ""
-        what, to_do = captured.err.splitlines()
-        assert what.startswith("loscar: ")
-        assert to_do.removeprefix("  ") in {e.hint for e in all_errors() if e.exit_code == code} | OWN_HINTS
+        cause, hint = captured.err.splitlines()
+        assert cause.startswith("loscar: ")
+        assert hint.removeprefix("  ") in {e.hint for e in all_errors() if e.exit_code == code} | SPECIFIC_HINTS
         assert psutil.Process().children() == children
-        return what.removeprefix("loscar: ")
+        return cause.removeprefix("loscar: ")
 
     return run
 
 
-# --- values -------------------------------------------------------------------------------------------------
+# --- Values ---
 
 
 @pytest.mark.parametrize("command", ["run --json", "server --json", "simulate --json"])
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ("--density 0", "--density 0 is outside (0, 1]"),
         ("--density -1", "--density -1 is outside (0, 1]"),
@@ -108,37 +108,37 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         ("--seed -1", "--seed '-1' is below 0"),
     ],
 )
-def test_what_all_members_of_a_run_share(refused: Refused, command: str, options: str, said: str) -> None:
-    assert said in refused(3, *command.split(), *options.split())
+def test_invalid_run_option_is_rejected(run_failing: RunFailing, command: str, options: str, message: str) -> None:
+    assert message in run_failing(3, *command.split(), *options.split())
 
 
-TRIED = {
+BASE_ARGUMENTS = {
     "run": ["--ray-address", "auto"],
     "simulate": ["--task", "tiny_task:Tiny"],
     "plan": ["--params", "1M", "--step-time", "1"],
     "compare": ["--task", "tiny_task:Tiny"],
     "server": [],
-    "worker": ["--task", "tiny_task:Tiny", "--server", NOBODY],
+    "worker": ["--task", "tiny_task:Tiny", "--server", UNUSED_ADDRESS],
     "loadtest": [],
     "invite": [],
 }
 
 
-@pytest.mark.parametrize("command", TRIED)
-def test_every_duration_and_size_is_read_by_the_same_rules(refused: Refused, command: str) -> None:
-    """A number without a unit is one too, so only a word can show it."""
+@pytest.mark.parametrize("command", BASE_ARGUMENTS)
+def test_every_duration_and_size_option_uses_the_common_parser(run_failing: RunFailing, command: str) -> None:
+    """The test passes a word, because a number without a unit is valid."""
     (commands,) = (a.choices for a in build_parser()._actions if isinstance(a, argparse._SubParsersAction))
-    assert set(TRIED) == {n for n, sub in commands.items() if any(a.metavar == "TIME" for a in sub._actions)}
+    assert set(BASE_ARGUMENTS) == {n for n, sub in commands.items() if any(a.metavar == "TIME" for a in sub._actions)}
     for action in commands[command]._actions:
         if action.metavar in ("TIME", "BYTES"):
             [option] = action.option_strings
             kind = "a duration" if action.metavar == "TIME" else "a number of bytes"
-            assert f"{option} 'soon' is not {kind}" in refused(3, command, *TRIED[command], option, "soon")
+            assert f"{option} 'soon' is not {kind}" in run_failing(3, command, *BASE_ARGUMENTS[command], option, "soon")
 
 
 @pytest.mark.parametrize("command", ["run --json", "simulate --json"])
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ("--workers 0", "--workers '0' is below 1"),
         ("--link sloth", "link: unknown item 'sloth': use one of none, lan, wan"),
@@ -155,12 +155,14 @@ def test_every_duration_and_size_is_read_by_the_same_rules(refused: Refused, com
         ("--device cpu,cpu", "--device 'cpu,cpu' has 2 values for 4 workers"),
     ],
 )
-def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, options: str, said: str) -> None:
-    assert said in refused(3, *command.split(), *options.split())
+def test_invalid_emulation_option_is_rejected(
+    run_failing: RunFailing, command: str, options: str, message: str
+) -> None:
+    assert message in run_failing(3, *command.split(), *options.split())
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ("--listen here", "--listen 'here': expected HOST:PORT with a port up to 65535"),
         ("--listen 127.0.0.1:99999", "--listen '127.0.0.1:99999': expected HOST:PORT"),
@@ -185,14 +187,14 @@ def test_what_the_workers_of_a_whole_run_get(refused: Refused, command: str, opt
         ("--tls-client-ca DIR/file", "--tls-client-ca requires --tls-cert and --tls-key, which enable TLS"),
     ],
 )
-def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said: str) -> None:
+def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
     (tmp_path / "file").write_text("no certificate")
     arguments = ["--listen", "127.0.0.1:0", *options.replace("DIR", str(tmp_path)).split()]
-    assert said.replace("DIR", str(tmp_path)) in refused(3, "server", "--json", *arguments)
+    assert message.replace("DIR", str(tmp_path)) in run_failing(3, "server", "--json", *arguments)
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ("--server here", "server 'here': expected HOST:PORT"),
         ("--server=", "--server is empty: give a value or omit the option"),
@@ -224,10 +226,10 @@ def test_what_a_server_gets(refused: Refused, tmp_path: Path, options: str, said
         ("--tls-cert DIR/file --tls-key DIR/file", "--tls-cert requires --tls-ca, which enables TLS"),
     ],
 )
-def test_what_a_worker_gets(refused: Refused, tmp_path: Path, options: str, said: str) -> None:
+def test_invalid_worker_option_is_rejected(run_failing: RunFailing, tmp_path: Path, options: str, message: str) -> None:
     (tmp_path / "file").write_text("no certificate, no state")
-    arguments = ["--server", NOBODY, "--task", "tiny_task:Tiny", *options.replace("DIR", str(tmp_path)).split()]
-    assert said.replace("DIR", str(tmp_path)) in refused(3, "worker", *arguments)
+    arguments = ["--server", UNUSED_ADDRESS, "--task", "tiny_task:Tiny", *options.replace("DIR", str(tmp_path)).split()]
+    assert message.replace("DIR", str(tmp_path)) in run_failing(3, "worker", *arguments)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +237,7 @@ def test_what_a_worker_gets(refused: Refused, tmp_path: Path, options: str, said
     ["worker", "simulate --json", "doctor --json", "run --json", "compare --json", "compare --json --simulate"],
 )
 @pytest.mark.parametrize(
-    ("task", "said"),
+    ("task", "message"),
     [
         ("digit", "did you mean digits?"),
         ("nothing.here:factory", "cannot be imported: ModuleNotFoundError: No module named 'nothing'"),
@@ -247,38 +249,44 @@ def test_what_a_worker_gets(refused: Refused, tmp_path: Path, options: str, said
         ("./tiny_task:Tiny", "is not of the form package.module:factory"),
     ],
 )
-def test_a_task_that_cannot_be_loaded(
-    refused: Refused, capsys: pytest.CaptureFixture[str], command: str, task: str, said: str
+def test_unloadable_task_is_rejected(
+    run_failing: RunFailing, capsys: pytest.CaptureFixture[str], command: str, task: str, message: str
 ) -> None:
-    """A whole run says so as well before anything has started, or been written."""
+    """Commands that launch a run fail before they start a process or write a file."""
     before = list(HARNESS.glob("runs/*"))
-    if command.startswith("doctor"):  # which answers with its findings
+    if command.startswith("doctor"):  # This command prints its findings to standard output.
         assert main([*command.split(), "--task", task]) == 8
-        assert said in capsys.readouterr().out
+        assert message in capsys.readouterr().out
     else:
-        assert said in refused(8, *command.split(), "--task", task)
+        assert message in run_failing(8, *command.split(), "--task", task)
     assert list(HARNESS.glob("runs/*")) == before
 
 
 @pytest.mark.parametrize(
-    ("task", "said"),
+    ("task", "message"),
     [
         ("a9a", "DIR/a9a is missing; put it there from https://"),
         ("cifar10", "DIR/cifar-10-batches-bin is missing; put it there from https://"),
     ],
 )
-def test_a_missing_data_file_says_what_to_put_where(refused: Refused, tmp_path: Path, task: str, said: str) -> None:
-    for command in (["worker", "--server", NOBODY], ["simulate", "--json"]):
-        assert said.replace("DIR", str(tmp_path)) in refused(9, *command, "--task", task, "--data-dir", tmp_path)
+def test_missing_dataset_error_says_where_to_put_it(
+    run_failing: RunFailing, tmp_path: Path, task: str, message: str
+) -> None:
+    for command in (["worker", "--server", UNUSED_ADDRESS], ["simulate", "--json"]):
+        assert message.replace("DIR", str(tmp_path)) in run_failing(9, *command, "--task", task, "--data-dir", tmp_path)
 
 
-def test_a_run_folder_that_cannot_be_one(refused: Refused, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unusable_run_directory_is_rejected(
+    run_failing: RunFailing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "file").touch()
-    assert "file cannot be written: File exists" in refused(3, "run", "--json", "--output", tmp_path / "file")
-    assert "x cannot be written: Not a directory" in refused(3, "run", "--json", "--output", tmp_path / "file" / "x")
+    assert "file cannot be written: File exists" in run_failing(3, "run", "--json", "--output", tmp_path / "file")
+    assert "x cannot be written: Not a directory" in run_failing(
+        3, "run", "--json", "--output", tmp_path / "file" / "x"
+    )
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "config.toml").touch()
-    assert "run already contains a run: choose another directory" in refused(
+    assert "run already contains a run: choose another directory" in run_failing(
         3, "run", "--json", "--output", tmp_path / "run"
     )
     monkeypatch.chdir(tmp_path)
@@ -286,28 +294,28 @@ def test_a_run_folder_that_cannot_be_one(refused: Refused, tmp_path: Path, monke
     assert first.path != second.path
     shutil.rmtree("runs")
     Path("runs").touch()
-    assert "--output runs cannot be written: " in refused(3, "run", "--json")
+    assert "--output runs cannot be written: " in run_failing(3, "run", "--json")
 
 
-def test_a_model_that_is_not_there(refused: Refused, tmp_path: Path) -> None:
+def test_evaluate_rejects_a_missing_or_invalid_model(run_failing: RunFailing, tmp_path: Path) -> None:
     nowhere, other = tmp_path / "nowhere", tmp_path / "other"
     other.write_text("no model")
-    assert refused(9, "evaluate", "--json", nowhere) == f"there is no model at {nowhere}"
-    assert "is not a run directory: it has no config.toml" in refused(9, "evaluate", "--json", tmp_path)
-    assert "is not a saved model" in refused(3, "evaluate", "--json", other, "--task", "tiny_task:Tiny")
+    assert run_failing(9, "evaluate", "--json", nowhere) == f"there is no model at {nowhere}"
+    assert "is not a run directory: it has no config.toml" in run_failing(9, "evaluate", "--json", tmp_path)
+    assert "is not a saved model" in run_failing(3, "evaluate", "--json", other, "--task", "tiny_task:Tiny")
 
 
-def test_tools(refused: Refused, tmp_path: Path) -> None:
-    assert "port 0 cannot be connected to" in refused(3, "link", "--to", "127.0.0.1:0")
-    assert "unknown item 'sloth'" in refused(3, "link", "sloth", "--to", NOBODY)
-    assert "--server 'x': expected HOST:PORT" in refused(3, "status", "--json", "--server", "x")
-    assert "--server-key needs --server-cert" in refused(3, "doctor", "--json", "--server-key", tmp_path)
+def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing, tmp_path: Path) -> None:
+    assert "port 0 cannot be connected to" in run_failing(3, "link", "--to", "127.0.0.1:0")
+    assert "unknown item 'sloth'" in run_failing(3, "link", "sloth", "--to", UNUSED_ADDRESS)
+    assert "--server 'x': expected HOST:PORT" in run_failing(3, "status", "--json", "--server", "x")
+    assert "--server-key needs --server-cert" in run_failing(3, "doctor", "--json", "--server-key", tmp_path)
     assert not list(tmp_path.iterdir())
-    assert "--churn-every '0s' must be above 0" in refused(3, "simulate", "--churn", "0.1", "--churn-every", "0s")
-    few = ["simulate", "--json", "--task", "tiny_task:Tiny"]
-    assert "churn must be in [0, 1], got 2" in refused(3, *few, "--churn", "2")
-    assert "300 coordinates per round were requested, but the model has only 259" in refused(
-        3, *few, "--coordinates", "300"
+    assert "--churn-every '0s' must be above 0" in run_failing(3, "simulate", "--churn", "0.1", "--churn-every", "0s")
+    tiny = ["simulate", "--json", "--task", "tiny_task:Tiny"]
+    assert "churn must be in [0, 1], got 2" in run_failing(3, *tiny, "--churn", "2")
+    assert "300 coordinates per round were requested, but the model has only 259" in run_failing(
+        3, *tiny, "--coordinates", "300"
     )
 
 
@@ -324,57 +332,57 @@ def test_tools(refused: Refused, tmp_path: Path) -> None:
         ("wandb", "status --watch --report-to wandb", "wandb"),
     ],
 )
-def test_a_package_that_is_missing_is_named_with_what_installs_it(
+def test_missing_package_error_names_the_extra_to_install(
     package: str, command: str, extra: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:  # fmt: skip
-    found = metadata.distribution
-    monkeypatch.setattr(metadata, "distribution", lambda name: found("nothing" if name == package else name))
+    distribution = metadata.distribution
+    monkeypatch.setattr(metadata, "distribution", lambda name: distribution("nothing" if name == package else name))
     monkeypatch.chdir(tmp_path)
-    (tmp_path / package).mkdir()  # what an earlier run may have left here is no package
+    (tmp_path / package).mkdir()  # A directory with the package's name must not count as the package.
     if "RUN" in command:
         assert main(["simulate", "--task", "digits", "--workers", "1", "--rounds", "1", "--output", "RUN"]) == 0
         capsys.readouterr()
     assert main(command.split()) == 3
-    needs, to_do = capsys.readouterr().err.splitlines()
+    needs, hint = capsys.readouterr().err.splitlines()
     assert needs.endswith(f" needs {package}")
-    assert to_do == f"  pip install 'loscar[{extra}]'"
+    assert hint == f"  pip install 'loscar[{extra}]'"
 
 
-# --- ports and servers --------------------------------------------------------------------------------------
+# --- Ports and servers ---
 
 
-def test_a_port_that_is_taken(refused: Refused) -> None:
+def test_port_in_use_is_reported(run_failing: RunFailing) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
-        assert refused(10, "server", "--json", "--listen", address) == (
+        assert run_failing(10, "server", "--json", "--listen", address) == (
             f"cannot listen on {address}: Address already in use"
         )
-        assert f"{address} is already in use" in refused(10, "link", "--to", NOBODY, "--listen", address)
-    assert "Cannot assign requested address" in refused(10, "server", "--insecure", "--listen", "192.0.2.1:5000")
+        assert f"{address} is already in use" in run_failing(10, "link", "--to", UNUSED_ADDRESS, "--listen", address)
+    assert "Cannot assign requested address" in run_failing(10, "server", "--insecure", "--listen", "192.0.2.1:5000")
 
 
 def worker(server: Server, *options: str, task: str = "tiny_task:Tiny") -> list[str]:
     return ["worker", "--server", server.address, "--task", task, "--connect-timeout", "20s", *options]
 
 
-def test_a_worker_that_is_not_of_the_run(
-    refused: Refused, processes: Processes, monkeypatch: pytest.MonkeyPatch
+def test_mismatched_worker_is_rejected(
+    run_failing: RunFailing, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = processes.server("--min-workers", "1", "--max-workers", "100")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="first"):
-        assert refused(5, *worker(server, task="tiny_task:Other")) == (
+        assert run_failing(5, *worker(server, task="tiny_task:Other")) == (
             "wrong model: the run's parameters have 0.weight float32[16x12] "
             "where this worker's have 0.weight float32[17x12]"
         )
         other = "00112233445566778899aabbccddeeff"
-        told = f"this server holds run {server.run_id}, not the worker's"
-        assert refused(7, *worker(server, "--run-name", other)) == told
-        assert refused(3, *worker(server, "--slot", "5000")) == "slot 5000 is outside 0..99"
-        assert "a worker's name must be 1 to 200 printable" in refused(3, *worker(server, "--name", "x" * 201))
+        message = f"this server holds run {server.run_id}, not the worker's"
+        assert run_failing(7, *worker(server, "--run-name", other)) == message
+        assert run_failing(3, *worker(server, "--slot", "5000")) == "slot 5000 is outside 0..99"
+        assert "a worker's name must be 1 to 200 printable" in run_failing(3, *worker(server, "--name", "x" * 201))
         with monkeypatch.context() as patch:
             patch.setattr(worker_engine, "PROTOCOL_VERSION", 99)
-            assert refused(6, *worker(server)) == f"the worker speaks protocol 99, this server {PROTOCOL_VERSION}"
+            assert run_failing(6, *worker(server)) == f"the worker speaks protocol 99, this server {PROTOCOL_VERSION}"
         reply = status_of(server.address)
         assert reply.phase == "running"
         assert [m.name for m in reply.members] == ["first"]
@@ -382,20 +390,20 @@ def test_a_worker_that_is_not_of_the_run(
         assert dict(reply.rejection_counts) == counts
 
 
-def test_a_token_and_a_configuration_that_do_not_fit(refused: Refused, processes: Processes) -> None:
+def test_wrong_token_and_oversized_selection_are_rejected(run_failing: RunFailing, processes: Processes) -> None:
     server = processes.server("--token", "right", "--coordinates", "260")
-    assert "this run requires a token" in refused(11, *worker(server))
-    assert "wrong token" in refused(11, *worker(server, "--token", "left"))
-    # More coordinates than the model has: nobody can know before somebody brings a model.
+    assert "this run requires a token" in run_failing(11, *worker(server))
+    assert "wrong token" in run_failing(11, *worker(server, "--token", "left"))
+    # The server can only check the number of coordinates once a worker has supplied a model.
     assert (
-        refused(3, *worker(server, "--token", "right"))
+        run_failing(3, *worker(server, "--token", "right"))
         == "260 coordinates per round were requested, but the model has only 259"
     )
     assert server.popen.poll() is None
 
 
-def test_certificates_that_do_not_fit(refused: Refused, processes: Processes, tmp_path: Path) -> None:
-    """Neither retried nor called an absence."""
+def test_mismatched_certificates_are_rejected(run_failing: RunFailing, processes: Processes, tmp_path: Path) -> None:
+    """The worker does not retry, and does not report the server as unreachable."""
     mine, other = tmp_path / "mine", tmp_path / "other"
     make_certificates(mine, ["localhost"], [])
     make_certificates(other, ["localhost"], [])
@@ -403,31 +411,31 @@ def test_certificates_that_do_not_fit(refused: Refused, processes: Processes, tm
     secure, plain = processes.server(*flags, wait=False), processes.server()
     secure.wait_listening()
     elsewhere = secure.address.replace("127.0.0.1", "localhost")
-    stranger = refused(11, *worker(secure, "--server", elsewhere, "--tls-ca", str(other / "ca.pem")))
-    assert stranger.startswith(
+    untrusted = run_failing(11, *worker(secure, "--server", elsewhere, "--tls-ca", str(other / "ca.pem")))
+    assert untrusted.startswith(
         "the server's certificate is not trusted by --tls-ca or the join URL (CERTIFICATE_VERIFY"
     )
-    renamed = refused(11, *worker(secure, "--tls-ca", str(mine / "ca.pem")))
+    renamed = run_failing(11, *worker(secure, "--tls-ca", str(mine / "ca.pem")))
     assert renamed.startswith("the server's certificate is for another name or address (Hostname")
-    unsecured = refused(11, *worker(plain, "--tls-ca", str(mine / "ca.pem")))
+    unsecured = run_failing(11, *worker(plain, "--tls-ca", str(mine / "ca.pem")))
     assert unsecured.startswith("the server does not speak TLS: omit --tls-ca, or")
     swapped = ["--tls-cert", mine / "server.pem", "--tls-key", other / "server-key.pem"]
-    assert "are not a matching, unencrypted PEM pair" in refused(3, "server", "--listen", "127.0.0.1:0", *swapped)
+    assert "are not a matching, unencrypted PEM pair" in run_failing(3, "server", "--listen", "127.0.0.1:0", *swapped)
 
 
-# --- standard output ----------------------------------------------------------------------------------------
+# --- Standard output ---
 
 
 @pytest.mark.slow
-def test_standard_output_that_cannot_be_written(processes: Processes) -> None:
-    """Closed from the start, full, or closed by its reader: never a traceback."""
+def test_unwritable_standard_output_gives_no_traceback(processes: Processes) -> None:
+    """Standard output is closed from the start, is full, or is closed by its reader."""
     server = processes.server()
     command = [sys.executable, "-m", "loscar_cli", "status", "--server", server.address]
 
     def status(redirection: str, *options: str) -> tuple[int, str]:
         shell = ["sh", "-c", f'exec "$@" {redirection}', "sh", *command, *options]
-        done = subprocess.run(shell, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, timeout=DEADLINE_S)
-        return done.returncode, done.stderr
+        result = subprocess.run(shell, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, timeout=DEADLINE_S)
+        return result.returncode, result.stderr
 
     assert status(">&-") == (0, "")
     full = "loscar: No space left on device\n  check the free space, the permissions and the limits (ulimit -a) of this"
@@ -436,6 +444,6 @@ def test_standard_output_that_cannot_be_written(processes: Processes) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     for options in ([], ["--json"], ["--watch"]):
-        done = subprocess.run([*command, *options], stdout=writer, stderr=subprocess.PIPE, timeout=DEADLINE_S)
-        assert (done.returncode, done.stderr) == (141, b"")
+        result = subprocess.run([*command, *options], stdout=writer, stderr=subprocess.PIPE, timeout=DEADLINE_S)
+        assert (result.returncode, result.stderr) == (141, b"")
     os.close(writer)

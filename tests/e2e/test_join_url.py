@@ -1,4 +1,4 @@
-"""One line a machine: what a server prints is all that others need, and the right server is all that gets the token."""
+"""Tests that a join URL is all that a worker needs, and that its token is sent only to the right server."""
 
 from __future__ import annotations
 
@@ -43,19 +43,19 @@ from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 
 
-def invited(server: Process) -> tuple[str, str]:
-    """The command and the call that a server has printed for others, each on a line of its own."""
+def join_commands(server: Process) -> tuple[str, str]:
+    """Return the shell command and the Python call that the server prints for joining."""
     server.says("To create or revoke join URLs")
-    found = re.search(r"^(loscar worker .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
-    assert found is not None, server.out
-    return found[1], found[2]
+    match = re.search(r"^(loscar worker .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
+    assert match is not None, server.out
+    return match[1], match[2]
 
 
-def ask(ticket: str) -> Any:
-    """What `loscar status` does."""
+def get_status(join_url: str) -> Any:
+    """Return the server's status, as `loscar status` does."""
 
     async def call() -> Any:
-        client = Client(parse_server(ticket, "--join"), ClientSecurity())
+        client = Client(parse_server(join_url, "--join"), ClientSecurity())
         try:
             return await client.status()
         finally:
@@ -64,11 +64,11 @@ def ask(ticket: str) -> Any:
     return asyncio.run(call())
 
 
-def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_path: Path) -> None:
-    """One command a machine, with the installed program."""
+def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_path: Path) -> None:
+    """The commands use the installed program, and the token appears in no log or output file."""
     flags = "--min-workers 3 --rounds 8 --log-level warning"
     server = processes.line(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
-    command, call = invited(server)
+    command, call = join_commands(server)
     models = [tmp_path / f"{i}.safetensors" for i in range(2)]
     more = [f"--log-level debug --save-model {model} --output {tmp_path / 'out' / model.stem}" for model in models]
     workers = [processes.line(f"{command} {options}", tmp_path) for options in more]
@@ -85,12 +85,12 @@ def test_what_a_server_prints_is_all_that_others_need(processes: Processes, tmp_
     assert written
     assert not any(token in text for text in written)
     assert models[0].read_bytes() == models[1].read_bytes()
-    own = model.state_dict()
-    assert own.keys() == (taken := load_file(models[0])).keys()
-    assert all(torch.equal(own[name], taken[name]) for name in own)
+    state = model.state_dict()
+    assert state.keys() == (saved := load_file(models[0])).keys()
+    assert all(torch.equal(state[name], saved[name]) for name in state)
 
 
-def test_an_invitation_waits_for_a_server_that_is_just_beginning(processes: Processes, tmp_path: Path) -> None:
+def test_invite_waits_for_the_server_to_start(processes: Processes, tmp_path: Path) -> None:
     invitation = processes.loscar("invite", str(tmp_path))
     invitation.says("waiting for a server to start")
     processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
@@ -99,39 +99,41 @@ def test_an_invitation_waits_for_a_server_that_is_just_beginning(processes: Proc
 
 
 @pytest.mark.slow
-def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
+def test_join_urls_and_revocations_survive_a_server_restart(
     processes: Processes, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Withdrawing a ticket disconnects its worker, and no other connection begins with it."""
-    listen, kept = free_address(), str(tmp_path / "kept")
-    flags = [*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", kept, "--resume"]
+    """Revoking a join URL disconnects its worker and rejects new connections, without affecting other workers."""
+    listen, checkpoint_dir = free_address(), str(tmp_path / "kept")
+    flags = [*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", checkpoint_dir, "--resume"]
 
     def invite(*more: str) -> str:
-        assert main(["invite", kept, *more]) == 0
+        assert main(["invite", checkpoint_dir, *more]) == 0
         return capsys.readouterr().out
 
     server = processes.server(*flags, listen=listen)
-    assert main(["invite", kept, "--expires", "7d"]) == 3, "withdrawing it would shut out everybody"
-    own = json.loads(server.out)["join"]
-    assert f"\nloscar worker --join {own}\n" in invite()
+    assert main(["invite", checkpoint_dir, "--expires", "7d"]) == 3, "an expiring URL needs its own name"
+    owner_url = json.loads(server.out)["join"]
+    assert f"\nloscar worker --join {owner_url}\n" in invite()
     anna = json.loads(invite("--name", "anna", "--expires", "7d", "--json"))["join"]
     revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
-    session = loscar.join(own, torch.nn.Linear(3, 2), name="b")
-    assert main(["invite", kept, "--revoke", "Anna"]) == ConfigError.exit_code
+    session = loscar.join(owner_url, torch.nn.Linear(3, 2), name="b")
+    assert main(["invite", checkpoint_dir, "--revoke", "Anna"]) == ConfigError.exit_code
     assert "the names of the valid join URLs are 1, anna" in capsys.readouterr().err
     invite("--revoke", "anna")
     with pytest.raises(JoinUrlError, match="join URL anna has been revoked"):
-        wait_until(revoked.step, "its worker is disconnected")
+        wait_until(revoked.step, "the revoked worker is disconnected")
     revoked.close()
-    with pytest.raises(JoinUrlError, match="join URL anna has been revoked") as refused:
-        ask(anna)
-    assert "loscar invite" in refused.value.hint
+    with pytest.raises(JoinUrlError, match="join URL anna has been revoked") as rejection:
+        get_status(anna)
+    assert "loscar invite" in rejection.value.hint
     with pytest.raises(JoinUrlError, match="join URL late expired on "):
-        ask(JoinUrlIssuer(Path(kept)).issue("late", int(time.time()) - 1))
+        get_status(JoinUrlIssuer(Path(checkpoint_dir)).issue("late", int(time.time()) - 1))
     reached = session._engine.anchor.position.round
-    wait_until(lambda: session.step() or session._engine.anchor.position.round > reached + 2, "it trains on")
+    wait_until(
+        lambda: session.step() or session._engine.anchor.position.round > reached + 2, "the other worker keeps training"
+    )
     assert session.reconnects == 0
-    monkeypatch.setenv("LOSCAR_JOIN", f"@{kept}/join-url")
+    monkeypatch.setenv("LOSCAR_JOIN", f"@{checkpoint_dir}/join-url")
     for command in (["status"], ["fetch", "--output", str(tmp_path / "model.safetensors")], ["stop"]):
         assert main(command) == 0
     session.finish()
@@ -139,20 +141,22 @@ def test_a_ticket_outlives_the_server_and_others_may_be_withdrawn(
 
     server.signal(signal.SIGTERM)
     server.wait()
-    again = processes.server(*flags, listen=listen)
-    assert json.loads(again.out)["join"] == own
-    assert ask(own).term == 2
+    restarted = processes.server(*flags, listen=listen)
+    assert json.loads(restarted.out)["join"] == owner_url
+    assert get_status(owner_url).term == 2
     with pytest.raises(JoinUrlError, match="join URL anna has been revoked"):
-        ask(anna)
+        get_status(anna)
 
 
-def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Processes, tmp_path: Path) -> None:
+def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Processes, tmp_path: Path) -> None:
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     issuer = JoinUrlIssuer(tmp_path)
     anna, admin = issuer.issue("anna"), issuer.issue("admin", may_stop=True)
     with loscar.join(anna, torch.nn.Linear(3, 2), name="w") as session:
         server.says("w joined at slot 0 (join URL anna, address 127.0.0.1)")
-        assert [(member.join_url_name, member.address) for member in ask(anna).members] == [("anna", "127.0.0.1")]
+        assert [(member.join_url_name, member.address) for member in get_status(anna).members] == [
+            ("anna", "127.0.0.1")
+        ]
         assert main(["fetch", "--join", anna, "--output", str(tmp_path / "model.safetensors")]) == 0
         server.says("a client (join URL anna, address 127.0.0.1) fetches the model")
         assert main(["stop", "--join", anna]) == StopDeniedError.exit_code
@@ -163,15 +167,13 @@ def test_tickets_are_logged_and_only_permitted_ones_stop_the_run(processes: Proc
         server.says(
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )
-        assert not ask(anna).stop_reason
+        assert not get_status(anna).stop_reason
         assert main(["stop", "--join", admin]) == 0
         server.says("a client (join URL admin, address 127.0.0.1) asked to stop the run")
         assert session.finish()
 
 
-def test_worker_whose_ticket_may_not_stop_the_run_still_ends_it_at_max_steps(
-    processes: Processes, tmp_path: Path
-) -> None:
+def test_worker_without_stop_permission_still_ends_the_run_at_max_steps(processes: Processes, tmp_path: Path) -> None:
     processes.server(
         "--min-workers", "1", "--max-steps", "5", "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path)
     )
@@ -180,45 +182,50 @@ def test_worker_whose_ticket_may_not_stop_the_run_still_ends_it_at_max_steps(
 
 
 @pytest.mark.slow
-def test_member_whose_ticket_has_expired_keeps_training_and_averaging(processes: Processes, tmp_path: Path) -> None:
+def test_member_with_an_expired_join_url_keeps_training(processes: Processes, tmp_path: Path) -> None:
     processes.server(*FLAGS, "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path))
     model, expires = torch.nn.Linear(3, 2), int(time.time()) + 4
     with loscar.join(JoinUrlIssuer(tmp_path).issue("anna", expires), model) as session:
-        wait_until(lambda: session.step() or time.time() > expires, "the ticket expires")
+        wait_until(lambda: session.step() or time.time() > expires, "the join URL expires")
         assert session.all_reduce(torch.ones(2)).tolist() == [1, 1]
         assert session.reconnects == 0
         session.close()
 
 
-def test_through_a_forwarder_that_comes_and_goes(
+def test_worker_reconnects_through_a_forwarder(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As an SSH tunnel: the address is another one, and the connection is made anew with the same ticket."""
-    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # gRPC would go there
+    """As with an SSH tunnel, the worker connects to another address than the one that the server advertises."""
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # gRPC must ignore this proxy.
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
-    ticket = json.loads(server.out)["join"]
+    join_url = json.loads(server.out)["join"]
     gate = Gate(server.address)
     try:
-        near = ticket.replace(server.address, f"127.0.0.1:1,{gate.address}")  # the first one leads nowhere
-        with loscar.join(near, torch.nn.Linear(3, 2)) as session:
+        forwarded_url = join_url.replace(
+            server.address, f"127.0.0.1:1,{gate.address}"
+        )  # The first address is unreachable.
+        with loscar.join(forwarded_url, torch.nn.Linear(3, 2)) as session:
             gate.shut()
             wait_until(lambda: not session.connected, "the connection is lost")
             gate.open()
-            wait_until(lambda: session.step() or session.connected, "it is made again")
+            wait_until(lambda: session.step() or session.connected, "the worker reconnects")
             assert session.reconnects == 1
             session.close()
     finally:
         gate.close()
 
 
-# --- a server in the server's place -------------------------------------------------------------------------
+# --- Impostors ---
 
 
 class Impostor:
-    """A TLS server that shows a certificate, another one from the second connection on, and keeps what it is told."""
+    """A TLS server that records the data it receives.
+
+    Each connection gets the next of the given certificates, and the last one is repeated.
+    """
 
     def __init__(self, *identities: Path) -> None:
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
         self._contexts = []
         for identity in identities:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -234,18 +241,18 @@ class Impostor:
         while True:
             client, _ = self._socket.accept()
             client.settimeout(10)
-            context = self._contexts[min(len(self.heard), len(self._contexts) - 1)]
+            context = self._contexts[min(len(self.received), len(self._contexts) - 1)]
             with client:
-                if client.recv(1, socket.MSG_PEEK) == b"":  # from `close`
+                if client.recv(1, socket.MSG_PEEK) == b"":  # `close` connects without sending anything.
                     return
-                heard = b""
+                received = b""
                 try:
                     with context.wrap_socket(client, server_side=True) as opened:
                         while data := opened.recv(1 << 16):
-                            heard += data
+                            received += data
                 except OSError:
                     pass
-                self.heard.append(heard)
+                self.received.append(received)
 
     def close(self) -> None:
         with socket.create_connection(self._socket.getsockname()):
@@ -256,71 +263,74 @@ class Impostor:
 
 @pytest.fixture
 def identities(tmp_path: Path) -> list[Path]:
-    found = [tmp_path / name / JoinUrlIssuer.IDENTITY_FILE for name in ("right", "wrong")]
-    for identity in found:
+    paths = [tmp_path / name / JoinUrlIssuer.IDENTITY_FILE for name in ("right", "wrong")]
+    for identity in paths:
         create_identity(identity)
-    return found
+    return paths
 
 
 @pytest.fixture
 def impostor() -> Iterator[Callable[..., Impostor]]:
-    made: list[Impostor] = []
+    impostors: list[Impostor] = []
 
     def make(*identities: Path) -> Impostor:
-        made.append(Impostor(*identities))
-        return made[-1]
+        impostors.append(Impostor(*identities))
+        return impostors[-1]
 
     yield make
-    for each in made:
-        each.close()
+    for server in impostors:
+        server.close()
 
 
-def ticket_for(identity: Path, address: str) -> str:
+def join_url_for(identity: Path, address: str) -> str:
     issuer = JoinUrlIssuer(identity.parent)
     issuer.set_addresses(address, address)
     return issuer.issue()
 
 
-def test_another_server_hears_nothing(
+def test_impostor_receives_no_data(
     identities: list[Path], impostor: Callable[..., Impostor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right, wrong = identities
-    stranger = impostor(wrong)
-    ticket = ticket_for(right, stranger.address)
+    fake_server = impostor(wrong)
+    join_url = join_url_for(right, fake_server.address)
     monkeypatch.setenv("LOSCAR_TOKEN", "mine")
-    for call in (lambda: ask(ticket), lambda: loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=600)):
+    for call in (
+        lambda: get_status(join_url),
+        lambda: loscar.join(join_url, torch.nn.Linear(3, 2), connect_timeout_s=600),
+    ):
         with pytest.raises(JoinUrlError, match="a certificate that does not match the join URL: it is"):
             call()
-    wait_until(lambda: len(stranger.heard) == 2, "both have hung up")
-    assert not any(stranger.heard)
+    wait_until(lambda: len(fake_server.received) == 2, "both clients disconnect")
+    assert not any(fake_server.received)
 
 
 @pytest.mark.slow
-def test_without_the_look_at_its_certificate_another_server_is_spoken_to(
+def test_impostor_receives_data_without_the_fingerprint_check(
     identities: list[Path], impostor: Callable[..., Impostor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right, wrong = identities
-    stranger = impostor(wrong)
-    ticket = ticket_for(right, stranger.address)
-    monkeypatch.setattr(channel, "compute_fingerprint", lambda _: JoinUrl.parse(ticket).fingerprint)
+    fake_server = impostor(wrong)
+    join_url = join_url_for(right, fake_server.address)
+    monkeypatch.setattr(channel, "compute_fingerprint", lambda _: JoinUrl.parse(join_url).fingerprint)
     with pytest.raises(ConnectError):
-        loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=1)
-    wait_until(lambda: any(stranger.heard), "it has heard something")
+        loscar.join(join_url, torch.nn.Linear(3, 2), connect_timeout_s=1)
+    wait_until(lambda: any(fake_server.received), "the impostor receives data")
 
 
-def test_nobody_takes_the_server_s_place_after_the_first_look(
+def test_certificate_swap_after_the_fingerprint_check_is_rejected(
     identities: list[Path], impostor: Callable[..., Impostor]
 ) -> None:
-    """The first connection sees the right certificate, the next one another."""
+    """The first connection sees the right certificate, and the second sees another one."""
     right, wrong = identities
     changing = impostor(right, wrong)
     with pytest.raises(AuthenticationError, match="certificate"):
-        ask(ticket_for(right, changing.address))
-    wait_until(lambda: len(changing.heard) >= 2, "both connections are over")
-    assert not any(changing.heard)
+        get_status(join_url_for(right, changing.address))
+    wait_until(lambda: len(changing.received) >= 2, "both connections are closed")
+    assert not any(changing.received)
 
 
-def test_an_average_outlives_a_stranger_in_the_server_s_place(
+def test_all_reduce_survives_a_temporary_impostor(
     identities: list[Path],
     impostor: Callable[..., Impostor],
     processes: Processes,
@@ -329,29 +339,29 @@ def test_an_average_outlives_a_stranger_in_the_server_s_place(
 ) -> None:
     caplog.set_level("DEBUG", "loscar.worker")
     server = processes.server(*FLAGS, "--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path / "kept"))
-    ticket = json.loads(server.out)["join"]
+    join_url = json.loads(server.out)["join"]
     gate = Gate(server.address)
 
-    def lead_to(address: str) -> None:
+    def redirect(address: str) -> None:
         gate.shut()
         gate.target = address
         gate.open()
 
     try:
-        near = ticket.replace(server.address, gate.address)
-        with loscar.join(near, torch.nn.Linear(3, 2)) as session, ThreadPoolExecutor(1) as pool:
-            lead_to(impostor(identities[1]).address)
+        forwarded_url = join_url.replace(server.address, gate.address)
+        with loscar.join(forwarded_url, torch.nn.Linear(3, 2)) as session, ThreadPoolExecutor(1) as pool:
+            redirect(impostor(identities[1]).address)
             average = pool.submit(session.all_reduce, torch.ones(2))
-            refused = re.compile("does not match the join URL")
-            wait_until(lambda: average.done() or refused.search(caplog.text), "its session has met the stranger")
-            lead_to(server.address)
+            rejection = re.compile("does not match the join URL")
+            wait_until(lambda: average.done() or rejection.search(caplog.text), "the session rejects the impostor")
+            redirect(server.address)
             assert average.result().tolist() == [1, 1]
             session.close()
     finally:
         gate.close()
 
 
-def test_doctor_says_what_is_wrong_with_a_ticket(
+def test_doctor_diagnoses_invalid_join_urls(
     identities: list[Path],
     impostor: Callable[..., Impostor],
     processes: Processes,
@@ -365,52 +375,52 @@ def test_doctor_says_what_is_wrong_with_a_ticket(
     issuer.revoke("anna")
     plain = processes.server()
 
-    def examined(ticket: str) -> str:
-        main(["doctor", "--join", ticket])
+    def diagnose(join_url: str) -> str:
+        main(["doctor", "--join", join_url])
         text = capsys.readouterr().out
         assert JoinUrl.parse(good).token not in text
         return next(line for line in text.splitlines() if " server: " in line)
 
-    for ticket, said in (
+    for join_url, message in (
         (good, f"{server.address} replied in"),
         (good[:-3], "the join URL is incomplete"),
         (anna, "join URL anna has been revoked"),
         (issuer.issue("late", 1), "join URL late expired on 1970-01-01 00:00 UTC"),
-        (ticket_for(identities[0], server.address), "has a certificate that does not match the join URL"),
+        (join_url_for(identities[0], server.address), "has a certificate that does not match the join URL"),
         (good.replace(server.address, plain.address), "does not speak TLS, so it is not the join URL's server"),
         (good.replace(server.address, "127.0.0.1:1"), "127.0.0.1:1: Connection refused"),
         (good.replace("127.0.0.1", "no-such-host.invalid"), "no-such-host.invalid:"),
     ):
-        assert said in examined(ticket)
+        assert message in diagnose(join_url)
 
 
-def test_an_address_is_not_given_up_for_a_stranger_at_another_one(
+def test_impostor_at_one_address_is_not_fatal_if_another_is_unreachable(
     identities: list[Path], impostor: Callable[..., Impostor]
 ) -> None:
-    """A private address may be somebody else's in another network, while the server is away for a moment."""
-    stranger = impostor(identities[1])
+    """While the server is briefly down, its private address may belong to another host in the worker's network."""
+    fake_server = impostor(identities[1])
     with pytest.raises(ConnectError, match=r"does not match the join URL.*; 127.0.0.1:1: Connection refused"):
-        ask(ticket_for(identities[0], f"{stranger.address},127.0.0.1:1"))
+        get_status(join_url_for(identities[0], f"{fake_server.address},127.0.0.1:1"))
 
 
-def test_a_server_that_hangs_up_is_not_called_silent(identities: list[Path]) -> None:
+def test_closed_connection_is_not_reported_as_a_timeout(identities: list[Path]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
 
         def hang_up() -> None:
             with listening.accept()[0] as client:
-                client.recv(1 << 16)  # unread data would reset the connection
+                client.recv(1 << 16)  # Unread data would reset the connection.
 
         threading.Thread(target=hang_up, daemon=True).start()
         with pytest.raises(ConnectError, match="the connection was closed"):
-            ask(ticket_for(identities[0], f"127.0.0.1:{listening.getsockname()[1]}"))
+            get_status(join_url_for(identities[0], f"127.0.0.1:{listening.getsockname()[1]}"))
 
 
-def test_leaving_does_not_wait_for_a_silent_address(
+def test_interrupt_does_not_wait_for_an_unresponsive_address(
     identities: list[Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(channel, "HANDSHAKE_TIMEOUT_S", 3600.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        ticket = ticket_for(identities[0], f"127.0.0.1:{silent.getsockname()[1]}")
+        join_url = join_url_for(identities[0], f"127.0.0.1:{silent.getsockname()[1]}")
 
         accepted: list[socket.socket] = []
 
@@ -420,6 +430,6 @@ def test_leaving_does_not_wait_for_a_silent_address(
 
         threading.Thread(target=interrupt, daemon=True).start()
         with pytest.raises((KeyboardInterrupt, LoscarError)):
-            loscar.join(ticket, torch.nn.Linear(3, 2), connect_timeout_s=3600)
+            loscar.join(join_url, torch.nn.Linear(3, 2), connect_timeout_s=3600)
         assert "did not close" not in caplog.text
         accepted[0].close()

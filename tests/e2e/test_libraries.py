@@ -1,4 +1,4 @@
-"""Training libraries in two workers each: `make test-long` runs this in an environment with all of them."""
+"""Runs each training library's example with two workers. `make test-long` provides an environment with them all."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from doc_pages import ROOT
 from processes import Processes
 from safetensors.numpy import load_file
 
-FOLDER = ROOT / "examples" / "libraries"
-SCRIPTS = sorted(path.stem for path in FOLDER.glob("*.py"))
+EXAMPLES_DIR = ROOT / "examples" / "libraries"
+SCRIPTS = sorted(path.stem for path in EXAMPLES_DIR.glob("*.py"))
 WAIT_S = 300.0
 
 
@@ -22,9 +22,9 @@ WAIT_S = 300.0
 @pytest.mark.timeout(2 * WAIT_S)
 @pytest.mark.skipif(find_spec("ultralytics") is None, reason="the libraries are not installed")
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_both_workers_save_one_model(name: str, processes: Processes, tmp_path: Path) -> None:
+def test_both_workers_save_the_same_model(name: str, processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "2", "--duration", "5s", "--linger", f"{2 * WAIT_S}s")
-    script = FOLDER / f"{name}.py"
+    script = EXAMPLES_DIR / f"{name}.py"
     joins_itself = "import loscar" in script.read_text(encoding="utf-8")
     started = []
     for worker in ("first", "second"):
@@ -51,10 +51,12 @@ def test_both_workers_save_one_model(name: str, processes: Processes, tmp_path: 
             assert all(np.array_equal(theirs[tensor], ours[tensor]) for tensor in theirs)
 
 
-def test_the_page_names_each_example_with_the_version_that_was_tried() -> None:
+def test_page_lists_each_example_with_its_tested_version() -> None:
     page = (ROOT / "docs" / "libraries.md").read_text(encoding="utf-8")
     assert set(re.findall(r"examples/libraries/(\w+)\.py", page)) == set(SCRIPTS)
-    tried = dict(re.findall("^(.+)==(.+)$", (FOLDER / "requirements.txt").read_text(encoding="utf-8"), re.MULTILINE))
+    pinned = dict(
+        re.findall("^(.+)==(.+)$", (EXAMPLES_DIR / "requirements.txt").read_text(encoding="utf-8"), re.MULTILINE)
+    )
     for library, version in re.findall(r"^\| (?:\[)?([\w-]+)(?:\]\S+)? ([\d.]+\d)", page, re.MULTILINE):
-        assert tried.pop(library.lower()) == version
-    assert len(tried) <= 5, "these libraries have no row"
+        assert pinned.pop(library.lower()) == version
+    assert len(pinned) <= 5, "these libraries have no row"

@@ -1,4 +1,4 @@
-"""The monitoring overlay's files on a real Prometheus that scrapes a real run with a fault in it."""
+"""Tests of the monitoring overlay's files with a real Prometheus that scrapes a real run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raw_client import RawStream
 from loscar_server.metrics import ServerMetrics
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
-BOARD = MONITORING / "grafana" / "boards" / "loscar.json"
+DASHBOARD = MONITORING / "grafana" / "boards" / "loscar.json"
 OVERLAY = MONITORING.parent / "compose.monitoring.yaml"
 INTERVAL = "20s"
 
@@ -31,8 +31,8 @@ pytestmark = pytest.mark.timeout(240)
 
 
 def panels() -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(BOARD.read_text(encoding="utf-8"))["panels"]
-    return found
+    all_panels: list[dict[str, Any]] = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
+    return all_panels
 
 
 def free_port() -> int:
@@ -42,40 +42,38 @@ def free_port() -> int:
 
 
 class Prometheus:
-    """A running one, asked over HTTP."""
+    """HTTP client of a running Prometheus."""
 
     def __init__(self, address: str) -> None:
         self._address = address
 
-    def ask(self, path: str, **arguments: str) -> Any:
-        """`data` of an answer; None when nobody answers."""
+    def get(self, path: str, **arguments: str) -> Any:
+        """Return the `data` field of an API response, or None if Prometheus is not ready."""
         url = f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(arguments)}"
         try:
-            with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
-                found = json.load(answer)
+            with urllib.request.urlopen(url, timeout=DEADLINE_S) as response:
+                body = json.load(response)
         except ConnectionError:
             return None
         except urllib.error.HTTPError as error:
-            if error.code == 503:  # it is starting
+            if error.code == 503:  # Prometheus is still starting.
                 return None
             raise AssertionError(f"{arguments}: {error.read().decode()}") from None
         except urllib.error.URLError:
             return None
-        assert found["status"] == "success", found
-        return found["data"]
+        assert body["status"] == "success", body
+        return body["data"]
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """The samples that a panel's query gives now."""
-        found = self.ask("query", query=expression.replace("$__rate_interval", INTERVAL))
-        result: list[dict[str, Any]] = found["result"]
+        """Return the current samples of a panel's query."""
+        body = self.get("query", query=expression.replace("$__rate_interval", INTERVAL))
+        result: list[dict[str, Any]] = body["result"]
         return result
 
 
 @pytest.fixture
 def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheus, Server, Process]]:
-    """With a server and two workers, which it finds as static targets instead of by the names of containers.
-
-    Skipped without a `prometheus` on this machine."""
+    """Start a server, two workers and Prometheus, which uses static targets in place of container names."""
     if shutil.which("prometheus") is None:
         pytest.skip("no prometheus here (Debian: apt-get install prometheus)")
     metrics = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -116,34 +114,34 @@ def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheu
             [*command, f"--web.listen-address={address}"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
         )
     try:
-        asked = Prometheus(address)
-        wait_until(lambda: asked.ask("targets") is not None, "Prometheus answers")
-        yield asked, server, workers[0]
+        client = Prometheus(address)
+        wait_until(lambda: client.get("targets") is not None, "Prometheus replies")
+        yield client, server, workers[0]
     finally:
         running.terminate()
         running.wait(DEADLINE_S)
 
 
 @pytest.mark.slow
-def test_every_query_of_the_board_finds_something_in_a_real_run(
+def test_every_dashboard_query_returns_data(
     prometheus: tuple[Prometheus, Server, Process],
 ) -> None:
-    """Once a worker has fallen silent, so that contributions were missed, and a stranger was refused."""
-    asked, server, victim = prometheus
+    """A worker stalls and a malformed message is sent, so that the panels for failures have data too."""
+    client, server, victim = prometheus
     up = "sum(up) == 3 and sum(loscar_server_rounds_total) > 20 and on () count(loscar_worker_info) == 2"
-    wait_until(lambda: asked.query(up), "all three are scraped and rounds go on")
-    # Whatever happens only sometimes is looked for while the run is as it was, or afterwards.
+    wait_until(lambda: client.query(up), "all three targets are scraped and rounds advance")
+    # Some series exist only before the failures and others only afterwards, so the results are accumulated.
     queries = {(panel["title"], target["expr"]): False for panel in panels() for target in panel["targets"]}
     assert len(queries) >= 25
 
     def all_found() -> bool:
-        for key, found in queries.items():
-            queries[key] = found or bool(asked.query(key[1]))
+        for key, has_data in queries.items():
+            queries[key] = has_data or bool(client.query(key[1]))
         return all(queries.values())
 
     all_found()
-    victim.signal(signal.SIGSTOP)  # killed at once, it might have contributed to the open round already
-    wait_until(lambda: [m.name for m in status_of(server.address).members] == ["w1"], "it is missed")
+    victim.signal(signal.SIGSTOP)  # If it were killed at once, it might already have contributed to the open round.
+    wait_until(lambda: [m.name for m in status_of(server.address).members] == ["w1"], "the worker times out")
     victim.signal(signal.SIGKILL)
     victim.wait()
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
@@ -151,30 +149,30 @@ def test_every_query_of_the_board_finds_something_in_a_real_run(
         stream.half_close()
         assert stream.status()[0] is grpc.StatusCode.INVALID_ARGUMENT
     try:
-        wait_until(all_found, "every query finds something")
+        wait_until(all_found, "every query returns data")
     except AssertionError:
-        missing = [key for key, found in queries.items() if not found]
-        raise AssertionError(f"found nothing: {missing}") from None
-    [phase] = asked.query("loscar_server_phase == 1")
+        missing = [key for key, has_data in queries.items() if not has_data]
+        raise AssertionError(f"queries without data: {missing}") from None
+    [phase] = client.query("loscar_server_phase == 1")
     assert phase["metric"]["phase"] == "running"
     by_worker = next(e for t, e in queries if t == "Steps a second, by worker")
-    assert {sample["metric"]["worker"] for sample in asked.query(by_worker)} >= {"w1"}
+    assert {sample["metric"]["worker"] for sample in client.query(by_worker)} >= {"w1"}
 
 
-def test_the_board_can_be_read(tmp_path: Path) -> None:
-    """Panels have titles, units and places of their own, and only metrics that there are."""
+def test_dashboard_panels_are_well_formed(tmp_path: Path) -> None:
+    """Panels have titles and units, do not overlap, and use only existing metrics."""
     page = (MONITORING.parents[1] / "docs" / "metrics.md").read_text("utf-8")
     known = set(re.findall(r"`((?:loscar|process)_\w+)`", page)) | {family.name for family in ServerMetrics().collect()}
-    places = set()
+    occupied = set()
     for panel in panels():
         assert panel["title"]
         grid = panel["gridPos"]
         cells = {
             (x, y) for x in range(grid["x"], grid["x"] + grid["w"]) for y in range(grid["y"], grid["y"] + grid["h"])
         }
-        assert not cells & places, panel["title"]
+        assert not cells & occupied, panel["title"]
         assert all(x < 24 for x, _ in cells)
-        places |= cells
+        occupied |= cells
         assert panel["fieldConfig"]["defaults"]["unit"]
         for target in panel["targets"]:
             used = set(re.findall(r"\b(?:loscar|process)_\w+", target["expr"]))
@@ -185,11 +183,11 @@ def test_the_board_can_be_read(tmp_path: Path) -> None:
 def promtool(*arguments: str | Path) -> None:
     if shutil.which("promtool") is None:
         pytest.skip("no promtool here (Debian: apt-get install prometheus)")
-    done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_prometheus_takes_the_overlay_s_configuration() -> None:
+def test_promtool_accepts_the_configuration() -> None:
     promtool("check", "config", MONITORING / "prometheus.yml")
 
 
@@ -206,17 +204,17 @@ REJECTED = 'loscar_server_contributions_total{outcome="rejected",reason="norm",s
 @pytest.mark.parametrize(
     ("series", "fires"),
     [
-        pytest.param({RUNNING: "1x40", UP: "1x40", MEMBERS: "3x40", OPEN: "1x40", DEADLINE: "2x40"}, "", id="well"),
+        pytest.param({RUNNING: "1x40", UP: "1x40", MEMBERS: "3x40", OPEN: "1x40", DEADLINE: "2x40"}, "", id="healthy"),
         pytest.param({RUNNING: "1x10", UP: "1x10"}, "LoscarServerGone", id="the server dies"),
         pytest.param({RUNNING: "1x9 0", FINISHED: "0x9 1", UP: "1x10"}, "", id="the run ends"),
-        pytest.param({RUNNING: "1x10", UP: "1x10 0x30"}, "LoscarServerGone", id="it does not answer"),
+        pytest.param({RUNNING: "1x10", UP: "1x10 0x30"}, "LoscarServerGone", id="the server does not respond"),
         pytest.param({RUNNING: "1x40", UP: "1x40", MEMBERS: "3x10 2x30"}, "LoscarWorkerMissing", id="a worker is lost"),
-        pytest.param({OPEN: "60x40", DEADLINE: "2x40", UP: "1x40"}, "LoscarRunStalled", id="nothing goes on"),
+        pytest.param({OPEN: "60x40", DEADLINE: "2x40", UP: "1x40"}, "LoscarRunStalled", id="the run stalls"),
         pytest.param({REJECTED: "0x20 0+1x20", UP: "1x40"}, "LoscarContributionsRejected", id="rejected"),
     ],
 )
 def test_alerts(series: dict[str, str], fires: str, tmp_path: Path) -> None:
-    """What Prometheus fires after half an hour of these figures, one a minute."""
+    """Each series has one sample per minute, and the alerts are evaluated after 30 minutes."""
     labels = 'service="server"' + (',reason="norm"' if REJECTED in series else "")
     alert = {"labels": f'ALERTS{{alertname="{fires}",alertstate="firing",{labels}}}', "value": 1}
     case = {
@@ -231,13 +229,13 @@ def test_alerts(series: dict[str, str], fires: str, tmp_path: Path) -> None:
     promtool("test", "rules", file)
 
 
-def test_the_overlay_asks_for_the_ports_that_are_scraped() -> None:
+def test_overlay_ports_match_the_scrape_configuration() -> None:
     overlay = OVERLAY.read_text(encoding="utf-8")
     config = (MONITORING / "prometheus.yml").read_text(encoding="utf-8")
     assert set(re.findall(r"LOSCAR_METRICS: 0\.0\.0\.0:(\d+)", overlay)) == set(re.findall(r"port: (\d+)", config))
     services = set(re.findall(r"^  ([\w-]+):$", overlay, re.MULTILINE))
     assert {"worker", "worker-slow", "worker-slower"} <= services
-    board = json.loads(BOARD.read_text(encoding="utf-8"))
+    dashboard = json.loads(DASHBOARD.read_text(encoding="utf-8"))
     source = (MONITORING / "grafana/provisioning/datasources/prometheus.yaml").read_text(encoding="utf-8")
-    used = {t["datasource"]["uid"] for panel in board["panels"] for t in panel["targets"]}
+    used = {t["datasource"]["uid"] for panel in dashboard["panels"] for t in panel["targets"]}
     assert used == set(re.findall(r"uid: (\S+)", source))

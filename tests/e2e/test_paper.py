@@ -1,7 +1,7 @@
-"""The distributed run is the algorithm: real processes over gRPC against the papers' equations, written down plainly.
+"""Compares real processes over gRPC with a direct implementation of the papers' equations.
 
-Deterministic mode: worker i takes exactly N_i steps, sends, takes exactly Q_i more, merges; both differ between
-workers. `reference` knows full vectors only: no deltas, no anchors, no rounds that arrive in parts.
+The runs are deterministic: worker i takes exactly N_i steps, sends, takes exactly Q_i more, and merges. Both numbers
+differ between workers. `reference` uses only full vectors, with no deltas, anchors or buckets.
 """
 
 from __future__ import annotations
@@ -49,19 +49,22 @@ class Case:
     method: str = "loscar"
 
     def __str__(self) -> str:
-        pace = ",".join(f"{n}+{q}" for n, q in zip(self.local, self.overlap, strict=True))
+        schedule = ",".join(f"{n}+{q}" for n, q in zip(self.local, self.overlap, strict=True))
         how = self.merge if self.method == "loscar" else self.method
-        return f"{self.density:g} {how} {self.selection} {pace}" + " again" * self.copy
+        return f"{self.density:g} {how} {self.selection} {schedule}" + " again" * self.copy
 
 
 BLOCKING = ((3, 1, 2), (0, 0, 0))
 OVERLAPPED = ((3, 1, 2), (1, 4, 2))
-AT_ONCE = ((0, 2, 1), (3, 1, 0))
+MIXED = ((0, 2, 1), (3, 1, 0))
 MERGES = ("delay-corrected", "overwrite")
 CASES = [
-    *(Case(p, m, s, *pace) for p, m, s, pace in product((1, 0.1), MERGES, ("random", "sweep"), (BLOCKING, OVERLAPPED))),
-    *(Case(0.1, m, "random", *AT_ONCE) for m in MERGES),
-    Case(1, "delay-corrected", "random", *AT_ONCE),
+    *(
+        Case(p, m, s, *schedule)
+        for p, m, s, schedule in product((1, 0.1), MERGES, ("random", "sweep"), (BLOCKING, OVERLAPPED))
+    ),
+    *(Case(0.1, m, "random", *MIXED) for m in MERGES),
+    Case(1, "delay-corrected", "random", *MIXED),
 ]
 PERIODS = ((0, 0, 0), (3, 1, 2))
 METHOD_CASES = [
@@ -78,7 +81,7 @@ METHOD_CASES = [
         1, "", "all", (3, 3, 3), (0, 0, 0), method="mixvr:budget=5,sync_fraction=0.3,schedule=fixed,gamma=0.8,beta=0.3"
     ),
 ]
-AGAIN = Case(0.1, "delay-corrected", "sweep", *OVERLAPPED, copy=1)
+REPEATED = Case(0.1, "delay-corrected", "sweep", *OVERLAPPED, copy=1)
 COMMAND_LINE = Case(0.1, "delay-corrected", "random", *OVERLAPPED)
 
 
@@ -88,7 +91,7 @@ def digits() -> Task:
 
 
 def reference(case: Case, task: Task) -> Vectors:
-    """Every worker's vector after the last round, by the paper's equations."""
+    """Return every worker's parameters after the last round, computed with the paper's equations."""
     if case.method.startswith("mixvr"):
         return mixvr(case, task)
     n = len(case.local)
@@ -122,7 +125,7 @@ def reference(case: Case, task: Task) -> Vectors:
 
 
 def mixvr(case: Case, task: Task) -> Vectors:
-    """Local MixVR with constant weights, on whole vectors."""
+    """Return every worker's parameters under Local MixVR with constant weights."""
     n, budget, local, gamma, beta = len(case.local), 5, 3, 0.8, 0.3
     model = task.make_model(SEED)
     streams = [
@@ -132,8 +135,8 @@ def mixvr(case: Case, task: Task) -> Vectors:
 
     def gradient(x: torch.Tensor, batch: object) -> torch.Tensor:
         vector_to_parameters(x.float(), model.parameters())
-        found = torch.autograd.grad(task.loss(model, batch), list(model.parameters()))  # type: ignore[arg-type]
-        return torch.cat([g.reshape(-1) for g in found]).double()
+        gradients = torch.autograd.grad(task.loss(model, batch), list(model.parameters()))  # type: ignore[arg-type]
+        return torch.cat([g.reshape(-1) for g in gradients]).double()
 
     x0 = parameters_to_vector(model.parameters()).detach().double()
     x, w = [x0.clone() for _ in range(n)], [x0.clone() for _ in range(n)]
@@ -152,16 +155,18 @@ def mixvr(case: Case, task: Task) -> Vectors:
         w_mean, x_mean = sum(w) / n, sum(moved) / n
         for i in range(n):
             samples = [next(streams[i]) for _ in range(budget - local)]
-            here = sum(gradient(x_mean, z) for z in samples) / len(samples)
-            there = sum(gradient(x[i], z) for z in samples) / len(samples)
-            d[i] = here + (1 - beta) * (d[i] - there)
+            new_gradient = sum(gradient(x_mean, z) for z in samples) / len(samples)
+            old_gradient = sum(gradient(x[i], z) for z in samples) / len(samples)
+            d[i] = new_gradient + (1 - beta) * (d[i] - old_gradient)
         d = [sum(d) / n] * n
         x, w = [x_mean.clone() for _ in range(n)], [w_mean.clone() for _ in range(n)]
     return [v.numpy() for v in x]
 
 
-def merged(case: Case, round_: int, z: torch.Tensor, y: torch.Tensor, mean: torch.Tensor, share: float) -> torch.Tensor:
-    """The values of one worker after a round, on its selection."""
+def merged(
+    case: Case, round_: int, z: torch.Tensor, y: torch.Tensor, mean: torch.Tensor, density: float
+) -> torch.Tensor:
+    """Return one worker's values at the selected coordinates after a merge."""
     name, _, options = case.method.partition(":")
     given = dict(option.split("=") for option in options.split(",") if option)
     match name:
@@ -169,7 +174,7 @@ def merged(case: Case, round_: int, z: torch.Tensor, y: torch.Tensor, mean: torc
             return mean + (z - y) if case.merge == "delay-corrected" else mean
         case "dppf":
             push = float(given["lambda"]) * (round_ / ROUNDS if given.get("schedule") == "increasing" else 1)
-            r = float((y - mean).norm()) * math.sqrt(1 / share)
+            r = float((y - mean).norm()) * math.sqrt(1 / density)
             return z + (mean - y) * (float(given["alpha"]) - push / r)
         case "local-sgd" | "sparta":
             return mean
@@ -203,10 +208,10 @@ def server_flags(case: Case) -> list[str]:
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Case, Vectors]]:
-    """All cases with one `loscar server` each; three worker processes go through them together."""
-    folder = tmp_path_factory.mktemp("paper")
-    processes = Processes(folder / "logs")
-    cases = [*CASES, *METHOD_CASES, AGAIN]
+    """Run every case on its own server. Three worker processes work through the cases together."""
+    directory = tmp_path_factory.mktemp("paper")
+    processes = Processes(directory / "logs")
+    cases = [*CASES, *METHOD_CASES, REPEATED]
     try:
         servers = [processes.server(*server_flags(case), wait=False) for case in cases]
         for server in servers:
@@ -222,58 +227,58 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Case, Vector
                     "local": case.local[i],
                     "overlap": case.overlap[i],
                     "seed": SEED,
-                    "out": str(folder / f"{number}-{i}.npy"),
+                    "out": str(directory / f"{number}-{i}.npy"),
                 }
                 for number, (case, server) in enumerate(zip(cases, servers, strict=True))
             ]
-            (folder / f"jobs-{i}.json").write_text(json.dumps(jobs))
-            workers.append(processes.python(str(HARNESS / "paper_worker.py"), str(folder / f"jobs-{i}.json")))
+            (directory / f"jobs-{i}.json").write_text(json.dumps(jobs))
+            workers.append(processes.python(str(HARNESS / "paper_worker.py"), str(directory / f"jobs-{i}.json")))
         for worker in workers:
             assert worker.wait(120) == 0, worker.err
-        yield {case: [np.load(folder / f"{number}-{i}.npy") for i in range(3)] for number, case in enumerate(cases)}
+        yield {case: [np.load(directory / f"{number}-{i}.npy") for i in range(3)] for number, case in enumerate(cases)}
     finally:
         processes.kill_all()
 
 
-def assert_is_the_reference(case: Case, task: Task, vectors: Vectors) -> None:
-    # DPPF pushes workers apart however close they are, which can make rounding ten thousand times larger. With the push
-    # of another round they would differ by 6e-2.
-    most = 1e-2 if case.method.startswith("dppf") else 1e-5
+def assert_matches_reference(case: Case, task: Task, vectors: Vectors) -> None:
+    # DPPF pushes workers apart however close they are, which can amplify rounding errors ten thousand times. Using the
+    # push strength of the wrong round would give an error of 6e-2.
+    tolerance = 1e-2 if case.method.startswith("dppf") else 1e-5
     for i, (x, expected) in enumerate(zip(vectors, reference(case, task), strict=True)):
         distance = np.linalg.norm(x - expected) / np.linalg.norm(expected)
-        assert distance <= most, f"worker {i} is off by {distance:.2e}"
+        assert distance <= tolerance, f"worker {i} is off by {distance:.2e}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [*CASES, *METHOD_CASES], ids=str)
-def test_processes_compute_the_paper_s_equations(runs: dict[Case, Vectors], case: Case) -> None:
+def test_processes_match_the_reference(runs: dict[Case, Vectors], case: Case) -> None:
     for i, x in enumerate(runs[case]):
         assert x[-1] == ROUNDS * (case.local[i] + case.overlap[i]), "steps"
-    assert_is_the_reference(case, digits(), [x[:-1] for x in runs[case]])
+    assert_matches_reference(case, digits(), [x[:-1] for x in runs[case]])
 
 
 @pytest.mark.slow
-def test_the_same_seed_gives_the_same_bits(runs: dict[Case, Vectors]) -> None:
-    first = next(case for case in CASES if str(AGAIN).startswith(str(case)))
-    for x, again in zip(runs[first], runs[AGAIN], strict=True):
+def test_same_seed_gives_bitwise_equal_results(runs: dict[Case, Vectors]) -> None:
+    first = next(case for case in CASES if str(REPEATED).startswith(str(case)))
+    for x, again in zip(runs[first], runs[REPEATED], strict=True):
         assert x.tobytes() == again.tobytes()
 
 
 @pytest.mark.slow
-def test_the_cases_differ(runs: dict[Case, Vectors]) -> None:
-    """The comparison can tell the merges, the densities and the selections apart."""
+def test_different_cases_give_different_results(runs: dict[Case, Vectors]) -> None:
+    """This shows that the comparison distinguishes merges, densities and selections."""
     seen: dict[bytes, list[Case]] = {}
     for case in CASES:
         seen.setdefault(runs[case][0].tobytes(), []).append(case)
     for same in seen.values():
-        # Dense, the selections are one. Blocking, so are the merges, but for rounding.
+        # At density 1 all selections are equal. Without overlap the merges are equal too, up to rounding.
         assert len({(c.density, c.local, c.overlap) for c in same}) == 1
         assert len({c.merge for c in same}) == 1 or not any(same[0].overlap)
         assert len({c.selection for c in same}) == 1 or same[0].density == 1
     assert len(seen) == 15
 
 
-def test_the_command_line_s_workers_compute_them_too(processes: Processes, tmp_path: Path) -> None:
+def test_cli_workers_match_the_reference(processes: Processes, tmp_path: Path) -> None:
     case, task = COMMAND_LINE, Tiny()
     server = processes.server(*server_flags(case))
     workers = []
@@ -290,4 +295,4 @@ def test_the_command_line_s_workers_compute_them_too(processes: Processes, tmp_p
         tensors = load_file(tmp_path / f"{i}.safetensors")
         assert set(tensors) == set(names)
         vectors.append(np.concatenate([tensors[name].reshape(-1) for name in names]).astype(np.float64))
-    assert_is_the_reference(case, task, vectors)
+    assert_matches_reference(case, task, vectors)

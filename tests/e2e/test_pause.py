@@ -1,4 +1,4 @@
-"""A server that is stopped without ending its run: real processes, and books that must balance."""
+"""Tests that stopping a server pauses its run, with real processes and an audit of all contributions."""
 
 from __future__ import annotations
 
@@ -34,26 +34,26 @@ def slowly(*args):
 CheckpointStore.write = slowly
 sys.exit(main(sys.argv[1:]))
 """
-"""A server whose disk answers when the file $GATE is there."""
+"""Script of a server whose checkpoint writes block until the file $GATE exists."""
 
 
 @pytest.fixture
 def crew(tmp_path: Path) -> Iterator[Crew]:
-    with crew_in(tmp_path) as found:
-        yield found
+    with crew_in(tmp_path) as workers:
+        yield workers
 
 
 def events(crew: Crew, kind: str) -> list[dict[str, Any]]:
     return [e for e in read_events(crew.folder / "events.jsonl") if e["event"] == kind]
 
 
-def rounds_go_on(crew: Crew, server: Server, rounds: int = 3) -> None:
+def wait_for_rounds(crew: Crew, server: Server, rounds: int = 3) -> None:
     goal = status_of(server.address).round + rounds
-    crew.train_until(lambda: status_of(server.address).round >= goal, "rounds go on")
+    crew.train_until(lambda: status_of(server.address).round >= goal, "rounds advance")
 
 
 def pause(server: Server) -> None:
-    """In the middle of a run, as a supervisor does; the workers are sent away with a reason to come back."""
+    """Stop the server with SIGTERM, as a supervisor does, and check that it tells the workers to reconnect."""
     server.signal(signal.SIGTERM)
     assert server.wait() == PAUSED, server.err
     assert "pausing the run" in server.err
@@ -62,113 +62,115 @@ def pause(server: Server) -> None:
     assert "Traceback" not in server.err
 
 
-def went_on(crew: Crew, server: Server, contributors: list[str], held: set[int], round_: int) -> None:
-    """In a new term from where the workers were, with what was in flight, and every step accounted for."""
-    crew.train_until(lambda: len(events(crew, "running")) == 2, "the run goes on")
+def assert_run_resumed(crew: Crew, server: Server, contributors: list[str], digests: set[int], round_: int) -> None:
+    """Check that the run resumes in a new term with the contributions in flight, and that the audit passes."""
+    crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
     running = events(crew, "running")[1]
     assert (running["term"], running["position"], running["recovered"]) == (2, [1, round_], True)
     crew.resting = set()
-    rounds_go_on(crew, server)
+    wait_for_rounds(crew, server)
     next_ = next(e for e in events(crew, "round") if e["term"] == 2)
-    assert (next_["round"], next_["previous"] in held) == (round_ + 1, True)
-    assert set(contributors) <= {i for part in next_["buckets"] for i in part}
+    assert (next_["round"], next_["previous"] in digests) == (round_ + 1, True)
+    assert set(contributors) <= {i for bucket in next_["buckets"] for i in bucket}
     assert all(s.reconnects == 1 for s in crew.sessions.values())
     assert all(s.contributions["deferred"] == 0 for s in crew.sessions.values())
     server.end_run()
-    found = crew.audited()
-    assert found.failures == []
-    assert found.lost == found.doubled == 0
+    audit = crew.audited()
+    assert audit.failures == []
+    assert audit.lost == audit.doubled == 0
     assert server.wait() == 0, server.err
 
 
 @pytest.mark.parametrize(
     "checkpoints", [pytest.param(True, marks=pytest.mark.slow), False], ids=["from its checkpoint", "from its workers"]
 )
-def test_a_paused_run_goes_on_with_nothing_lost(processes: Processes, crew: Crew, *, checkpoints: bool) -> None:
-    folder = crew.folder / "checkpoints"
-    disk = ["--checkpoint-dir", str(folder), "--checkpoint-every", "1h", "--resume"] if checkpoints else []
+def test_paused_run_resumes_without_losing_contributions(
+    processes: Processes, crew: Crew, *, checkpoints: bool
+) -> None:
+    directory = crew.folder / "checkpoints"
+    disk = ["--checkpoint-dir", str(directory), "--checkpoint-every", "1h", "--resume"] if checkpoints else []
     first = processes.server(*crew.flags, *disk, "--min-workers", "3")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), first.address))
-    rounds_go_on(crew, first)
+    wait_for_rounds(crew, first)
     contributors = [s._engine.incarnation.hex() for s in crew.hold_a_round_open()]
     anchors = [s._engine.anchor for s in crew.sessions.values()]
-    held, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
+    digests, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     pause(first)
     if checkpoints:
         assert f"paused run crew at 1:{round_}, which is saved" in first.err
-        store = CheckpointStore(folder)
+        store = CheckpointStore(directory)
         saved = store.load_newest()
-        store.close()  # a lock on the folder would keep the next server out
+        store.close()  # Release the directory's lock for the next server.
         assert saved is not None
         assert saved.replica.position.round == round_
-        assert {saved.replica.digest} == held
+        assert {saved.replica.digest} == digests
     else:
         assert f"at 1:{round_}, which the workers hold" in first.err
     assert not any(s.finished for s in crew.sessions.values())
     steps = {name: s.steps for name, s in crew.sessions.items()}
     crew.resting = {"w2"}
-    for _ in range(5):  # nobody needs a server for that
+    for _ in range(5):  # Workers keep training without a server.
         crew.step()
     assert [s.steps - steps[name] for name, s in crew.sessions.items()] == [5, 5, 0]
     crew.resting = {"w0", "w1", "w2"}
     second = processes.server(*crew.flags, *disk, listen=first.address)
     assert ("resuming run" in second.err) == checkpoints
-    went_on(crew, second, contributors, held, round_)
+    assert_run_resumed(crew, second, contributors, digests, round_)
 
 
 @pytest.mark.slow
-def test_a_second_signal_does_not_wait_for_the_disk(processes: Processes, crew: Crew, tmp_path: Path) -> None:
-    """Told again while the checkpoint cannot be written, the server ends; the workers hold the state all the same."""
-    gate, folder = tmp_path / "gate", tmp_path / "checkpoints"
-    disk = ["--checkpoint-dir", str(folder), "--checkpoint-every", "1h"]
+def test_second_signal_does_not_wait_for_the_checkpoint(processes: Processes, crew: Crew, tmp_path: Path) -> None:
+    """The server exits without a checkpoint, and its successor recovers the run from the workers."""
+    gate, directory = tmp_path / "gate", tmp_path / "checkpoints"
+    disk = ["--checkpoint-dir", str(directory), "--checkpoint-every", "1h"]
     address = free_address()
     arguments = ["server", "--listen", address, "--json", *crew.flags, *disk, "--min-workers", "3"]
     first = processes.python("-c", GATED, *arguments, GATE=str(gate))
     first.says("listening")
     crew.join(dict.fromkeys(("w0", "w1", "w2"), address))
-    crew.train_until(lambda: status_of(address).round >= 3, "rounds go on")
+    crew.train_until(lambda: status_of(address).round >= 3, "rounds advance")
     contributors = [s._engine.incarnation.hex() for s in crew.hold_a_round_open()]
     anchors = [s._engine.anchor for s in crew.sessions.values()]
-    held, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
+    digests, [round_] = {a.digest for a in anchors}, {a.position.round for a in anchors}
     first.signal(signal.SIGTERM)
-    wait_until(gate.with_suffix(".reached").exists, "the checkpoint is begun")
+    wait_until(gate.with_suffix(".reached").exists, "the checkpoint write starts")
     assert first.popen.poll() is None
     first.signal(signal.SIGTERM)
     assert first.wait() == 130, first.err
-    assert not list(folder.glob("*.safetensors"))
+    assert not list(directory.glob("*.safetensors"))
     second = processes.server(*crew.flags, *disk, "--resume", listen=address)
     assert "no checkpoint to resume from" in second.err
-    went_on(crew, second, contributors, held, round_)
+    assert_run_resumed(crew, second, contributors, digests, round_)
 
 
 @pytest.mark.slow
-def test_a_server_without_a_run_and_one_whose_run_is_over_just_end(processes: Processes, crew: Crew) -> None:
+def test_server_without_an_active_run_exits_on_the_first_signal(processes: Processes, crew: Crew) -> None:
     waiting = processes.server(*crew.flags)
     waiting.signal(signal.SIGINT)
     assert waiting.wait() == PAUSED
     assert "Ctrl+C again" not in waiting.err
     assert "paused; this server had no run" in waiting.err
-    over = processes.server(*crew.flags, "--min-workers", "1", "--rounds", "3", "--linger", "1h")
-    crew.join({"w0": over.address})
+    finished = processes.server(*crew.flags, "--min-workers", "1", "--rounds", "3", "--linger", "1h")
+    crew.join({"w0": finished.address})
     crew.train_until(lambda: crew.sessions["w0"].finished, "the run ends")
-    over.says("run finished")
-    over.signal(signal.SIGTERM)
-    assert over.wait() == 0, over.err
+    finished.says("run finished")
+    finished.signal(signal.SIGTERM)
+    assert finished.wait() == 0, finished.err
 
 
 @pytest.mark.slow
-def test_one_ctrl_c_pauses_the_run_and_the_command_ends_it(processes: Processes, crew: Crew) -> None:
+def test_ctrl_c_pauses_the_run_and_stop_ends_it(processes: Processes, crew: Crew) -> None:
     first = processes.server(*crew.flags, "--min-workers", "1", "--token", "t")
     crew.join({"w0": first.address}, token="t")
-    crew.train_until(lambda: len(events(crew, "round")) > 2, "rounds go on")
+    crew.train_until(lambda: len(events(crew, "round")) > 2, "rounds advance")
     first.signal(signal.SIGINT)
     assert first.wait() == PAUSED
     assert "Ctrl+C again ends the run" in first.err
     assert "ending the run" not in first.err
     second = processes.server(*crew.flags, "--min-workers", "1", "--token", "t", "--linger", "0s", listen=first.address)
-    crew.train_until(lambda: len(events(crew, "running")) == 2, "the run goes on")
+    crew.train_until(lambda: len(events(crew, "running")) == 2, "the run resumes")
     stop = processes.loscar("stop", "--server", second.address)
-    assert stop.wait() == 11, "it needs the token"
+    assert stop.wait() == 11, "stopping requires the token"
     stop = processes.loscar("stop", "--server", second.address, "--token", "t")
     assert stop.wait() == 0, stop.err
     crew.train_until(lambda: crew.sessions["w0"].finished, "the run ends")

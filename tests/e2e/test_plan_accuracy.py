@@ -1,7 +1,7 @@
-"""What `loscar plan` says of a run, and what the run then is: real processes over emulated links.
+"""Compares the predictions of `loscar plan` with real processes over emulated links.
 
-Rounds are long beside what a busy machine adds to them. The arithmetic is tested without a clock in
-tests/unit/lab/test_plan.py.
+Rounds are long compared with the delays of a busy machine. tests/unit/lab/test_plan.py tests the arithmetic without
+a clock.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize(
-    ("decided", "waits"),
+    ("options", "idle_fractions"),
     [
         ("--local-steps 10 --overlap-steps 0", (0.71, 0.71)),
         ("", (0.0, 0.0)),
@@ -33,13 +33,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
     ],
     ids=["blocking", "overlapped", "fixed overlap", "unequal"],
 )
-def test_a_run_is_as_planned(decided: str, waits: tuple[float, float], processes: Processes, tmp_path: Path) -> None:
-    """Idle share and bytes within a tenth of what the plan says."""
+def test_run_matches_the_plan(
+    options: str, idle_fractions: tuple[float, float], processes: Processes, tmp_path: Path
+) -> None:
+    """The idle fraction and the traffic are within 10% of the prediction."""
     size = sum(p.numel() for p in load_task("digits").make_model(0).parameters())
-    planning = processes.loscar("plan", "--params", str(size), *SETTING, *decided.split(), "--json")
+    planning = processes.loscar("plan", "--params", str(size), *SETTING, *options.split(), "--json")
     assert planning.wait(60) == 0, planning.err
     plan = json.loads(planning.out)
-    assert plan["idle_fraction"] == pytest.approx(waits, abs=0.01)
+    assert plan["idle_fraction"] == pytest.approx(idle_fractions, abs=0.01)
 
     words = shlex.split(plan["commands"]["try"])
     assert words[0] == "loscar"
@@ -54,23 +56,25 @@ def test_a_run_is_as_planned(decided: str, waits: tuple[float, float], processes
     for worker in range(WORKERS):
         lines = (out / "workers" / f"w{worker}.rounds.jsonl").read_text().splitlines()
         merges = [json.loads(line) for line in lines]
-        # From a merge to another one, so that joining and leaving do not count; a contribution that is under way at
-        # both ends counts once.
+        # Measure between two merges, so that joining and leaving do not count. A contribution is in flight at both
+        # ends, which adds up to one contribution.
         first, last = merges[0], merges[-1]
         days = (last["merged_s"] - first["merged_s"]) / 86_400
-        for way in ("up", "down"):
-            assert summary[f"bytes_{way}"][worker] == ROUNDS * plan["round_payload_bytes"]
-            assert _sent(last, first, way) / days == pytest.approx(plan["worker_payload_bytes_per_day"], rel=0.1)
-            wire = summary[f"bytes_wire_{way}"][worker] - _model(plan, worker, way)
-            framing = plan[f"round_wire_bytes_{way}"] - plan["round_payload_bytes"]
+        for direction in ("up", "down"):
+            assert summary[f"bytes_{direction}"][worker] == ROUNDS * plan["round_payload_bytes"]
+            assert _bytes_between(last, first, direction) / days == pytest.approx(
+                plan["worker_payload_bytes_per_day"], rel=0.1
+            )
+            wire = summary[f"bytes_wire_{direction}"][worker] - _initial_model_bytes(plan, worker, direction)
+            framing = plan[f"round_wire_bytes_{direction}"] - plan["round_payload_bytes"]
             assert 0 < framing < 0.1 * plan["round_payload_bytes"]
-            assert wire == pytest.approx(ROUNDS * plan[f"round_wire_bytes_{way}"], rel=0.1)
+            assert wire == pytest.approx(ROUNDS * plan[f"round_wire_bytes_{direction}"], rel=0.1)
 
 
-def _sent(last: dict[str, Any], first: dict[str, Any], way: str) -> int:
-    return int(last[f"bytes_{way}"] - first[f"bytes_{way}"])
+def _bytes_between(last: dict[str, Any], first: dict[str, Any], direction: str) -> int:
+    return int(last[f"bytes_{direction}"] - first[f"bytes_{direction}"])
 
 
-def _model(plan: dict[str, Any], worker: int, way: str) -> int:
-    """The first worker hands over the initial model; the other one has made the same from the seed."""
-    return int(plan["start_bytes"]) if (worker, way) == (0, "up") else 0
+def _initial_model_bytes(plan: dict[str, Any], worker: int, direction: str) -> int:
+    """Return the bytes of the initial model. Only the first worker sends it; the other builds it from the seed."""
+    return int(plan["start_bytes"]) if (worker, direction) == (0, "up") else 0

@@ -1,4 +1,4 @@
-"""Signals, deaths and absences of real processes: what goes on, what ends how, and that nothing is left behind."""
+"""Tests of how real processes handle signals, crashes and missing peers, and that none is left behind."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.fixture(autouse=True)
-def _in_support(monkeypatch: pytest.MonkeyPatch) -> None:
+def _in_harness_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(HARNESS)
 
 
@@ -41,27 +41,29 @@ def worker(processes: Processes, address: str, *options: str, task: str = "tiny_
 
 
 def departure(server: Server, name: str) -> pb.DepartureStatus:
-    """Why a member left, once it has."""
-    found = wait_until(lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left")
-    last: pb.DepartureStatus = found[-1]
+    """Wait until a member has left, and return its latest departure."""
+    departures = wait_until(
+        lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left"
+    )
+    last: pb.DepartureStatus = departures[-1]
     return last
 
 
-def rounds_go_on(address: str, rounds: int = 3) -> None:
+def wait_for_rounds(address: str, rounds: int = 3) -> None:
     before = status_of(address).round
-    wait_until(lambda: status_of(address).round >= before + rounds, "rounds go on")
+    wait_until(lambda: status_of(address).round >= before + rounds, "rounds advance")
 
 
-def gone(children: list[psutil.Process]) -> bool:
+def all_exited(children: list[psutil.Process]) -> bool:
     return not any(alive(child) for child in children)
 
 
-# --- no server ----------------------------------------------------------------------------------------------
+# --- No server ---
 
 
 @pytest.fixture
-def deaf() -> Iterator[tuple[str, Callable[[], int]]]:
-    """An address where every connection is closed at once, and how many there were."""
+def closing_listener() -> Iterator[tuple[str, Callable[[], int]]]:
+    """Yield an address that closes every connection at once, and a function that counts the connections."""
     count = 0
 
     def accept() -> None:
@@ -81,11 +83,13 @@ def deaf() -> Iterator[tuple[str, Callable[[], int]]]:
 
 
 @pytest.mark.slow
-def test_a_worker_looks_for_its_server(processes: Processes, deaf: tuple[str, Callable[[], int]]) -> None:
-    """It says once that there is none, tries again with back-off, gives up in time, and takes one that comes late."""
-    nowhere, connections = deaf
+def test_worker_retries_until_its_server_starts_or_it_times_out(
+    processes: Processes, closing_listener: tuple[str, Callable[[], int]]
+) -> None:
+    """The worker logs the missing server once and retries with backoff."""
+    nowhere, connections = closing_listener
     late = free_address()
-    in_vain = worker(processes, nowhere, "--connect-timeout", "3s")
+    failing = worker(processes, nowhere, "--connect-timeout", "3s")
     patient = worker(processes, late, "--connect-timeout", "1m")
     patient.says("no server at")
     server = processes.server(
@@ -94,19 +98,19 @@ def test_a_worker_looks_for_its_server(processes: Processes, deaf: tuple[str, Ca
     assert patient.wait() == 0
     assert server.wait() == 0
     assert patient.err.count("no server at") == 1
-    assert in_vain.wait() == 4
-    lines = in_vain.err.splitlines()
+    assert failing.wait() == 4
+    lines = failing.err.splitlines()
     assert len(lines) == 3
     assert f"no server at {nowhere} yet (" in lines[0]
     assert lines[0].endswith("): trying for 3 s")
     assert lines[1].startswith(f"loscar: no server at {nowhere} within 3 s: ")
     assert "the server closed the connection; it may require TLS or a client certificate" in lines[0]
-    assert in_vain.out == patient.out == ""
-    # Pauses from .25 s on, doubled; gRPC connects a few times for each. Without pauses it would be hundreds.
+    assert failing.out == patient.out == ""
+    # The backoff doubles from 0.25 s, and gRPC connects a few times per attempt. Without it there would be hundreds.
     assert 2 <= connections() <= 30
 
 
-# --- whole runs ---------------------------------------------------------------------------------------------
+# --- loscar run ---
 
 
 def start_run(processes: Processes, out: Path, *options: str, task: str = "tiny_task:Tiny", **env: str) -> Process:
@@ -114,55 +118,55 @@ def start_run(processes: Processes, out: Path, *options: str, task: str = "tiny_
     return processes.loscar("run", *flags, "--task", task, *options, cwd=HARNESS, **env)
 
 
-def started(run: Process, count: int) -> list[psutil.Process]:
-    """The run's children, once there are so many."""
+def wait_for_children(run: Process, count: int) -> list[psutil.Process]:
+    """Wait until the run has at least `count` child processes, and return them."""
 
     def children() -> list[psutil.Process] | None:
-        found = descendants(run.pid)
-        return found if len(found) >= count else None
+        processes = descendants(run.pid)
+        return processes if len(processes) >= count else None
 
-    found: list[psutil.Process] = wait_until(children, f"{count} children are there")
-    return found
+    processes: list[psutil.Process] = wait_until(children, f"{count} children start")
+    return processes
 
 
 @pytest.mark.slow
-def test_a_run_that_cannot_start_ends_with_its_workers_code(processes: Processes, tmp_path: Path) -> None:
+def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_path: Path) -> None:
     missing = ["--task", "a9a", "--data-dir", str(tmp_path)]
     runs = [start_run(processes, tmp_path / "a", "--workers", "1", *missing)]
     runs.append(start_run(processes, tmp_path / "b", "--workers", "1", "--coordinates", "300"))
-    children = [child for run in runs for child in started(run, 2)]
+    children = [child for run in runs for child in wait_for_children(run, 2)]
     assert [run.wait() for run in runs] == [9, 3]
-    said = [run.err.splitlines()[-2] for run in runs]
-    assert said[0].startswith(f"loscar: w0 exited with status 9: {tmp_path}/a9a is missing; put it there from ")
+    causes = [run.err.splitlines()[-2] for run in runs]
+    assert causes[0].startswith(f"loscar: w0 exited with status 9: {tmp_path}/a9a is missing; put it there from ")
     assert (
-        said[1]
+        causes[1]
         == "loscar: w0 exited with status 3: 300 coordinates per round were requested, but the model has only 259"
     )
     for run in runs:
         assert run.out == ""
         assert "Traceback" not in run.err
-    assert gone(children)
+    assert all_exited(children)
 
 
 @pytest.mark.slow
-def test_the_second_ctrl_c_forces_a_run(processes: Processes, tmp_path: Path) -> None:
+def test_second_ctrl_c_forces_a_run_to_exit(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "1", "--duration", "10m")
     run.says(" round ")
-    children = started(run, 2)
+    children = wait_for_children(run, 2)
     run.signal(signal.SIGINT)
     run.says("stopping the run after this round; interrupt again to stop immediately")
     run.signal(signal.SIGINT)
     assert run.wait() == 130
     assert run.out == ""
     assert "Traceback" not in run.err
-    wait_until(lambda: gone(children), "no process is left behind")
+    wait_until(lambda: all_exited(children), "no process is left behind")
     assert (tmp_path / "out" / "metrics.jsonl").is_file()
     assert not (tmp_path / "out" / "summary.json").exists()
 
 
 @pytest.mark.slow
-def test_a_signal_while_the_result_is_evaluated_changes_nothing(processes: Processes, tmp_path: Path) -> None:
-    """And a token in the environment is the run's own."""
+def test_signal_during_the_final_evaluation_does_not_change_the_result(processes: Processes, tmp_path: Path) -> None:
+    """The test also checks that a run works with a token in the environment."""
     gate = tmp_path / "gate"
     run = start_run(
         processes,
@@ -184,12 +188,10 @@ def test_a_signal_while_the_result_is_evaluated_changes_nothing(processes: Proce
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_without_a_killed_worker_and_leaves_nobody_when_it_is_killed(
-    processes: Processes, tmp_path: Path
-) -> None:
+def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
     run.says(" round ")
-    children = started(run, 4)
+    children = wait_for_children(run, 4)
     next(c for c in children if "worker" in c.cmdline()).kill()
     run.says("was killed by signal 9: ")
     metrics = tmp_path / "out" / "metrics.jsonl"
@@ -202,25 +204,27 @@ def test_a_run_goes_on_without_a_killed_worker_and_leaves_nobody_when_it_is_kill
         return int(last()["round"])
 
     before = last_round()
-    wait_until(lambda: last_round() >= before + 3, "rounds go on")
+    wait_until(lambda: last_round() >= before + 3, "rounds advance")
     assert [d["reason"] for d in last()["departures"]] == ["stream-closed"]
     assert run.popen.poll() is None
     run.signal(signal.SIGKILL)
-    wait_until(lambda: gone(children), "no process is left behind")
+    wait_until(lambda: all_exited(children), "no process is left behind")
 
 
-# --- servers and workers by themselves ----------------------------------------------------------------------
+# --- Standalone servers and workers ---
 
 
 @pytest.mark.slow
-def test_members_of_a_deployment_leave_one_by_one(processes: Processes, tmp_path: Path) -> None:
-    """SIGTERM, SIGINT, SIGKILL and NaN each take one worker; the last one stays until the server is asked to stop."""
+def test_run_continues_as_workers_leave_for_different_reasons(processes: Processes, tmp_path: Path) -> None:
+    """SIGTERM, SIGINT, SIGKILL and NaN each remove one worker. The last worker stays until the run is stopped."""
     run = ("--min-workers", "5", "--sync-interval", "40ms", "--density", "0.5")
-    server = processes.server(*run, "--recovery-timeout", "0s")  # the end waits for nobody who was killed
+    server = processes.server(
+        *run, "--recovery-timeout", "0s"
+    )  # The end of the run does not wait for the killed worker.
     result = tmp_path / "result.json"
     state = tmp_path / "soon gone" / "state"
     state.parent.mkdir()
-    polite = [
+    signaled = [
         worker(processes, server.address, "--name", "term", "--checkpoint", str(state)),
         worker(processes, server.address, "--name", "int"),
     ]
@@ -231,47 +235,48 @@ def test_members_of_a_deployment_leave_one_by_one(processes: Processes, tmp_path
     assert departure(server, "nan").reason == "failed"
     assert "not finite" in departure(server, "nan").detail
     state.parent.rmdir()
-    polite[0].signal(signal.SIGTERM)
-    polite[1].signal(signal.SIGINT)
-    assert [w.wait() for w in polite] == [0, 0]
-    for process, name in zip(polite, ("term", "int"), strict=True):
+    signaled[0].signal(signal.SIGTERM)
+    signaled[1].signal(signal.SIGINT)
+    assert [w.wait() for w in signaled] == [0, 0]
+    for process, name in zip(signaled, ("term", "int"), strict=True):
         assert departure(server, name).reason == "left"
         assert process.out == ""
         assert process.err.count("leaving after this step; once more to stop at once\n") == 1
-    assert f"--checkpoint {state} cannot be written" in polite[0].err
+    assert f"--checkpoint {state} cannot be written" in signaled[0].err
     killed.signal(signal.SIGKILL)
     assert departure(server, "kill").reason == "stream-closed"
-    rounds_go_on(server.address)
+    wait_for_rounds(server.address)
     assert [m.name for m in status_of(server.address).members] == ["stay"]
     server.end_run()
     assert staying.wait() == 0
     assert server.wait() == 0
     assert json.loads(result.read_text())["finished"]
-    for process in (server, *polite, killed, diverging, staying):
+    for process in (server, *signaled, killed, diverging, staying):
         assert "Traceback" not in process.err
 
 
 @pytest.mark.slow
-def test_a_laptop_that_sleeps_for_longer_than_its_lease_comes_back(processes: Processes) -> None:
+def test_worker_rejoins_after_sleeping_past_its_lease(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
     laptop, other = (worker(processes, server.address, "--name", name) for name in ("laptop", "other"))
     wait_until(lambda: status_of(server.address).phase == "running", "the run starts")
     laptop.signal(signal.SIGSTOP)
     try:
         assert departure(server, "laptop").reason == "lease-expired"
-        rounds_go_on(server.address)
+        wait_for_rounds(server.address)
     finally:
         laptop.signal(signal.SIGCONT)
     laptop.says("connected again")
     wait_until(
-        lambda: {m.name: m.contributed for m in status_of(server.address).members}.get("laptop"), "it takes part"
+        lambda: {m.name: m.contributed for m in status_of(server.address).members}.get("laptop"),
+        "the worker contributes",
     )
     server.end_run()
     assert [laptop.wait(), other.wait()] == [0, 0]
 
 
-def test_one_more_signal_ends_a_server_and_a_worker_at_once(processes: Processes) -> None:
-    """Neither could end in order: the worker is in a step of ten minutes, the server waits for a worker."""
+def test_second_signal_stops_a_server_and_a_worker_immediately(processes: Processes) -> None:
+    """Neither can shut down gracefully: the worker is in a ten-minute step, and the server is waiting for a worker."""
     server = processes.server("--min-workers", "2", "--round-timeout", "10m", "--local-steps", "1")
     slow = worker(processes, server.address, "--step-time", "10m", "--name", "slow")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="idle") as session:
@@ -292,25 +297,25 @@ def test_one_more_signal_ends_a_server_and_a_worker_at_once(processes: Processes
 
 
 @pytest.mark.slow
-def test_a_worker_that_still_waits_for_others_leaves_at_once(processes: Processes) -> None:
+def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
     waiting = worker(processes, server.address, "--name", "alone")
-    wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "it has joined")
+    wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the worker joins")
     waiting.signal(signal.SIGINT)
     assert waiting.wait() == 130
     assert departure(server, "alone").reason == "left"
     server.signal(signal.SIGINT)
-    assert server.wait() == 143, "nobody is there whose run could be ended"
+    assert server.wait() == 143, "a server without a run must pause"
 
 
 @pytest.mark.slow
-def test_a_worker_that_has_not_been_welcomed_yet_says_goodbye(processes: Processes) -> None:
-    """Its hello is with the server, the answer still on its way over a far link."""
+def test_worker_interrupted_before_its_welcome_leaves_cleanly(processes: Processes) -> None:
+    """The server has received the worker's hello, but the reply is still in transit on a slow link."""
     server = processes.server("--min-workers", "2")
     gate = Gate(server.address, "rtt=2s")
     try:
         waiting = worker(processes, gate.address, "--name", "alone")
-        wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "its hello has arrived")
+        wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the hello arrives")
         waiting.signal(signal.SIGINT)
         assert waiting.wait() == 130
         assert departure(server, "alone").reason == "left"
@@ -318,22 +323,22 @@ def test_a_worker_that_has_not_been_welcomed_yet_says_goodbye(processes: Process
         gate.close()
 
 
-def test_a_worker_is_told_that_the_run_was_ended_before_it_began(processes: Processes) -> None:
+def test_waiting_worker_is_notified_when_the_run_is_stopped(processes: Processes) -> None:
     server = processes.server("--min-workers", "2", "--linger", "0s")
     waiting = worker(processes, server.address, "--name", "alone")
-    wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "it has joined")
+    wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the worker joins")
     server.end_run()
     assert waiting.wait() == 130
     assert "the run was ended before it began" in waiting.err
     assert server.wait() == 0
 
 
-# --- a server that comes back -------------------------------------------------------------------------------
+# --- Server restart ---
 
 
 @pytest.mark.slow
-def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes, tmp_path: Path) -> None:
-    """No disk: a new process with the same run id and address, and the state that the workers hold."""
+def test_killed_server_recovers_the_run_from_its_workers(processes: Processes, tmp_path: Path) -> None:
+    """The new server has the same run name and address, but no checkpoint."""
     flags = ["--run-name", "phoenix", "--min-workers", "2", "--rounds", "80"]
     first = processes.server(*flags, "--sync-interval", "40ms", "--density", "0.3")
     workers = [
@@ -345,10 +350,10 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
         )
         for i in (0, 1)
     ]
-    wait_until(lambda: status_of(first.address).round >= 10, "rounds are closed")
+    wait_until(lambda: status_of(first.address).round >= 10, "rounds are committed")
     first.signal(signal.SIGKILL)
     first.wait()
-    # How rounds are made is the run's, and comes back from the workers; when it ends is the server's to say.
+    # The round configuration is recovered from the workers, whereas the new server decides when the run ends.
     second = processes.server(*flags, "--density", "0.5", "--sync-interval", "40ms", listen=first.address)
     assert second.run_id == first.run_id
     assert [w.wait() for w in workers] == [0, 0]
@@ -364,10 +369,10 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
     for name, values in models[0].items():
         assert np.array_equal(values, models[1][name]), name
     for i, process in enumerate(workers):
-        figures = json.loads((tmp_path / f"{i}.json").read_text())
-        assert figures["finished"]
-        assert figures["reconnects"] >= 1
-        total = figures["contributions"]
+        result = json.loads((tmp_path / f"{i}.json").read_text())
+        assert result["finished"]
+        assert result["reconnects"] >= 1
+        total = result["contributions"]
         assert total["sent"] == total["included"] + total["deferred"] + total["outstanding"]
         closed = [json.loads(line) for line in (tmp_path / f"{i}.jsonl").read_text().splitlines()]
         assert closed[-1]["round"] == 81
@@ -377,16 +382,16 @@ def test_a_killed_server_gets_the_run_back_from_its_workers(processes: Processes
         assert "Traceback" not in process.err
 
 
-# --- watching -----------------------------------------------------------------------------------------------
+# --- Watching ---
 
 
-def test_a_run_is_watched_until_it_ends(processes: Processes) -> None:
-    """One JSON value a line and nothing else, or plain lines; names stay text."""
+def test_status_watch_prints_until_the_run_ends(processes: Processes) -> None:
+    """The output is one JSON value per line, or plain text. A numeric worker name stays a string."""
     server = processes.server("--min-workers", "1", "--local-steps", "1")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="7") as session:
         as_json = processes.loscar("status", "--watch", "--json", "--server", server.address)
         plain = processes.loscar("status", "--watch", "--server", server.address)
-        wait_until(lambda: as_json.out.count("\n") >= 2, "it goes on watching")
+        wait_until(lambda: as_json.out.count("\n") >= 2, "a second status is printed")
         plain.says("round 0")
         server.end_run()
         while not session.finished:

@@ -1,4 +1,4 @@
-"""`restart: always`: whoever started a run starts everything again after its end, and the run stays over."""
+"""Tests that a finished run stays finished when a supervisor restarts its processes, as with `restart: always`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from loscar_proto.formats.model_file import read_end_marker
 
 
 class Deployment:
-    """A server and a worker whose command lines stay the same; nothing but the worker's files is kept."""
+    """A server and a worker with fixed command lines. By default, only the worker's files survive a restart."""
 
     def __init__(self, processes: Processes, *options: str) -> None:
         self.listen = free_address()
@@ -32,50 +32,54 @@ class Deployment:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept", ["--save-model", "--checkpoint"])
-def test_a_run_that_was_over_stays_over(processes: Processes, tmp_path: Path, kept: str) -> None:
+@pytest.mark.parametrize("option", ["--save-model", "--checkpoint"])
+def test_finished_run_stays_finished_after_a_restart(processes: Processes, tmp_path: Path, option: str) -> None:
     file = tmp_path / "kept"
-    ours = Deployment(processes, kept, str(file))
-    first, worker = ours.server(), ours.worker()
+    deployment = Deployment(processes, option, str(file))
+    first, worker = deployment.server(), deployment.worker()
     assert worker.wait() == 0, worker.err
     content = file.read_bytes()
     first.signal(signal.SIGKILL)
     first.wait()
-    second, again = ours.server(), ours.worker()
-    assert again.wait() == 0, again.err
-    assert f"already has its final model; {file} is left unchanged" in again.err
+    second, restarted = deployment.server(), deployment.worker()
+    assert restarted.wait() == 0, restarted.err
+    assert f"already has its final model; {file} is left unchanged" in restarted.err
     second.signal(signal.SIGKILL)
     second.wait()
-    alone = ours.worker("--run-name", "mine")
-    assert alone.wait() == 0, "it needs no server for that"
+    alone = deployment.worker("--run-name", "mine")
+    assert alone.wait() == 0, "the worker must exit without contacting a server"
     assert f"this run has finished and this worker already has its final model; {file} is left unchanged" in alone.err
     assert file.read_bytes() == content
-    if kept == "--save-model":
+    if option == "--save-model":
         assert read_end_marker(file) == first.run_id
 
 
 @pytest.mark.slow
-def test_a_server_that_resumes_a_finished_run_gives_its_model_away(processes: Processes, tmp_path: Path) -> None:
-    """With a run folder, too, which is complete: that is no reason to fail."""
-    ours = Deployment(processes, "--save-model", str(tmp_path / "model.safetensors"), "--output", str(tmp_path / "out"))
+def test_server_resuming_a_finished_run_serves_its_model(processes: Processes, tmp_path: Path) -> None:
+    """The run directory is already complete, which must not be an error."""
+    deployment = Deployment(
+        processes, "--save-model", str(tmp_path / "model.safetensors"), "--output", str(tmp_path / "out")
+    )
     options = ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume", "--output", str(tmp_path / "out")]
     for _ in range(2):
-        server, worker = ours.server(*options), ours.worker()
+        server, worker = deployment.server(*options), deployment.worker()
         assert worker.wait() == 0, worker.err
-        fetch = processes.loscar("fetch", "--server", ours.listen, "--output", str(tmp_path / "fetched.safetensors"))
+        fetch = processes.loscar(
+            "fetch", "--server", deployment.listen, "--output", str(tmp_path / "fetched.safetensors")
+        )
         assert fetch.wait() == 0, fetch.err
         server.signal(signal.SIGTERM)
         assert server.wait() == 0, server.err
     assert (tmp_path / "fetched.safetensors").read_bytes() == (tmp_path / "model.safetensors").read_bytes()
 
 
-def test_who_comes_after_the_end_of_its_run_gets_the_final_model(processes: Processes, tmp_path: Path) -> None:
-    """By the run's name: without it, it has come for another one, which is not there."""
-    ours, late = Deployment(processes), tmp_path / "late.safetensors"
-    server, worker = ours.server(), ours.worker("--save-model", str(tmp_path / "first.safetensors"))
+def test_late_worker_gets_the_final_model_by_run_name(processes: Processes, tmp_path: Path) -> None:
+    """Without `--run-name`, the worker is assumed to want a new run, and fails."""
+    deployment, late = Deployment(processes), tmp_path / "late.safetensors"
+    server, worker = deployment.server(), deployment.worker("--save-model", str(tmp_path / "first.safetensors"))
     assert worker.wait() == 0, worker.err
-    assert ours.worker().wait() == RunFinishedError.exit_code
-    assert ours.worker("--run-name", "mine", "--save-model", str(late)).wait() == 0
+    assert deployment.worker().wait() == RunFinishedError.exit_code
+    assert deployment.worker("--run-name", "mine", "--save-model", str(late)).wait() == 0
     assert late.read_bytes() == (tmp_path / "first.safetensors").read_bytes()
     assert load_file(late)
     server.signal(signal.SIGTERM)

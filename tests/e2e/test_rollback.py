@@ -1,4 +1,4 @@
-"""Where a run's model comes from: the initial model, a rollback, an extension, and options that change on resuming."""
+"""Tests of the initial model, rolling back and extending a run, and options that change on resuming."""
 
 from __future__ import annotations
 
@@ -91,15 +91,15 @@ def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: 
 class Checkpointed:
     """Starts one server after the other at the same address and with the same checkpoints."""
 
-    def __init__(self, processes: Processes, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, processes: Processes, directory: Path) -> None:
+        self.directory = directory
         self.address = free_address()
         self.server: Server | None = None
         self._processes = processes
 
-    def restart(self, *flags: str, ending: signal.Signals = signal.SIGTERM) -> Server:
+    def restart(self, *flags: str, stop_signal: signal.Signals = signal.SIGTERM) -> Server:
         if self.server is not None:
-            self.server.signal(ending)
+            self.server.signal(stop_signal)
             self.server.wait()
         common = [
             "--run-name",
@@ -107,7 +107,7 @@ class Checkpointed:
             "--min-workers",
             "1",
             "--checkpoint-dir",
-            str(self.folder),
+            str(self.directory),
             "--start-delay",
             "0s",
         ]
@@ -116,7 +116,7 @@ class Checkpointed:
 
     @property
     def newest(self) -> Path:
-        return max(self.folder.glob("state-*.safetensors"))
+        return max(self.directory.glob("state-*.safetensors"))
 
 
 @pytest.fixture
@@ -154,13 +154,13 @@ def test_rollback_wins_over_live_and_restarted_workers(
         run.server = None
     choice = {"round": [str(good_round)], "file": [good.name], "deleted checkpoints": []}[how]
     run.restart("--resume", *choice).says(f"rolling the run back to round {good_round}")
-    assert len(list(run.folder.glob("abandoned/state-*"))) == (how != "deleted checkpoints")
+    assert len(list(run.directory.glob("abandoned/state-*"))) == (how != "deleted checkpoints")
     step_until(live, lambda: values_of(model) == {1})
     assert f"the run was restarted from round {good_round}: worker live discards its own state" in caplog.text
     live.close()
 
     # The rollback also holds if the server crashes, and a worker with the abandoned state is the first to return.
-    run.restart("--resume", ending=signal.SIGKILL)
+    run.restart("--resume", stop_signal=signal.SIGKILL)
     with loscar.join(run.address, other, state_dict=later_state) as restarted:
         assert restarted.finish()
     assert values_of(other) == {1}
@@ -205,12 +205,12 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
 
     def is_saved() -> bool:
         status = status_of(run.address)
-        return not status.members and any(run.folder.glob(f"state-*-{status.round:012d}.safetensors"))
+        return not status.members and any(run.directory.glob(f"state-*-{status.round:012d}.safetensors"))
 
     wait_until(is_saved, "a checkpoint of the last round")
     assert main(["stop", "--server", run.address]) == 0
     wait_until(lambda: status_of(run.address).phase == "finished", "the run's end")
-    server = run.restart("--resume", ending=signal.SIGKILL)
+    server = run.restart("--resume", stop_signal=signal.SIGKILL)
     server.says("so this server only serves its model")
     # A server announces the end only after it has saved it.
     wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server's status")

@@ -1,4 +1,4 @@
-"""`loscar run` on this machine: the run folder, the summary, what is printed where, and the live table."""
+"""Tests of `loscar run`: its run directory, summary, output streams and live table."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ SUMMARY = (
     "bytes_wire_down step_seconds_median idle_fraction contributions reconnects"
 )
 ADDED = ["stopped", "lost_progress", "method_options"]
-"""What the summary holds beyond the design's keys."""
+"""Keys that follow those of `SUMMARY` in the summary."""
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -50,48 +50,50 @@ class Run:
     """A finished `loscar run --json --output`."""
 
     process: Process
-    folder: Path
+    directory: Path
 
     @property
     def summary(self) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads((self.folder / "summary.json").read_text())
-        return found
+        summary: dict[str, Any] = json.loads((self.directory / "summary.json").read_text())
+        return summary
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
-    """Batch normalisation, bfloat16 on the wire, unequal workers, over emulated links."""
-    folder = tmp_path_factory.mktemp("run")
-    processes = Processes(folder / "logs")
+    """Run with batch normalization, bfloat16 on the wire, workers of unequal speed and emulated links."""
+    directory = tmp_path_factory.mktemp("run")
+    processes = Processes(directory / "logs")
     flags = ["--task", "tiny_task:Normalised", "--workers", "2", "--rounds", "10", "--slowdown", "1,2"]
     flags += ["--link", "rtt=4ms", "--step-time", "2ms", "--sync-interval", "40ms", "--density", "0.2"]
-    flags += ["--wire-dtype", "bfloat16", "--seed", "3", "--json", "--output", str(folder / "out")]
+    flags += ["--wire-dtype", "bfloat16", "--seed", "3", "--json", "--output", str(directory / "out")]
     try:
         process = processes.loscar("run", *flags, cwd=HARNESS)
         assert process.wait() == 0, process.err
-        yield Run(process, folder / "out")
+        yield Run(process, directory / "out")
     finally:
         processes.kill_all()
 
 
-def test_the_run_folder_is_complete(run: Run) -> None:
-    names = {str(p.relative_to(run.folder)) for p in run.folder.rglob("*") if p.is_file()}
+def test_run_directory_is_complete(run: Run) -> None:
+    names = {str(p.relative_to(run.directory)) for p in run.directory.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json"}
     expected |= {f"logs/{name}.{kind}" for name in ("server", "w0", "w1") for kind in ("log", "toml")}
     expected |= {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert names == expected
-    config = tomllib.loads((run.folder / "config.toml").read_text())
+    config = tomllib.loads((run.directory / "config.toml").read_text())
     assert config["task"] == "tiny_task:Normalised"
     assert config["density"] == "0.2"
-    for line in (run.folder / "metrics.jsonl").read_text().splitlines():
+    for line in (run.directory / "metrics.jsonl").read_text().splitlines():
         assert {"elapsed_s", "term", "round", "members"} <= json.loads(line).keys()
-    for log in (run.folder / "logs").glob("*.log"):
+    for log in (run.directory / "logs").glob("*.log"):
         assert "Traceback" not in log.read_text()
-    for options in (run.folder / "logs").glob("*.toml"):
-        assert "parent" not in options.read_text(), "a process that is started by hand with them has none"
+    for options in (run.directory / "logs").glob("*.toml"):
+        assert "parent" not in options.read_text(), (
+            "a process started by hand with this file has no parent to exit with"
+        )
 
 
-def test_the_summary_is_spelled_as_designed(run: Run) -> None:
+def test_summary_has_the_expected_keys_and_values(run: Run) -> None:
     summary = run.summary
     assert list(summary) == SUMMARY.split() + ADDED
     given = {"task": "tiny_task:Normalised", "method": "loscar", "merge": "delay-corrected", "workers": 2}
@@ -102,99 +104,103 @@ def test_the_summary_is_spelled_as_designed(run: Run) -> None:
     for key in ("steps", "bytes_up", "bytes_down", "step_seconds_median", "idle_fraction"):
         assert len(summary[key]) == 2, key
     assert all(0.0015 < s < 0.5 for s in summary["step_seconds_median"])
-    assert all(0 <= share <= 1 for share in summary["idle_fraction"])
-    for way in ("up", "down"):
-        for wire, payload in zip(summary[f"bytes_wire_{way}"], summary[f"bytes_{way}"], strict=True):
+    assert all(0 <= fraction <= 1 for fraction in summary["idle_fraction"])
+    for direction in ("up", "down"):
+        for wire, payload in zip(summary[f"bytes_wire_{direction}"], summary[f"bytes_{direction}"], strict=True):
             assert wire > payload
     assert 0.3 < summary["wall_seconds"] < 60
     assert summary["accuracy"] > 0.5
 
 
-def test_standard_output_carries_json_only(run: Run) -> None:
+def test_standard_output_contains_only_json(run: Run) -> None:
     assert json.loads(run.process.out) == run.summary
     assert run.process.out.count("\n") == 1
 
 
-def test_progress_is_plain_lines_where_no_terminal_is(run: Run) -> None:
+def test_progress_is_plain_text_without_a_terminal(run: Run) -> None:
     assert "\x1b" not in run.process.err
     assert re.search(r"^ +\d+\.\d s  round \d+  loss ", run.process.err, re.MULTILINE)
     assert "Traceback" not in run.process.err
 
 
-def test_the_ledger_sums_up(run: Run) -> None:
+def test_contribution_counts_add_up(run: Run) -> None:
     total = run.summary["contributions"]
     assert total["sent"] == total["included"] + total["deferred"] + total["outstanding"]
     assert list(total) == ["sent", "included", "deferred", "outstanding"]
-    figures = [json.loads((run.folder / "workers" / f"w{i}.json").read_text()) for i in (0, 1)]
+    results = [json.loads((run.directory / "workers" / f"w{i}.json").read_text()) for i in (0, 1)]
     for key in total:
-        assert total[key] == sum(f["contributions"][key] for f in figures)
+        assert total[key] == sum(f["contributions"][key] for f in results)
     for i in (0, 1):
-        assert figures[i]["steps"] == run.summary["steps"][i]
-        rounds = [json.loads(x) for x in (run.folder / "workers" / f"w{i}.rounds.jsonl").read_text().splitlines()]
+        assert results[i]["steps"] == run.summary["steps"][i]
+        rounds = [json.loads(x) for x in (run.directory / "workers" / f"w{i}.rounds.jsonl").read_text().splitlines()]
         assert [r["round"] for r in rounds] == list(range(1, 12))
-        assert sum(r["included"] for r in rounds) == figures[i]["contributions"]["included"]
+        assert sum(r["included"] for r in rounds) == results[i]["contributions"]["included"]
 
 
-def test_payload_is_counted_to_the_byte(run: Run) -> None:
-    """bfloat16 in ten rounds and the final one; statistics as float32 where they have changed. A contribution without
-    progress, as that to the first round, costs nothing."""
-    saved = load_file(run.folder / "model.safetensors")
+def test_payload_bytes_are_counted_exactly(run: Run) -> None:
+    """Ten rounds and the final round send bfloat16 values, plus float32 buffers if those have changed.
+
+    A contribution without progress, such as the one to the first round, has no payload.
+    """
+    saved = load_file(run.directory / "model.safetensors")
     d = sum(v.size for n, v in saved.items() if "running" not in n and "num" not in n)
-    statistics = 4 * (32 + 4)  # the number of batches takes four values
+    buffer_bytes = 4 * (32 + 4)  # The batch counter takes four values.
     sizes = [selection_size(SelectionKind.SWEEP, 3, r, d, count_for_density(0.2, d)) for r in range(1, 11)]
-    told = {2 * (sum(sizes) + d) + statistics * rounds for rounds in range(5, 11)}  # fewer on a busy machine
-    assert set(run.summary["bytes_down"]) <= told
+    possible_totals = {
+        2 * (sum(sizes) + d) + buffer_bytes * rounds for rounds in range(5, 11)
+    }  # A busy machine sends buffers in fewer rounds.
+    assert set(run.summary["bytes_down"]) <= possible_totals
     without = {sum(empty) for count in range(5) for empty in combinations(sizes, count)}
     for sent in run.summary["bytes_up"]:
-        assert sent in {down - 2 * size for down in told for size in without}
+        assert sent in {down - 2 * size for down in possible_totals for size in without}
 
 
-def test_the_saved_model_evaluates_the_same(
+def test_evaluating_the_saved_model_matches_the_summary(
     run: Run, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(HARNESS)
-    assert main(["evaluate", str(run.folder), "--json"]) == 0
+    assert main(["evaluate", str(run.directory), "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
     assert printed == {"loss": run.summary["loss"], "accuracy": run.summary["accuracy"]}
     assert np.isfinite(printed["loss"])
-    file = str(run.folder / "model.safetensors")
+    file = str(run.directory / "model.safetensors")
     assert main(["evaluate", file, "--task", "tiny_task:Normalised", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == printed
     assert main(["evaluate", file]) == 3
     assert "--task is required" in capsys.readouterr().err
     assert main(["evaluate", file, "--task", "tiny_task:Tiny"]) == 3
     assert "which this task's model does not have" in capsys.readouterr().err
-    (run.folder / "broken").mkdir()
-    assert main(["evaluate", str(run.folder / "broken")]) == 9
-    (run.folder / "broken" / "config.toml").write_text("task = ")
-    assert main(["evaluate", str(run.folder / "broken")]) == 3
-    assert main(["evaluate", str(run.folder / "nowhere.safetensors"), "--task", "tiny_task:Tiny"]) == 9
+    (run.directory / "broken").mkdir()
+    assert main(["evaluate", str(run.directory / "broken")]) == 9
+    (run.directory / "broken" / "config.toml").write_text("task = ")
+    assert main(["evaluate", str(run.directory / "broken")]) == 3
+    assert main(["evaluate", str(run.directory / "nowhere.safetensors"), "--task", "tiny_task:Tiny"]) == 9
 
 
-def test_statistics_are_averaged(run: Run) -> None:
-    tensors = load_file(run.folder / "model.safetensors")
+def test_buffers_are_averaged(run: Run) -> None:
+    tensors = load_file(run.directory / "model.safetensors")
     fresh = load_task("tiny_task:Normalised").make_model(3).state_dict()
     assert set(tensors) == set(fresh)
     variance = tensors["1.running_var"]
     assert (variance > 0).all()
-    assert not np.allclose(variance, 1), "it is still what it was at the start"
+    assert not np.allclose(variance, 1), "the variance still has its initial value"
     for name, values in tensors.items():
         assert np.isfinite(values).all(), name
         assert values.dtype == fresh[name].numpy().dtype
 
 
-def test_a_folder_that_holds_a_run_is_left_alone(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["run", "--output", str(run.folder)]) == 3
+def test_existing_run_directory_is_not_overwritten(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["run", "--output", str(run.directory)]) == 3
     assert "already contains a run" in capsys.readouterr().err
 
 
-def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_path: Path) -> None:
-    """With `--output`, as on one machine. Another server does not write into it."""
-    folder = str(tmp_path / "run")
+def test_standalone_server_and_workers_write_a_run_directory(processes: Processes, tmp_path: Path) -> None:
+    """With `--output`, they write the directory as `loscar run` does, and a second server rejects it."""
+    directory = str(tmp_path / "run")
     server = processes.server(
-        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", folder, "--token", "s3cret"
+        "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", directory, "--token", "s3cret"
     )
-    task = ["--task", "tiny_task:Normalised", "--output", folder, "--token", "s3cret"]
+    task = ["--task", "tiny_task:Normalised", "--output", directory, "--token", "s3cret"]
     task += ["--server", server.address]
     workers = [processes.loscar("worker", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
     for process in (*workers, server):
@@ -208,13 +214,13 @@ def test_a_server_and_its_workers_write_a_run_folder(processes: Processes, tmp_p
     assert all(len(rounds) == 5 for rounds in run.rounds.values())
     assert any(name.endswith("running_mean") for name in load_file(tmp_path / "run" / "model.safetensors"))
     assert "s3cret" not in "".join(path.read_text(errors="replace") for path in run.path.rglob("*") if path.is_file())
-    again = processes.loscar("server", "--listen", "127.0.0.1:0", "--output", folder)
+    again = processes.loscar("server", "--listen", "127.0.0.1:0", "--output", directory)
     assert again.wait() == ConfigError.exit_code
     assert "already contains a run" in again.err
 
 
 @pytest.mark.slow
-def test_a_small_terminal_without_unicode_is_enough(tmp_path: Path) -> None:
+def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
     flags = [
         "--task",
         "tiny_task:Tiny",
@@ -258,7 +264,7 @@ def test_status_of_a_live_server(processes: Processes) -> None:
 
 
 class Terminal:
-    """A process on a pseudo-terminal of its own, as its controlling one, so that Ctrl+C is a key."""
+    """Runs `loscar` with a pseudo-terminal as its controlling terminal, so that Ctrl+C can be typed."""
 
     def __init__(self, *arguments: str) -> None:
         self._master, slave = pty.openpty()
@@ -286,7 +292,7 @@ class Terminal:
         ready, _, _ = select.select([self._master], [], [], 0.2)
         try:
             data = os.read(self._master, 1 << 16) if ready else b"\0"
-        except OSError:  # how Linux says that the other side is closed
+        except OSError:  # Linux raises EIO when the other side is closed.
             return False
         self.text += data.decode(errors="replace").replace("\0", "")
         return bool(data)
@@ -305,10 +311,10 @@ def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
     terminal = Terminal("run", *flags, "--sync-interval", "50ms", "--output", str(tmp_path / "out"))
     try:
         terminal.read_until(r"w1[ │┃]+active[^\n]*\n")
-        # Redrawn in place: the cursor goes up again.
+        # The table is redrawn in place by moving the cursor up.
         terminal.read_until(r"\x1b\[\d*A")
         terminal.read_until(r"round\x1b\[0m \x1b\[1m[1-9]")
-        assert "RTT" in terminal.text, "a heading"
+        assert "RTT" in terminal.text, "the table's header is missing"
         children = descendants(terminal.popen.pid)
         terminal.press_ctrl_c()
         terminal.read_until("the run directory is ")

@@ -1,4 +1,4 @@
-"""Tokens, TLS and mutual TLS between real processes: who is let in, who is told what, and coming back under TLS."""
+"""Tests of tokens, TLS and mutual TLS between real processes: admission, error messages and reconnection."""
 
 from __future__ import annotations
 
@@ -38,29 +38,29 @@ FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker
 
 @pytest.fixture(scope="module")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Certificates of one authority: good ones, expired ones, one for another host; and those of another authority."""
-    folder = tmp_path_factory.mktemp("pki")
-    make_certificates(folder / "good", HOST.split(","), ["w"])
-    make_certificates(folder / "stranger", HOST.split(","), ["w"])
+    """Create valid, expired and wrong-host certificates from one CA, and valid certificates from another CA."""
+    directory = tmp_path_factory.mktemp("pki")
+    make_certificates(directory / "good", HOST.split(","), ["w"])
+    make_certificates(directory / "stranger", HOST.split(","), ["w"])
     for name in ("expired", "elsewhere"):
-        (folder / name).mkdir()
+        (directory / name).mkdir()
         for file in ("ca.pem", "ca-key.pem"):
-            shutil.copy(folder / "good" / file, folder / name / file)
-    make_certificates(folder / "elsewhere", ["example.org", "10.1.2.3"], [])
-    make_certificates(folder / "expired", HOST.split(","), ["w"], days=-1, starts_in_days=-9)
-    return folder
+            shutil.copy(directory / "good" / file, directory / name / file)
+    make_certificates(directory / "elsewhere", ["example.org", "10.1.2.3"], [])
+    make_certificates(directory / "expired", HOST.split(","), ["w"], days=-1, starts_in_days=-9)
+    return directory
 
 
-def as_server(folder: Path) -> list[str]:
-    return ["--tls-cert", str(folder / "server.pem"), "--tls-key", str(folder / "server-key.pem")]
+def as_server(directory: Path) -> list[str]:
+    return ["--tls-cert", str(directory / "server.pem"), "--tls-key", str(directory / "server-key.pem")]
 
 
-def as_worker(folder: Path) -> dict[str, Path]:
-    return {"tls_cert": folder / "w.pem", "tls_key": folder / "w-key.pem"}
+def as_worker(directory: Path) -> dict[str, Path]:
+    return {"tls_cert": directory / "w.pem", "tls_key": directory / "w-key.pem"}
 
 
-def ask(address: str, security: ClientSecurity) -> Any:
-    """What `loscar status` and `loscar doctor` do."""
+def get_status(address: str, security: ClientSecurity) -> Any:
+    """Return the server's status, as `loscar status` and `loscar doctor` do."""
 
     async def call() -> Any:
         client = Client(address, security)
@@ -79,7 +79,7 @@ def free_address() -> str:
 
 
 class Member:
-    """A worker in this process that takes a step when it is told to."""
+    """A worker in the test process that steps only when the test calls it."""
 
     def __init__(self, address: str, **options: Any) -> None:
         self.model = torch.nn.Linear(3, 2)
@@ -101,14 +101,14 @@ class Member:
         return self.session._engine.anchor.position.round
 
 
-# --- tokens -------------------------------------------------------------------------------------------------
+# --- Tokens ---
 
 
 METHODS = sorted(m.name for m in pb.DESCRIPTOR.services_by_name["ParameterServer"].methods)
 
 
 def status_code(channel: grpc.Channel, method: str, metadata: list[tuple[str, str]]) -> grpc.StatusCode:
-    """How a call with an empty request ends. For Train that is no hello, for Stop a request for the run's end."""
+    """Return the status code of a call with an empty request. Train rejects such a request, but Stop ends the run."""
     try:
         if method == "Train":
             list(channel.stream_stream(f"/{SERVICE_NAME}/Train")(iter([b""]), timeout=DEADLINE_S, metadata=metadata))
@@ -122,7 +122,7 @@ def status_code(channel: grpc.Channel, method: str, metadata: list[tuple[str, st
     return grpc.StatusCode.OK
 
 
-def test_every_call_wants_the_token(processes: Processes) -> None:
+def test_every_rpc_requires_the_token(processes: Processes) -> None:
     server = processes.server(*FLAGS, "--token", "the right one")
     wrong = [
         [],
@@ -138,14 +138,14 @@ def test_every_call_wants_the_token(processes: Processes) -> None:
         for method in METHODS:
             for metadata in wrong:
                 assert status_code(channel, method, metadata) is grpc.StatusCode.UNAUTHENTICATED, (method, metadata)
-        assert server.popen.poll() is None, "the stop did not count"
+        assert server.popen.poll() is None, "an unauthenticated Stop ended the server"
         for method in METHODS:
             assert status_code(channel, method, right) is not grpc.StatusCode.UNAUTHENTICATED, method
     assert "Stop" in METHODS
     server.says("ending the run")
-    assert ask(server.address, ClientSecurity("the right one")).rejection_counts["AuthenticationError"] == 7 * len(
-        METHODS
-    )
+    assert get_status(server.address, ClientSecurity("the right one")).rejection_counts[
+        "AuthenticationError"
+    ] == 7 * len(METHODS)
 
 
 def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,10 +162,10 @@ def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -
     assert compared == [(b"Bearer x", b"Bearer x"), (b"Bearer y", b"Bearer x")]
 
 
-def test_a_token_can_stay_out_of_lists_and_logs(
+def test_token_stays_out_of_command_lines_and_logs(
     processes: Processes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Given by the environment or a file, it is in nobody's command line, and never in a log or an answer."""
+    """The token is passed through the environment or a file."""
     secret = "0123456789-very-secret"
     file = tmp_path / "token"
     file.write_text(secret + "\n")
@@ -174,7 +174,7 @@ def test_a_token_can_stay_out_of_lists_and_logs(
     assert secret not in " ".join(psutil.Process(server.pid).cmdline())
     stranger = processes.loscar("status", "--server", server.address, "--token", "wrong")
     member = Member(server.address, token=secret)
-    member.train_until(lambda: member.round > 2, "it trains")
+    member.train_until(lambda: member.round > 2, "the worker trains")
     member.session.close()
     assert status.wait() == 0, status.err
     assert stranger.wait() == 11
@@ -182,24 +182,24 @@ def test_a_token_can_stay_out_of_lists_and_logs(
         assert secret not in process.out + process.err
     assert "loscar: wrong token" in stranger.err
 
-    def refused(*flags: str) -> str:
+    def error_output(*flags: str) -> str:
         assert main(["status", "--server", server.address, *flags]) == 3
         return capsys.readouterr().err
 
-    assert "--token and --token-file: give one of them" in refused("--token", "x", "--token-file", str(file))
-    assert "--token-file nowhere: No such file" in refused("--token-file", "nowhere")
-    assert "the token is empty" in refused("--token", "")
+    assert "--token and --token-file: give one of them" in error_output("--token", "x", "--token-file", str(file))
+    assert "--token-file nowhere: No such file" in error_output("--token-file", "nowhere")
+    assert "the token is empty" in error_output("--token", "")
     file.write_text("\n")
-    assert "the token is empty" in refused("--token-file", str(file))
+    assert "the token is empty" in error_output("--token-file", str(file))
     file.write_bytes(b"\xff\xfe")
-    assert "not text" in refused("--token-file", str(file))
+    assert "not text" in error_output("--token-file", str(file))
 
 
 # --- TLS ----------------------------------------------------------------------------------------------------
 
 
-def test_who_does_not_fit_is_told_why_in_one_line(processes: Processes, pki: Path) -> None:
-    """Certificates that are expired, of another host or of another authority, and TLS on one side only."""
+def test_tls_mismatches_are_explained_in_one_line(processes: Processes, pki: Path) -> None:
+    """The cases are expired certificates, a wrong host, a wrong CA, and TLS on one side only."""
     kinds = ("good", "expired", "elsewhere")
     servers = {kind: processes.server(*FLAGS, *as_server(pki / kind), wait=False) for kind in kinds}
     servers["mutual"] = processes.server(
@@ -219,7 +219,7 @@ def test_who_does_not_fit_is_told_why_in_one_line(processes: Processes, pki: Pat
         ("mutual", ClientSecurity(ca=ca, **pair("good"))),
         ("plain", ClientSecurity()),
     ):
-        assert ask(servers[kind].address, security).phase == "waiting"
+        assert get_status(servers[kind].address, security).phase == "waiting"
     hung_up = "it may require TLS or a client certificate"
     cases: list[tuple[str, ClientSecurity, type[LoscarError], str]] = [
         ("good", ClientSecurity(ca=other), AuthenticationError, "is not trusted by --tls-ca or the join URL"),
@@ -233,19 +233,19 @@ def test_who_does_not_fit_is_told_why_in_one_line(processes: Processes, pki: Pat
         ("mutual", ClientSecurity(ca=ca, **pair("good", "server")), ConnectError, hung_up),
         ("mutual", ClientSecurity(), ConnectError, hung_up),
     ]
-    for kind, security, error, said in cases:
-        with pytest.raises(error, match=re.escape(said)) as found:
-            ask(servers[kind].address, security)
-        assert "\n" not in str(found.value)
-        assert len(str(found.value)) < 300
-        assert ("add --tls-ca" in found.value.hint) == (said == hung_up)
+    for kind, security, error, message in cases:
+        with pytest.raises(error, match=re.escape(message)) as raised:
+            get_status(servers[kind].address, security)
+        assert "\n" not in str(raised.value)
+        assert len(str(raised.value)) < 300
+        assert ("add --tls-ca" in raised.value.hint) == (message == hung_up)
     for server in servers.values():
         assert server.popen.poll() is None
         assert "Traceback" not in server.err
 
 
-def test_a_worker_with_a_bad_certificate_ends_at_once(processes: Processes, pki: Path) -> None:
-    """And one whose server hangs up keeps trying as long as it may."""
+def test_worker_fails_immediately_on_an_invalid_server_certificate(processes: Processes, pki: Path) -> None:
+    """If the server merely closes the connection, the worker retries until its timeout."""
     server = processes.server(*FLAGS, *as_server(pki / "expired"))
     with pytest.raises(AuthenticationError, match="expired"):
         loscar.join(server.address, torch.nn.Linear(3, 2), tls_ca=pki / "good" / "ca.pem", connect_timeout_s=600)
@@ -256,8 +256,8 @@ def test_a_worker_with_a_bad_certificate_ends_at_once(processes: Processes, pki:
     assert "add --tls-ca" in forgotten.value.hint
 
 
-def test_coming_back_under_mutual_tls(processes: Processes, pki: Path) -> None:
-    """The server is killed twice. Restarted with another token it gets nobody back, and nobody gives up either."""
+def test_worker_reconnects_under_mutual_tls(processes: Processes, pki: Path) -> None:
+    """The server is killed twice. While it has a different token, the worker is rejected but keeps retrying."""
     listen = free_address()
     tls = [*as_server(pki / "good"), "--tls-client-ca", str(pki / "good" / "ca.pem"), "--run-name", "mine"]
 
@@ -270,29 +270,29 @@ def test_coming_back_under_mutual_tls(processes: Processes, pki: Path) -> None:
     member.train_until(lambda: member.round >= 3, "rounds")
     server.signal(signal.SIGKILL)
     server.wait()
-    held = member.round
+    last_round = member.round
 
     impostor = start("another")
-    member.train_until(lambda: "wrong token" in impostor.err, "it has tried")
-    member.train_until(lambda: True, "it trains on")
-    assert member.round == held
+    member.train_until(lambda: "wrong token" in impostor.err, "the worker is rejected")
+    member.train_until(lambda: True, "the worker keeps training")
+    assert member.round == last_round
     impostor.signal(signal.SIGKILL)
     impostor.wait()
 
-    again = start("secret")
-    member.train_until(lambda: member.round >= held + 3, "rounds go on")
+    restarted = start("secret")
+    member.train_until(lambda: member.round >= last_round + 3, "rounds advance")
     assert member.session.reconnects == 1
-    assert f"recovering 1:{held}" in again.err
-    assert ask(listen, ClientSecurity("secret", ca, *as_worker(pki / "good").values())).term == 2
+    assert f"recovering 1:{last_round}" in restarted.err
+    assert get_status(listen, ClientSecurity("secret", ca, *as_worker(pki / "good").values())).term == 2
     assert member.session.contributions["deferred"] == 0
     member.session.close()
 
 
 @pytest.mark.slow
-def test_a_worker_outlasts_a_server_that_was_restarted_as_another_run(
+def test_worker_survives_a_server_restarted_with_another_run_name(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody forgot --run-name: the workers hold the run's state, so they must not end because of that."""
+    """The operator forgot `--run-name`. The workers hold the run's state, so they must not exit."""
     listen = free_address()
     server = processes.server(*FLAGS, "--run-name", "mine", listen=listen)
     caplog.set_level("INFO", "loscar.worker")
@@ -300,24 +300,24 @@ def test_a_worker_outlasts_a_server_that_was_restarted_as_another_run(
     member.train_until(lambda: member.round >= 2, "rounds")
     server.signal(signal.SIGKILL)
     server.wait()
-    held = member.round
+    last_round = member.round
     mistake = processes.server(*FLAGS, listen=listen)
-    member.train_until(lambda: "this server holds run" in caplog.text, "it is told so")
+    member.train_until(lambda: "this server holds run" in caplog.text, "the worker logs the mismatch")
     mistake.signal(signal.SIGKILL)
     mistake.wait()
     processes.server(*FLAGS, "--run-name", "mine", listen=listen)
-    member.train_until(lambda: member.round >= held + 2, "rounds go on")
+    member.train_until(lambda: member.round >= last_round + 2, "rounds advance")
     member.session.close()
 
 
-# --- exposure -----------------------------------------------------------------------------------------------
+# --- Network exposure ---
 
 
-def test_an_address_for_others_wants_tls_and_a_token(
+def test_public_address_requires_tls_and_a_token(
     pki: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Refused without, warned about with --insecure, silent with both."""
-    monkeypatch.setattr(auth, "is_loopback", lambda _: False)  # no test listens where others could come in
+    """Without both, the server fails, or only warns if `--insecure` is given."""
+    monkeypatch.setattr(auth, "is_loopback", lambda _: False)  # Tests must not listen on a public address.
 
     def start(**security: Any) -> None:
         async def briefly() -> None:
@@ -349,7 +349,7 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
     pki: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(auth, "is_loopback", lambda host: host == "localhost")
-    servers = f"localhost:1,{free_address()}"  # the second one is of another machine
+    servers = f"localhost:1,{free_address()}"  # The second address counts as remote.
 
     def join(**security: Any) -> None:
         loscar.join(servers, torch.nn.Linear(3, 2), connect_timeout_s=0, **security)
@@ -375,4 +375,6 @@ def test_documented_openssl_recipe_gives_mutual_tls(processes: Processes, tmp_pa
     ca = tmp_path / "ca.pem"
     server = processes.server(*FLAGS, *as_server(tmp_path), "--tls-client-ca", str(ca))
     address = server.address.replace("127.0.0.1", "localhost")
-    assert ask(address, ClientSecurity(None, ca, tmp_path / "worker.pem", tmp_path / "worker-key.pem")).round == 0
+    assert (
+        get_status(address, ClientSecurity(None, ca, tmp_path / "worker.pem", tmp_path / "worker-key.pem")).round == 0
+    )

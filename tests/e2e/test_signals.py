@@ -1,4 +1,4 @@
-"""Whatever tells a process to end, its work is kept: people, terminals, clusters, a log that nobody reads."""
+"""Tests that processes keep their work on any shutdown signal, and survive closed output streams."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ KNOWN = [getattr(signal, name) for name in SIGNALS if hasattr(signal, name)]
 
 
 @pytest.fixture
-def unread() -> Iterator[int]:
-    """A descriptor to write to, whose reader is gone."""
+def broken_pipe() -> Iterator[int]:
+    """Yield the write end of a pipe whose read end is closed."""
     reader, writer = os.pipe()
     os.close(reader)
     yield writer
     os.close(writer)
 
 
-def test_a_worker_saves_its_work_whatever_tells_it_to_leave(processes: Processes, tmp_path: Path) -> None:
+def test_worker_saves_a_checkpoint_on_every_shutdown_signal(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", str(len(KNOWN)), "--density", "0.5")
     states = {number: tmp_path / f"{number.name}.state" for number in KNOWN}
     workers = {
@@ -49,7 +49,7 @@ def test_a_worker_saves_its_work_whatever_tells_it_to_leave(processes: Processes
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR2])
-def test_a_server_pauses_its_run_whatever_stops_it(processes: Processes, number: signal.Signals) -> None:
+def test_server_pauses_on_other_shutdown_signals(processes: Processes, number: signal.Signals) -> None:
     server = processes.server()
     server.signal(number)
     assert server.wait() == 128 + signal.SIGTERM
@@ -57,11 +57,11 @@ def test_a_server_pauses_its_run_whatever_stops_it(processes: Processes, number:
 
 
 @pytest.mark.slow
-def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_path: Path, unread: int) -> None:
-    """As after `2>&1 | tee log` when tee has ended, or in a terminal that was closed."""
-    state, folder = tmp_path / "w.state", tmp_path / "run"
+def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Path, broken_pipe: int) -> None:
+    """This happens with `2>&1 | tee log` after tee has exited, or when the terminal is closed."""
+    state, directory = tmp_path / "w.state", tmp_path / "run"
     server = processes.server("--min-workers", "1", "--density", "0.5")
-    common = {"cwd": HARNESS, "stdin": subprocess.DEVNULL, "stdout": unread, "stderr": unread}
+    common = {"cwd": HARNESS, "stdin": subprocess.DEVNULL, "stdout": broken_pipe, "stderr": broken_pipe}
     loscar = [sys.executable, "-m", "loscar_cli"]
     worker = subprocess.Popen(
         [
@@ -78,15 +78,15 @@ def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_pa
         **common,  # type: ignore[call-overload]
     )
     run = subprocess.Popen(
-        [*loscar, "run", *TINY, "--workers", "1", "--duration", "10m", "--output", str(folder)],
+        [*loscar, "run", *TINY, "--workers", "1", "--duration", "10m", "--output", str(directory)],
         **common,  # type: ignore[call-overload]
     )
     try:
         wait_until(state.exists, "the worker trains")
         state.unlink()
         worker.send_signal(signal.SIGHUP)
-        metrics = folder / "metrics.jsonl"
-        wait_until(lambda: metrics.exists() and '"phase":"running"' in metrics.read_text(), "the run is on")
+        metrics = directory / "metrics.jsonl"
+        wait_until(lambda: metrics.exists() and '"phase":"running"' in metrics.read_text(), "the run starts")
         run.send_signal(signal.SIGHUP)
         assert worker.wait(DEADLINE_S) == 0
         assert state.exists()
@@ -95,27 +95,27 @@ def test_processes_outlive_whoever_reads_their_logs(processes: Processes, tmp_pa
         for process in (worker, run):
             process.kill()
             process.wait()
-    assert json.loads((folder / "summary.json").read_text())["stopped"] == "interrupted"
+    assert json.loads((directory / "summary.json").read_text())["stopped"] == "interrupted"
 
 
 @pytest.mark.parametrize("closed", ["2>&-", "<&- 2>&-"])
-def test_a_closed_standard_error_is_nobody_elses(processes: Processes, closed: str) -> None:
-    """Its descriptor is not given to the next file or connection, which the log would be written to."""
+def test_closed_standard_error_descriptor_is_not_reused(processes: Processes, closed: str) -> None:
+    """Otherwise the log would be written to the next file or connection that the process opens."""
     server = processes.line(f"loscar server --listen 127.0.0.1:0 {closed}")
     wait_until(lambda: "listening on" in server.out or server.popen.poll() is not None, "the server listens")
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM
 
 
-def test_an_echo_is_not_a_second_request() -> None:
-    """`timeout` signals its child, and at once the group in which the child is; a person repeats it later."""
-    heard: list[tuple[signal.Signals, bool]] = []
+def test_duplicate_signal_is_not_a_second_request() -> None:
+    """`timeout` signals its child and then immediately its process group, whereas a person repeats a signal later."""
+    received: list[tuple[signal.Signals, bool]] = []
 
     def handle(number: signal.Signals, again: bool) -> None:
-        heard.append((number, again))
+        received.append((number, again))
 
-    former = {signal.SIGHUP: signal.signal(signal.SIGHUP, signal.SIG_IGN)}
-    former[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # a library may have taken it
+    previous = {signal.SIGHUP: signal.signal(signal.SIGHUP, signal.SIG_IGN)}
+    previous[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # A library may have installed a handler.
     try:
         with ShutdownSignalHandler(handle):
             code = "import os, sys; [os.kill(os.getppid(), int(sys.argv[1])) for _ in range(2)]"
@@ -123,6 +123,6 @@ def test_an_echo_is_not_a_second_request() -> None:
                 subprocess.run([sys.executable, "-c", code, str(int(number))], check=True)
         assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
     finally:
-        for number, handler in former.items():
+        for number, handler in previous.items():
             signal.signal(number, handler or signal.SIG_DFL)
-    assert heard == [(signal.SIGTERM, False), (signal.SIGTERM, True), (signal.SIGUSR1, False)]
+    assert received == [(signal.SIGTERM, False), (signal.SIGTERM, True), (signal.SIGUSR1, False)]

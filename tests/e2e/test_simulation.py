@@ -1,4 +1,4 @@
-"""The simulation is the real thing: the same bits as processes over gRPC, and the same bits twice."""
+"""Tests that the simulator is deterministic and matches real processes over gRPC bit for bit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _plan(workers: int = 3, link: str = "none", **changes: object) -> Simulation
     return SimulationPlan(load_task("digits"), config, workers, links, tuple([0.01] * (workers - 1) + [0.02]))
 
 
-def _consensus(result: SimulationResult) -> bytes:
+def _global_model_bytes(result: SimulationResult) -> bytes:
     assert result.global_model is not None
     return result.global_model.parameters.tobytes()
 
@@ -53,46 +53,46 @@ def _consensus(result: SimulationResult) -> bytes:
         (WireDtype.INT4, SelectionKind.SWEEP),
     ],
 )
-def test_the_same_bits_as_real_processes(tmp_path: Path, dtype: WireDtype, selection: SelectionKind) -> None:
+def test_simulation_matches_real_processes_bitwise(tmp_path: Path, dtype: WireDtype, selection: SelectionKind) -> None:
     out = tmp_path / "run"
     command = [sys.executable, "-m", "loscar_cli", "run", "--output", str(out), "--json", "--workers", "3"]
     command += ["--rounds", "6", "--density", "0.1", "--local-steps", "3", "--overlap-steps", "2", "--link", "none"]
     command += ["--selection", selection.value]
     command += ["--wire-dtype", dtype.value, "--step-time", "5ms", "--slowdown", "1,1,2"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert process.returncode == 0, process.stderr
     plan = _plan(link="rtt=80ms,jitter=10ms,rate=5mbit", wire_dtype=dtype, selection=selection)
     result = Simulation(plan).run()
     saved = load_file(out / "model.safetensors")
     names = [n for n, p in load_task("digits").make_model(0).named_parameters() if p.requires_grad]
     real = np.concatenate([saved[n].ravel() for n in names])
-    assert _consensus(result) == real.tobytes()
-    assert json.loads(done.stdout)["contributions"] == result.contributions
+    assert _global_model_bytes(result) == real.tobytes()
+    assert json.loads(process.stdout)["contributions"] == result.contributions
 
 
-def test_the_same_bits_twice_and_others_with_another_seed() -> None:
+def test_simulation_is_determined_by_its_seed() -> None:
     plan = {"link": "rtt=100ms,jitter=30ms,rate=2mbit", "overlap_steps": None, "local_steps": None, "rounds": 3}
     first = Simulation(_plan(sync_interval_s=0.2, **plan)).run()
     second = Simulation(_plan(sync_interval_s=0.2, **plan)).run()
     other = Simulation(_plan(sync_interval_s=0.2, seed=1, **plan)).run()
-    assert _consensus(first) == _consensus(second)
+    assert _global_model_bytes(first) == _global_model_bytes(second)
     assert first.per_worker.steps == second.per_worker.steps
     assert first.virtual_seconds == second.virtual_seconds
-    assert _consensus(first) != _consensus(other)
+    assert _global_model_bytes(first) != _global_model_bytes(other)
 
 
-def test_time_is_that_of_the_links_and_steps() -> None:
+def test_simulated_time_follows_from_links_and_steps() -> None:
     blocking = Simulation(_plan(link="rtt=200ms", overlap_steps=0, final_round=FinalRound.NONE)).run()
     # Six rounds of three steps of the slowest worker and one round trip each.
     assert blocking.virtual_seconds == pytest.approx(6 * (3 * 0.02 + 0.2), rel=0.01)
-    # The fast ones wait for the slow one and for the link; the slow one for the link only.
+    # The fast workers wait for the slow worker and the link. The slow worker waits only for the link.
     assert blocking.per_worker.idle_fraction[2] == pytest.approx(0.2 / 0.26, abs=0.03)
     assert blocking.per_worker.idle_fraction[0] > blocking.per_worker.idle_fraction[2]
     overlapped = Simulation(_plan(link="rtt=200ms", overlap_steps=None, final_round=FinalRound.NONE)).run()
     assert max(overlapped.per_worker.idle_fraction) == 0
 
 
-def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
+def test_target_loss_ends_the_run() -> None:
     plan = _plan(rounds=400, eval_every=2, local_steps=8, overlap_steps=None)
     result = Simulation(replace(plan, target_loss=1.0)).run()
     assert result.seconds_to_target is not None
@@ -104,40 +104,40 @@ def test_evaluations_are_of_the_average_and_a_target_ends_the_run() -> None:
     assert summary["evaluations"][-1]["time"] <= summary["virtual_seconds"]
 
 
-def test_the_average_is_tested_after_consolidations_too() -> None:
+def test_full_sync_rounds_are_evaluated_too() -> None:
     plan = replace(
         _plan(rounds=12, eval_every=1, density=0.25), limits=ServerLimits(min_workers=3, full_sync_fraction=0.5)
     )
     kinds: dict[int, str] = {}
-    result = Simulation(plan, on_merge=lambda _, told, *__: kinds.update({told.round: told.kind})).run()
+    result = Simulation(plan, on_merge=lambda _, record, *__: kinds.update({record.round: record.kind})).run()
     assert list(kinds.values()) == [*["train"] * 4, "full_sync"] * 2 + ["train"] * 2 + ["final"]
-    assert [each.round for each in result.evaluations] == list(range(1, 13))
+    assert [evaluation.round for evaluation in result.evaluations] == list(range(1, 13))
 
 
 @pytest.mark.slow
-def test_a_worker_aside_is_not_in_the_average_that_is_tested(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its rounds have other numbers."""
+def test_straggler_rounds_are_excluded_from_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A straggler's asynchronous rounds are numbered separately."""
     links = "rtt=20ms,rate=100mbit;" * 2 + "rtt=20ms,rate=500kbit"
-    pace = {"local_steps": None, "overlap_steps": None, "sync_interval_s": None}
-    plan = replace(_plan(link=links, rounds=60, eval_every=1, density=None, **pace), payload_scale=100.0)
+    schedule = {"local_steps": None, "overlap_steps": None, "sync_interval_s": None}
+    plan = replace(_plan(link=links, rounds=60, eval_every=1, density=None, **schedule), payload_scale=100.0)
     last: dict[int, str] = {}
     merged, exposed = set(), set()
 
-    def note(index: int, told: RoundRecord, *_: int) -> None:
-        last[index] = told.kind
-        merged.add((index, told.kind))
+    def on_merge(index: int, record: RoundRecord, *_: int) -> None:
+        last[index] = record.kind
+        merged.add((index, record.kind))
 
     monkeypatch.setattr(Simulation, "_collect_model", lambda _, index, __: exposed.add((index, last[index])))
-    Simulation(plan, on_merge=note).run()
-    assert (2, "aside") in merged
+    Simulation(plan, on_merge=on_merge).run()
+    assert (2, "async") in merged
     assert exposed == {(0, "train"), (1, "train"), (2, "train")}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("selection", [SelectionKind.SWEEP, SelectionKind.TOPK])
-def test_workers_die_and_come_back(selection: SelectionKind) -> None:
-    pace = {"rounds": 40, "local_steps": 8, "overlap_steps": None}
-    plan = _plan(workers=6, link="rtt=50ms", selection=selection, **pace)
+def test_training_converges_with_churn(selection: SelectionKind) -> None:
+    schedule = {"rounds": 40, "local_steps": 8, "overlap_steps": None}
+    plan = _plan(workers=6, link="rtt=50ms", selection=selection, **schedule)
     plan = replace(plan, churn=Churn(0.3, interval_s=1.0, downtime_s=0.5))
     result = Simulation(plan).run()
     assert result.deaths > 3
@@ -146,10 +146,10 @@ def test_workers_die_and_come_back(selection: SelectionKind) -> None:
 
 
 @pytest.mark.parametrize(
-    ("workers", "pace"),
+    ("workers", "schedule"),
     [
         pytest.param(8, {"local_steps": None, "overlap_steps": None, "sync_interval_s": 0.2}, marks=pytest.mark.slow),
-        pytest.param(  # a share is one batch
+        pytest.param(  # Each worker's partition is one batch.
             100, {"local_steps": None, "overlap_steps": None, "sync_interval_s": 0.2}, marks=pytest.mark.slow
         ),
         (8, {"local_steps": 3, "overlap_steps": 2}),
@@ -157,34 +157,37 @@ def test_workers_die_and_come_back(selection: SelectionKind) -> None:
     ],
 )
 @pytest.mark.slow
-def test_steps_computed_together_are_separate_ones_within_rounding(workers: int, pace: dict[str, object]) -> None:
-    plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", eval_every=2, **pace)
+def test_batched_steps_match_separate_steps(workers: int, schedule: dict[str, object]) -> None:
+    plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", eval_every=2, **schedule)
     step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))
     changes = {"step_s": step_s, "churn": Churn(0.2, interval_s=0.3, downtime_s=0.1)}
-    separate, together, again = (
-        Simulation(replace(plan, **changes, separate_steps=each)).run() for each in (True, False, False)
+    separate, batched, again = (
+        Simulation(replace(plan, **changes, separate_steps=separate_steps)).run()
+        for separate_steps in (True, False, False)
     )
-    assert (separate.batched_steps, together.batched_steps) == (False, True)
-    assert together.per_worker.steps == separate.per_worker.steps
-    assert together.virtual_seconds == separate.virtual_seconds
-    assert together.contributions == separate.contributions
-    assert [e.steps for e in together.evaluations] == [e.steps for e in separate.evaluations]
-    assert together.global_model is not None
-    np.testing.assert_allclose(together.global_model.parameters, separate.global_model.parameters, atol=1e-5)
-    assert _consensus(together) == _consensus(again)
+    assert (separate.batched_steps, batched.batched_steps) == (False, True)
+    assert batched.per_worker.steps == separate.per_worker.steps
+    assert batched.virtual_seconds == separate.virtual_seconds
+    assert batched.contributions == separate.contributions
+    assert [e.steps for e in batched.evaluations] == [e.steps for e in separate.evaluations]
+    assert batched.global_model is not None
+    np.testing.assert_allclose(batched.global_model.parameters, separate.global_model.parameters, atol=1e-5)
+    assert _global_model_bytes(batched) == _global_model_bytes(again)
 
 
-def test_momentum_and_weight_decay_are_computed_together_too() -> None:
+def test_batched_steps_support_momentum_and_weight_decay() -> None:
     plan = _plan(workers=5, link="rtt=50ms")
     plan.task.lr, plan.task.momentum, plan.task.weight_decay = 0.02, 0.9, 0.01
-    separate, together = (Simulation(replace(plan, separate_steps=each)).run() for each in (True, False))
-    assert (separate.batched_steps, together.batched_steps) == (False, True)
-    assert together.per_worker.steps == separate.per_worker.steps
-    assert together.global_model is not None
-    np.testing.assert_allclose(together.global_model.parameters, separate.global_model.parameters, atol=1e-5)
+    separate, batched = (
+        Simulation(replace(plan, separate_steps=separate_steps)).run() for separate_steps in (True, False)
+    )
+    assert (separate.batched_steps, batched.batched_steps) == (False, True)
+    assert batched.per_worker.steps == separate.per_worker.steps
+    assert batched.global_model is not None
+    np.testing.assert_allclose(batched.global_model.parameters, separate.global_model.parameters, atol=1e-5)
 
 
-def test_the_steps_of_other_optimizers_are_computed_one_by_one(
+def test_other_optimizers_fall_back_to_separate_steps(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     plan = _plan()
@@ -192,7 +195,7 @@ def test_the_steps_of_other_optimizers_are_computed_one_by_one(
     result = Simulation(replace(plan, separate_steps=False)).run()
     assert not result.batched_steps
     assert "one by one" in caplog.text
-    assert _consensus(result) == _consensus(Simulation(plan).run())
+    assert _global_model_bytes(result) == _global_model_bytes(Simulation(plan).run())
 
 
 def test_more_workers_than_samples() -> None:
@@ -208,7 +211,7 @@ def test_both_merges_and_every_selection_run() -> None:
         assert Simulation(_plan(selection=selection, merge=MergeKind.OVERWRITE)).run().rounds == 7
 
 
-def test_bad_plans() -> None:
+def test_invalid_plans_are_rejected() -> None:
     plan = _plan()
     with pytest.raises(ConfigError):
         Churn(1.5)

@@ -1,4 +1,4 @@
-"""examples/smallest_worker.py, written from docs/protocol.md, in one run with the official worker."""
+"""Tests examples/smallest_worker.py, which was written from docs/protocol.md, against the official worker."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def official(address: str, model: torch.nn.Linear) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_it_ends_with_the_official_workers_model_though_the_server_was_killed(processes: Processes) -> None:
+def test_final_model_matches_the_official_worker_after_a_server_crash(processes: Processes) -> None:
     server, model = processes.server(*RUN, "--rounds", "100000"), torch.nn.Linear(64, 1)
     smallest = processes.python(str(SCRIPT), server.address, "smallest")
     with ThreadPoolExecutor(1) as pool:
@@ -44,9 +44,9 @@ def test_it_ends_with_the_official_workers_model_though_the_server_was_killed(pr
         wait_until(lambda: status_of(server.address).round >= 20, "twenty rounds")
         server.signal(signal.SIGKILL)
         server.wait()
-        # It has no state: the official worker hands its own over, and the smallest one begins again as a newcomer.
+        # The new server recovers the run from the official worker, and the example worker rejoins as a new member.
         second = processes.server(*RUN, "--linger", "0s", listen=server.address)
-        wait_until(lambda: status_of(server.address).round >= 60, "the run goes on")
+        wait_until(lambda: status_of(server.address).round >= 60, "the run resumes")
         assert status_of(server.address).first_round > 20
         second.end_run()
         other.result(60)
@@ -54,34 +54,34 @@ def test_it_ends_with_the_official_workers_model_though_the_server_was_killed(pr
     assert second.wait() == 0
     with torch.no_grad():
         values = np.concatenate([model.weight.numpy().reshape(-1), model.bias.numpy()])
-    found = re.search(r"the run is over: model ([0-9a-f]{8})", smallest.out)
-    assert found is not None
-    assert int(found[1], 16) == zlib.crc32(values.tobytes())
+    match = re.search(r"the run is over: model ([0-9a-f]{8})", smallest.out)
+    assert match is not None
+    assert int(match[1], 16) == zlib.crc32(values.tobytes())
 
 
 @pytest.mark.parametrize("kind", [SelectionKind.SWEEP, SelectionKind.RANDOM, SelectionKind.RANGE, SelectionKind.ALL])
-def test_it_selects_what_the_core_selects(kind: SelectionKind) -> None:
-    chosen = runpy.run_path(str(SCRIPT))["select"]
+def test_selection_matches_the_core(kind: SelectionKind) -> None:
+    example_select = runpy.run_path(str(SCRIPT))["select"]
     for d, k in ((1, 1), (5, 2), (65, 16), (4810, 240), (70_000, 700)):
         for round_ in (1, 2, 7, 300):
-            mine = chosen(kind.selector.code, 42, round_, d, k)
-            assert np.array_equal(mine, select(kind, 42, round_, d, k)), (d, k, round_)
+            actual = example_select(kind.selector.code, 42, round_, d, k)
+            assert np.array_equal(actual, select(kind, 42, round_, d, k)), (d, k, round_)
 
 
 @pytest.mark.parametrize("kind", [kind for kind, _ in DTYPE_STEP_BUDGETS])
-def test_its_values_are_the_cores(kind: WireDtype) -> None:
-    own = runpy.run_path(str(SCRIPT))
+def test_encoding_matches_the_core(kind: WireDtype) -> None:
+    example = runpy.run_path(str(SCRIPT))
     for size in (1, 65, 512, 1301):
         values = np.random.default_rng(size).normal(size=size).astype(np.float32)
-        mine, cores = own["encode"](values, kind.value), encode(values, kind)
-        assert len(mine) == len(cores)
-        assert np.array_equal(own["decode"](cores, kind.value, size), decode(cores, kind, size))
-        np.testing.assert_allclose(decode(mine, kind, size), decode(cores, kind, size), rtol=0.02)
+        actual, expected = example["encode"](values, kind.value), encode(values, kind)
+        assert len(actual) == len(expected)
+        assert np.array_equal(example["decode"](expected, kind.value, size), decode(expected, kind, size))
+        np.testing.assert_allclose(decode(actual, kind, size), decode(expected, kind, size), rtol=0.02)
 
 
-def test_it_names_what_it_does_not_know() -> None:
-    own = runpy.run_path(str(SCRIPT))
+def test_unsupported_dtype_and_selection_are_reported() -> None:
+    example = runpy.run_path(str(SCRIPT))
     with pytest.raises(SystemExit, match="does not know wire dtype float16"):
-        own["encode"](np.ones(3, np.float32), "float16")
+        example["encode"](np.ones(3, np.float32), "float16")
     with pytest.raises(SystemExit, match="does not know selection 4"):
-        own["select"](4, 42, 1, 9, 2)
+        example["select"](4, 42, 1, 9, 2)

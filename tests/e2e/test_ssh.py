@@ -1,4 +1,4 @@
-"""Workers and server that reach a third machine only: a real SSH server passes the connections on."""
+"""Tests a server and a worker that can reach each other only through a real SSH relay."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin:/usr/bin")
 
 @pytest.mark.long
 @pytest.mark.skipif(SSHD is None, reason="no SSH server here (Debian: apt-get install openssh-server)")
-def test_through_a_relay(processes: Processes, tmp_path: Path) -> None:
+def test_worker_joins_through_an_ssh_relay(processes: Processes, tmp_path: Path) -> None:
     relay, outside = free_address(), free_address()
     for key in ("host", "mine"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / key], check=True)
@@ -34,7 +34,7 @@ def test_through_a_relay(processes: Processes, tmp_path: Path) -> None:
         GatewayPorts clientspecified
     """
     (tmp_path / "sshd_config").write_text(settings)
-    if os.geteuid() == 0:  # for root it wants this folder, which is made when a machine starts
+    if os.geteuid() == 0:  # As root, sshd needs this directory, which is normally created at boot.
         Path("/run/sshd").mkdir(exist_ok=True)
     processes.line(f"{SSHD} -D -e -f {tmp_path}/sshd_config").says("Server listening")
     server = processes.server(
@@ -43,8 +43,8 @@ def test_through_a_relay(processes: Processes, tmp_path: Path) -> None:
     known = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o ExitOnForwardFailure=yes"
     tunnel = f"ssh -v -N {known} -i {tmp_path}/mine -p {port} -R {outside}:{server.address} {host}"
     processes.line(tunnel).says("remote forward success")
-    ticket = json.loads(server.out)["join"]
-    assert outside in ticket
-    assert server.address not in ticket
-    worker = processes.loscar("worker", "--join", ticket, "--task", "tiny_task:Tiny", cwd=HARNESS)
+    join_url = json.loads(server.out)["join"]
+    assert outside in join_url
+    assert server.address not in join_url
+    worker = processes.loscar("worker", "--join", join_url, "--task", "tiny_task:Tiny", cwd=HARNESS)
     assert worker.wait() == 0, worker.err

@@ -1,4 +1,4 @@
-"""Runs in which each worker sends its largest changes: real processes, deaths on both sides, shards, bad messages."""
+"""Tests of top-k selection with real processes: crashes, draining, shards and malformed messages."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def free_address() -> str:
         return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
-def rounds_go_on(server: Server, rounds: int = 4) -> None:
+def wait_for_rounds(server: Server, rounds: int = 4) -> None:
     goal = int(status_of(server.address).round) + rounds
     wait_until(lambda: status_of(server.address).round >= goal, f"{rounds} more rounds")
 
@@ -57,8 +57,8 @@ def member(server: Server, name: str) -> MemberStatus | None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ["float32", "int8"])
-def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_path: Path, wire_dtype: str) -> None:
-    """A worker is killed and replaced, then the server is, without a disk: what the workers hold goes on."""
+def test_run_survives_worker_and_server_crashes(processes: Processes, tmp_path: Path, wire_dtype: str) -> None:
+    """A worker is killed and replaced. Then the server is, and its successor recovers the run from the workers."""
     address = free_address()
     flags = [*TOPK, "--density", "0.05", "--wire-dtype", wire_dtype, "--local-steps", "2"]
     started = 0
@@ -72,23 +72,23 @@ def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_p
 
     first = processes.server(*flags, "--min-workers", "3", listen=address)
     workers = {name: start(name) for name in ("w0", "w1", "w2")}
-    wait_until(lambda: status_of(address).round >= 4, "the run is on")
+    wait_until(lambda: status_of(address).round >= 4, "the run starts")
 
     workers["w2"].signal(signal.SIGKILL)
-    wait_until(lambda: member(first, "w2") is None, "the server has noticed")
-    rounds_go_on(first)
+    wait_until(lambda: member(first, "w2") is None, "the server removes the worker")
+    wait_for_rounds(first)
     workers["w2"] = start("w2")
-    wait_until(lambda: (m := member(first, "w2")) is not None and m.contributed >= 3, "the new one takes part")
+    wait_until(lambda: (m := member(first, "w2")) is not None and m.contributed >= 3, "the new worker contributes")
 
     reached = status_of(address).round - 2
     first.signal(signal.SIGKILL)
     first.wait()
     second = processes.server(*flags, listen=address)
-    wait_until(lambda: status_of(address).phase == "running", "the run goes on")
+    wait_until(lambda: status_of(address).phase == "running", "the run resumes")
     assert status_of(address).term == 2
     assert status_of(address).round > reached
-    wait_until(lambda: len(status_of(address).members) == 3, "all of them are back")
-    rounds_go_on(second)
+    wait_until(lambda: len(status_of(address).members) == 3, "all workers rejoin")
+    wait_for_rounds(second)
 
     second.end_run()
     for name, worker in workers.items():
@@ -104,8 +104,8 @@ def test_workers_and_servers_die_and_the_run_goes_on(processes: Processes, tmp_p
     assert "Traceback" not in first.err + second.err + "".join(w.err for w in workers.values())
 
 
-class Line:
-    """A line that is fitted by hand: local steps are random, so that what was sent can be told from what was not."""
+class RandomWalkWorker:
+    """A worker whose steps add random noise to a linear model, so that sent and unsent progress can be told apart."""
 
     def __init__(self, server: str, name: str, dimension: int = 500) -> None:
         self.model = torch.nn.Linear(dimension, 1, bias=False)
@@ -122,54 +122,56 @@ class Line:
             self.session.step()
 
     @property
-    def held(self) -> np.ndarray:
-        """x − a."""
+    def unsent(self) -> np.ndarray:
+        """Unsent progress: the local weights minus the anchor."""
         return self.model.weight.detach().numpy().ravel() - self.session._engine.anchor.vector
 
 
-def joined(address: str, *names: str) -> list[Line]:
+def join_workers(address: str, *names: str) -> list[RandomWalkWorker]:
     with ThreadPoolExecutor(len(names)) as pool:
-        return list(pool.map(lambda name: Line(address, name), names))
+        return list(pool.map(lambda name: RandomWalkWorker(address, name), names))
 
 
-def until(lines: list[Line], condition: Callable[[], bool], what: str) -> None:
+def step_until(workers: list[RandomWalkWorker], condition: Callable[[], bool], what: str) -> None:
     def once() -> bool:
-        for line in lines:
-            line.step()
+        for worker in workers:
+            worker.step()
         return condition()
 
     wait_until(once, what)
 
 
-def test_who_parts_hands_over_everything(processes: Processes) -> None:
-    """The largest first, until nothing is left: also where most of it has not been trained."""
+def test_draining_worker_sends_all_its_progress(processes: Processes) -> None:
+    """The worker sends its largest changes first and continues until none are left."""
     server = processes.server(*TOPK, "--density", "0.1", "--local-steps", "1", "--min-workers", "2")
-    stays, leaves = joined(server.address, "stays", "leaves")
-    until([stays, leaves], lambda: status_of(server.address).round >= 3, "rounds are closed")
-    assert np.abs(leaves.held).max() > 0.1
+    stays, leaves = join_workers(server.address, "stays", "leaves")
+    step_until([stays, leaves], lambda: status_of(server.address).round >= 3, "rounds are committed")
+    assert np.abs(leaves.unsent).max() > 0.1
     with ThreadPoolExecutor(1) as pool:
-        parting = pool.submit(leaves.session.drain, DEADLINE_S)
-        until([stays], parting.done, "it has parted")
-        assert parting.result()
-    np.testing.assert_allclose(leaves.held, 0, atol=1e-5)
+        draining = pool.submit(leaves.session.drain, DEADLINE_S)
+        step_until([stays], draining.done, "the worker drains")
+        assert draining.result()
+    np.testing.assert_allclose(leaves.unsent, 0, atol=1e-5)
     leaves.session.close()
     stays.session.close()
 
 
-def test_shards_take_the_largest_of_their_own_range(processes: Processes) -> None:
+def test_each_shard_selects_within_its_own_range(processes: Processes) -> None:
     flags = [*TOPK, "--density", "0.1", "--local-steps", "1", "--min-workers", "2"]
     servers = [processes.server(*flags, "--shard", f"{i}/2", wait=False) for i in range(2)]
     for server in servers:
         server.wait_listening()
-    lines = joined(";".join(server.address for server in servers), "w0", "w1")
-    sessions: list[Session] = [line.session for line in lines]
-    until(lines, lambda: all(status_of(s.address).round >= 4 for s in servers), "rounds on both")
+    workers = join_workers(";".join(server.address for server in servers), "w0", "w1")
+    sessions: list[Session] = [worker.session for worker in workers]
+    step_until(workers, lambda: all(status_of(s.address).round >= 4 for s in servers), "rounds on both")
     servers[0].end_run()
     with ThreadPoolExecutor(2) as pool:
-        ending = [pool.submit(until, [line], lambda s=line.session: s.finished, "the end") for line in lines]
+        ending = [
+            pool.submit(step_until, [worker], lambda s=worker.session: s.finished, "the end") for worker in workers
+        ]
         for end in ending:
             end.result()
-    first, second = (line.model.weight.detach().numpy() for line in lines)
+    first, second = (worker.model.weight.detach().numpy() for worker in workers)
     assert first.tobytes() == second.tobytes()
     for session in sessions:
         counts = session.contributions
@@ -177,13 +179,13 @@ def test_shards_take_the_largest_of_their_own_range(processes: Processes) -> Non
         session.close()
 
 
-# --- bad messages -------------------------------------------------------------------------------------------
+# --- Malformed messages ---
 
 D, K = 60, 6
 
 
-def taken(worker: HandWorker, delta: np.ndarray) -> list[Contribution]:
-    """What an honest worker would send for the open round."""
+def make_messages(worker: HandWorker, delta: np.ndarray) -> list[Contribution]:
+    """Return the messages that a correct worker would send for the open round."""
     opened = worker.wait_open()
     worker.opened = None
     values = worker.engine.anchor.vector + delta
@@ -193,23 +195,23 @@ def taken(worker: HandWorker, delta: np.ndarray) -> list[Contribution]:
 
 
 def close_round(worker: HandWorker, delta: np.ndarray) -> None:
-    """Take part in the open round, which nobody else does."""
-    messages = taken(worker, delta)
+    """Contribute to the open round and wait until it is committed."""
+    messages = make_messages(worker, delta)
     for message in messages:
         worker.stream.send(message)
     while worker.engine.anchor.position.round < messages[0].round:
         worker.pump()
 
 
-FAR = encode_indices(np.arange(1000, 1000 + K), 2000)
-BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, str]] = {
+OUT_OF_RANGE_INDICES = encode_indices(np.arange(1000, 1000 + K), 2000)
+CORRUPTIONS: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, str]] = {
     "an index out of range": (
-        lambda m: replace(m, indices=FAR),
+        lambda m: replace(m, indices=OUT_OF_RANGE_INDICES),
         grpc.StatusCode.INVALID_ARGUMENT,
         "MalformedMessageError",
     ),
     "a repeated index": (
-        lambda m: replace(m, indices=b"\x00" + b"\xff"),  # more steps than values
+        lambda m: replace(m, indices=b"\x00" + b"\xff"),  # More index steps than values.
         grpc.StatusCode.INVALID_ARGUMENT,
         "MalformedMessageError",
     ),
@@ -220,7 +222,7 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, s
         grpc.StatusCode.INVALID_ARGUMENT,
         "expected indices with base 0, got 1",
     ),
-    "as if it were seeded": (
+    "no indices": (
         lambda m: replace(m, indices=b"", total=0),
         grpc.StatusCode.INVALID_ARGUMENT,
         "the selection has 6 values",
@@ -238,7 +240,7 @@ BENT: dict[str, tuple[Callable[[Contribution], Contribution], grpc.StatusCode, s
 }
 
 
-def test_bad_contributions_are_refused_by_name_and_have_no_effect(processes: Processes) -> None:
+def test_invalid_contributions_are_rejected_and_have_no_effect(processes: Processes) -> None:
     server = processes.server(*TOPK, "--coordinates", str(K))
     down = np.zeros(D, np.float32)
     down[::10] = -1.0
@@ -246,24 +248,24 @@ def test_bad_contributions_are_refused_by_name_and_have_no_effect(processes: Pro
         honest = HandWorker(good, engine_of("good", D))
         honest.keep_alive()
         close_round(honest, down)
-        for number, (bend, code, said) in enumerate(BENT.values()):
+        for number, (corrupt, code, expected) in enumerate(CORRUPTIONS.values()):
             with RawStream(channel) as bad:
                 liar = HandWorker(bad, engine_of(f"bad{number}", D))
                 liar.wait_open()
-                [promise] = taken(liar, down)
-                bad.send(promise)  # rounds wait for workers that contribute
+                [first_message] = make_messages(liar, down)
+                bad.send(first_message)  # Rounds only wait for workers that have contributed.
                 while (m := member(server, f"bad{number}")) is None or m.upload_state != "pending":
                     close_round(honest, down)
                 while liar.engine.anchor.position.round < honest.engine.anchor.position.round:
                     liar.pump()
-                [message] = taken(liar, np.full(D, 1e6, np.float32))
-                bad.send(bend(message))
+                [message] = make_messages(liar, np.full(D, 1e6, np.float32))
+                bad.send(corrupt(message))
                 status, details = bad.status()
             assert status is code, details
-            assert said in details
+            assert expected in details
             close_round(honest, down)
         vector = honest.engine.anchor.vector
     assert vector.max() <= 0
     assert np.flatnonzero(vector).tolist() == np.flatnonzero(down).tolist()
     assert vector.min() >= -honest.engine.anchor.position.round
-    assert sum(status_of(server.address).rejection_counts.values()) == len(BENT)
+    assert sum(status_of(server.address).rejection_counts.values()) == len(CORRUPTIONS)

@@ -77,7 +77,7 @@ def test_other_kinds_take_the_same_way(kind: str, build: Build, tmp_path: Path) 
     ("kind", "tests"),
     [  # DistributedDataParallel on CUDA needs a clock that only PyTorch's builds for CUDA have
         ("XPU", "worker/test_group.py -k two_groups -m slow"),
-        ("CUDA", "e2e/test_preempted.py -k pre_empted"),
+        ("CUDA", "e2e/test_preempted.py -k preempted_worker_resumes"),
     ],
 )
 def test_what_takes_a_gpu_if_there_is_one(kind: str, tests: str, build: Build, tmp_path: Path) -> None:

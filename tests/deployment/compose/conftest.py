@@ -1,4 +1,4 @@
-"""The engine and the images of the container tests, which run only when they are asked for: `make compose-test`."""
+"""Fixtures for the container tests, which run only when they are selected explicitly: `make compose-test`."""
 
 from __future__ import annotations
 
@@ -12,59 +12,61 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from engine import Engine, NoEngine, sweep
+from engine import Engine, EngineUnavailableError, remove_orphans
 from stack import Stack
 
 HERE = Path(__file__).parent
-LIMIT = "LOSCAR_TEST_MINUTES"
-"""No test is begun when all before have taken longer."""
+TIME_BUDGET_VARIABLE = "LOSCAR_TEST_MINUTES"
+"""Environment variable with the time budget. Tests that would start after it is used up are skipped."""
 DEFAULT_MINUTES = "10"
 STARTED = [time.monotonic()]
-"""When the engine and the images were there, which does not count."""
-FIRST = ("test_stack", "test_swarm", "test_three_machines")
-"""What is to be tried before the time is over."""
+"""Start of the time budget. It is reset once the engine is running and the images are built."""
+PRIORITY_MODULES = ("test_stack", "test_swarm", "test_three_machines")
+"""Modules that run first, so that the time budget does not skip them."""
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """They take minutes and need an engine: not as a part of the whole suite."""
-    asked = (Path(argument.partition("::")[0]).resolve() for argument in config.args)
-    return None if any(path.is_relative_to(HERE) for path in asked) else True
+    """Leave these tests out of the full suite, because they take minutes and need a container engine."""
+    selected = (Path(argument.partition("::")[0]).resolve() for argument in config.args)
+    return None if any(path.is_relative_to(HERE) for path in selected) else True
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: not item.path.is_relative_to(HERE) or item.path.stem not in FIRST)
+    items.sort(key=lambda item: not item.path.is_relative_to(HERE) or item.path.stem not in PRIORITY_MODULES)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    minutes = float(os.environ.get(LIMIT) or DEFAULT_MINUTES)
+    minutes = float(os.environ.get(TIME_BUDGET_VARIABLE) or DEFAULT_MINUTES)
     if item.path.is_relative_to(HERE) and time.monotonic() > STARTED[0] + 60 * minutes:
-        pytest.skip(f"on this machine those before have taken more than {minutes:g} minutes, see {LIMIT}")
+        pytest.skip(
+            f"on this machine those before have taken more than {minutes:g} minutes, see {TIME_BUDGET_VARIABLE}"
+        )
 
 
 @pytest.fixture(scope="session")
 def engine() -> Engine:
-    """An engine with both images; without one the tests are skipped."""
+    """Return a container engine with both images built, or skip the test if there is none."""
     try:
-        found = Engine.find()
-        sweep()
-        found.build()
+        available = Engine.find()
+        remove_orphans()
+        available.build()
         STARTED[0] = time.monotonic()
-    except NoEngine as missing:
-        pytest.skip(str(missing))
-    return found
+    except EngineUnavailableError as error:
+        pytest.skip(str(error))
+    return available
 
 
 @pytest.fixture(scope="module")
 def stacks(engine: Engine) -> Iterator[Callable[..., Stack]]:
-    """Makes stacks; they are taken away at the module's end, whatever happened."""
-    made: list[Stack] = []
+    """Yield a factory of stacks, and remove all of them at the end of the module."""
+    created: list[Stack] = []
 
     def make(*overlays: str, **settings: str) -> Stack:
-        made.append(Stack(engine, overlays, settings))
-        return made[-1]
+        created.append(Stack(engine, overlays, settings))
+        return created[-1]
 
     try:
         yield make
     finally:
-        for stack in reversed(made):
+        for stack in reversed(created):
             stack.close()

@@ -1,4 +1,4 @@
-"""A container engine, the project's images on it, and the names of what these tests put there."""
+"""Finds a container engine, builds the project's images on it, and names and cleans up the tests' resources."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ from typing import Any, TypeVar
 ROOT = Path(__file__).resolve().parents[3]
 SERVER_IMAGE = "loscar-server:test"
 WORKER_IMAGE = "loscar-worker:test"
-SCRIPTS = "LOSCAR_ENGINE_SCRIPTS"
-"""A folder with start-engine.sh, which starts an engine, and nfq_delay.py, which delays packets."""
-BASE = "LOSCAR_BASE_IMAGE"
-"""Builds the images on this one instead of on the Dockerfiles' default."""
-COMMAND_S = 240.0
+SCRIPTS_VARIABLE = "LOSCAR_ENGINE_SCRIPTS"
+"""Environment variable naming a directory with start-engine.sh, and with nfq_delay.py, which delays packets."""
+BASE_IMAGE_VARIABLE = "LOSCAR_BASE_IMAGE"
+"""Environment variable naming a base image to use in place of the Dockerfiles' default."""
+COMMAND_TIMEOUT_S = 240.0
 DEADLINE_S = 300.0
-"""Far longer than anything takes, so that a busy machine fails no test."""
-BUILD_S = 900.0
-PROJECTS = "loscartest"
-"""How the names of all containers, networks and volumes of these tests begin; the process that made them follows."""
-OWNER = f'{{{{index .Spec.Labels "{PROJECTS}"}}}}'
-"""A label on the node of a swarm that these tests have made: what `new_name` gave."""
-HOMES = ("/var/run/docker.pid", "dockerd"), ("/var/run/docker/containerd/containerd.pid", "containerd")
-"""Where processes of an engine write their numbers, and what they are called."""
-NOT_OURS = (
+"""Default timeout for waiting. It is generous, so that a busy machine does not fail a test."""
+BUILD_TIMEOUT_S = 900.0
+NAME_PREFIX = "loscartest"
+"""Prefix of the names of the tests' containers, networks and volumes. The creator's process ID follows it."""
+OWNER_LABEL_TEMPLATE = f'{{{{index .Spec.Labels "{NAME_PREFIX}"}}}}'
+"""Template that reads the label of a swarm node created by these tests. The label's value comes from `new_name`."""
+PID_FILES = ("/var/run/docker.pid", "dockerd"), ("/var/run/docker/containerd/containerd.pid", "containerd")
+"""PID file and process name of each daemon of the engine."""
+ENVIRONMENT_FAILURES = (
     "no space left on device",
     "no such host",
     "Temporary failure in name resolution",
@@ -53,148 +53,165 @@ NOT_OURS = (
     "manifest unknown",
     "No such image",
 )
-"""In the output of a build that fails because of the machine, or of what it can reach."""
+"""Messages that show that a build failed because of the machine or its network, and not because of the project."""
 
 T = TypeVar("T")
 
 
-class NoEngine(Exception):
-    """There is no container engine that can be used; the text says what is missing."""
+class EngineUnavailableError(Exception):
+    """No usable container engine is available. The message says what is missing."""
 
 
 def call(
-    *command: str, limit_s: float = COMMAND_S, environment: Mapping[str, str] | None = None, check: bool = True
+    *command: str,
+    timeout_s: float = COMMAND_TIMEOUT_S,
+    environment: Mapping[str, str] | None = None,
+    check: bool = True,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end. Raises AssertionError with its output when it fails and `check` is set."""
-    done = subprocess.run(
+    """Run a command and return its result. If `check` is set and it fails, raise AssertionError with its output."""
+    result = subprocess.run(
         command,
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=limit_s,
+        timeout=timeout_s,
         env={**os.environ, **(environment or {})},
         cwd=ROOT,
         check=False,
     )
     if check:
-        assert done.returncode == 0, f"{' '.join(command)}: exit {done.returncode}\n{done.stdout}\n{done.stderr}"
-    return done
+        assert result.returncode == 0, (
+            f"{' '.join(command)}: exit {result.returncode}\n{result.stdout}\n{result.stderr}"
+        )
+    return result
 
 
-def wait_until(condition: Callable[[], T | None], what: str, deadline_s: float = DEADLINE_S) -> T:
-    """Poll until the condition gives something true, which is returned."""
+def wait_until(condition: Callable[[], T | None], description: str, deadline_s: float = DEADLINE_S) -> T:
+    """Poll `condition` until it returns a truthy value, and return that value."""
     end = time.monotonic() + deadline_s
     while True:
         value = condition()
         if value:
             return value
-        assert time.monotonic() < end, f"not within {deadline_s:g} s: {what}"
+        assert time.monotonic() < end, f"not within {deadline_s:g} s: {description}"
         time.sleep(0.2)
 
 
-# --- the engine and the images ------------------------------------------------------------------------------
+# --- Engine and images ---
 
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """A container engine that answers.
+    """A running container engine.
 
     Attributes:
-        compose: the command of Compose, v2 or 1.29.
-        base: the image to build on, or None for the Dockerfiles' default.
-        delays: the program that delays packets, or None.
+        compose: Command that runs Compose v2 or 1.29.
+        base_image: Image to build on, or None for the Dockerfiles' default.
+        delay_script: Program that delays packets, or None if it is not available.
     """
 
     compose: tuple[str, ...]
-    base: str | None
-    delays: Path | None
+    base_image: str | None
+    delay_script: Path | None
 
     @classmethod
     def find(cls) -> Engine:
-        """The engine that is there, or the one that the scripts start. Raises NoEngine."""
+        """Return the running engine, or start one with start-engine.sh. Raises EngineUnavailableError."""
         if os.geteuid() != 0:
-            raise NoEngine("these tests kill containers' processes and drop packets: they need root")
-        scripts = Path(os.environ[SCRIPTS]).resolve() if os.environ.get(SCRIPTS) else None
-        compose = cls._ready()
+            raise EngineUnavailableError("these tests kill containers' processes and drop packets: they need root")
+        scripts = Path(os.environ[SCRIPTS_VARIABLE]).resolve() if os.environ.get(SCRIPTS_VARIABLE) else None
+        compose = cls._find_compose()
         if compose is None:
             if scripts is None or not (scripts / "start-engine.sh").is_file():
-                raise NoEngine(f"no container engine with Compose answers, and {SCRIPTS} names no folder to start one")
-            forget_ended()
+                raise EngineUnavailableError(
+                    f"no container engine with Compose is running, and {SCRIPTS_VARIABLE} has no start-engine.sh"
+                )
+            remove_stale_pid_files()
             try:
-                started = call(str(scripts / "start-engine.sh"), limit_s=BUILD_S, check=False)
+                started = call(str(scripts / "start-engine.sh"), timeout_s=BUILD_TIMEOUT_S, check=False)
             except subprocess.TimeoutExpired:
-                raise NoEngine(f"start-engine.sh was not done within {BUILD_S:g} s") from None
+                raise EngineUnavailableError(f"start-engine.sh did not finish within {BUILD_TIMEOUT_S:g} s") from None
             if started.returncode != 0:
-                said = (started.stdout + started.stderr).strip().splitlines() or ["it said nothing"]
-                raise NoEngine(f"start-engine.sh ended with {started.returncode}: {said[-1]}")
-            compose = cls._ready()
+                output = (started.stdout + started.stderr).strip().splitlines() or ["no output"]
+                raise EngineUnavailableError(f"start-engine.sh exited with status {started.returncode}: {output[-1]}")
+            compose = cls._find_compose()
         if compose is None:
-            raise NoEngine("the engine was started, but it does not answer")
-        delays = None if scripts is None else scripts / "nfq_delay.py"
-        return cls(compose, os.environ.get(BASE) or None, delays if delays is not None and delays.is_file() else None)
+            raise EngineUnavailableError("the engine was started, but it does not respond")
+        delay_script = None if scripts is None else scripts / "nfq_delay.py"
+        return cls(
+            compose,
+            os.environ.get(BASE_IMAGE_VARIABLE) or None,
+            delay_script if delay_script is not None and delay_script.is_file() else None,
+        )
 
     @staticmethod
-    def _ready() -> tuple[str, ...] | None:
+    def _find_compose() -> tuple[str, ...] | None:
         try:
             if shutil.which("docker") is None or call("docker", "info", check=False).returncode != 0:
                 return None
         except subprocess.TimeoutExpired:
-            raise NoEngine(f"there is an engine, but it does not answer within {COMMAND_S:g} s") from None
+            raise EngineUnavailableError(f"the engine did not respond within {COMMAND_TIMEOUT_S:g} s") from None
         if call("docker", "compose", "version", check=False).returncode == 0:
             return ("docker", "compose")
         return ("docker-compose",) if shutil.which("docker-compose") else None
 
     def build(self) -> None:
-        """Both images, with packages from where this machine's pip takes them.
+        """Build both images, using the package sources of this machine's pip.
 
         Raises:
-            NoEngine: they cannot be built here, or the engine cannot run them.
-            AssertionError: they cannot be built anywhere.
+            EngineUnavailableError: If this machine cannot build or run the images.
+            AssertionError: If the build fails because of the project.
         """
         with package_sources() as sources:
-            arguments = [] if self.base is None else [f"BASE_IMAGE={self.base}"]
+            arguments = [] if self.base_image is None else [f"BASE_IMAGE={self.base_image}"]
             arguments += [f"{name}={value}" for name, value in sources.items()]
             for file, tag in (("server", SERVER_IMAGE), ("worker", WORKER_IMAGE)):
                 options = [word for argument in arguments for word in ("--build-arg", argument)]
                 if file == "worker" and sources:
                     options += ["--build-arg", "TORCH_INDEX_URL="]
                 dockerfile = f"deploy/docker/{file}.Dockerfile"
-                words = ("docker", "build", "--network", "host", *options, "-f", dockerfile, "-t", tag, ".")
+                command = ("docker", "build", "--network", "host", *options, "-f", dockerfile, "-t", tag, ".")
                 try:
-                    call(*words, limit_s=BUILD_S)
+                    call(*command, timeout_s=BUILD_TIMEOUT_S)
                 except subprocess.TimeoutExpired:
-                    raise NoEngine(f"{dockerfile} was not built within {BUILD_S:g} s") from None
+                    raise EngineUnavailableError(f"{dockerfile} was not built within {BUILD_TIMEOUT_S:g} s") from None
                 except AssertionError as error:
-                    reasons = [line for line in str(error).splitlines() if any(text in line for text in NOT_OURS)]
+                    reasons = [
+                        line for line in str(error).splitlines() if any(text in line for text in ENVIRONMENT_FAILURES)
+                    ]
                     if reasons:
-                        raise NoEngine(f"{dockerfile} cannot be built here: {reasons[-1].strip()}") from None
+                        raise EngineUnavailableError(
+                            f"{dockerfile} cannot be built here: {reasons[-1].strip()}"
+                        ) from None
                     raise
-        tried = call("docker", "run", "--rm", "--entrypoint", "true", SERVER_IMAGE, check=False)
-        if tried.returncode != 0:
-            raise NoEngine(f"the engine runs no containers: {tried.stderr.strip()[-300:]}")
+        probe = call("docker", "run", "--rm", "--entrypoint", "true", SERVER_IMAGE, check=False)
+        if probe.returncode != 0:
+            raise EngineUnavailableError(f"the engine cannot run containers: {probe.stderr.strip()[-300:]}")
 
 
-def forget_ended() -> None:
-    """Files in which engines that have ended wrote their process's number: it may be another process's by now, and the
-    next engine would take that for the one before."""
-    for path, name in HOMES:
+def remove_stale_pid_files() -> None:
+    """Remove the PID files of daemons that have exited.
+
+    Another process may have the PID by now, and a new engine would mistake it for a running daemon.
+    """
+    for path, name in PID_FILES:
         with contextlib.suppress(OSError, ValueError):
-            number = int(Path(path).read_text(encoding="ascii"))
-            if name_of_process(number) != name:
+            pid = int(Path(path).read_text(encoding="ascii"))
+            if process_name(pid) != name:
                 Path(path).unlink()
 
 
-def name_of_process(number: int) -> str | None:
-    """What a process is called, or None when there is none."""
+def process_name(pid: int) -> str | None:
+    """Return the name of a process, or None if it does not exist."""
     try:
-        return Path(f"/proc/{number}/comm").read_text(encoding="utf-8").strip()
+        return Path(f"/proc/{pid}/comm").read_text(encoding="utf-8").strip()
     except OSError:
         return None
 
 
-def sweep() -> None:
-    """Take away what earlier processes of these tests could not, because they were killed."""
-    if is_forsaken(call("docker", "node", "inspect", "self", "--format", OWNER, check=False).stdout):
+def remove_orphans() -> None:
+    """Remove the swarm, containers, networks, volumes and packet rules that killed test processes left behind."""
+    if is_orphaned(call("docker", "node", "inspect", "self", "--format", OWNER_LABEL_TEMPLATE, check=False).stdout):
         call("docker", "swarm", "leave", "--force", check=False)
     for kind, name, remove in (
         ("container", "{{.Names}}", ("rm", "-f", "-v")),
@@ -202,35 +219,35 @@ def sweep() -> None:
         ("volume", "{{.Name}}", ("rm", "-f")),
     ):
         options = ("-a",) if kind == "container" else ()
-        for found in call("docker", kind, "ls", *options, "--format", name, check=False).stdout.split():
-            if is_forsaken(found):
-                call("docker", kind, *remove, found, check=False)
-    remove_forsaken_rules()
+        for resource in call("docker", kind, "ls", *options, "--format", name, check=False).stdout.split():
+            if is_orphaned(resource):
+                call("docker", kind, *remove, resource, check=False)
+    remove_orphaned_rules()
 
 
-def remove_forsaken_rules() -> None:
-    """Rules for packets that name such a process: they would meet other containers with the same addresses."""
+def remove_orphaned_rules() -> None:
+    """Remove the packet rules of dead test processes, which would affect new containers with the same addresses."""
     if shutil.which("iptables") is None:
         return
     for line in call("iptables", "-w", "-S", "DOCKER-USER", check=False).stdout.splitlines():
         words = shlex.split(line)
-        if "--comment" in words and is_forsaken(words[words.index("--comment") + 1]):
+        if "--comment" in words and is_orphaned(words[words.index("--comment") + 1]):
             call("iptables", "-w", "-D", *words[1:], check=False)
 
 
-def is_forsaken(name: str) -> bool:
-    """Whether a container or project is of these tests, and its process has ended."""
-    found = re.match(rf"{PROJECTS}(\d+)x", name)
-    if found is None or name.startswith(f"{PROJECTS}{os.getpid()}x{_SESSION}"):
+def is_orphaned(name: str) -> bool:
+    """Return whether `name` was created by a test process that has exited."""
+    match = re.match(rf"{NAME_PREFIX}(\d+)x", name)
+    if match is None or name.startswith(f"{NAME_PREFIX}{os.getpid()}x{_SESSION}"):
         return False
-    if int(found[1]) == os.getpid():
-        return True  # of another process that had this one's number
-    return not (name_of_process(int(found[1])) or "").startswith(("python", "pytest"))
+    if int(match[1]) == os.getpid():
+        return True  # An earlier process had the same PID.
+    return not (process_name(int(match[1])) or "").startswith(("python", "pytest"))
 
 
 @contextlib.contextmanager
 def package_sources() -> Iterator[dict[str, str]]:
-    """This machine's settings of pip as build arguments; folders are served on the loopback while this is open."""
+    """Yield this machine's pip settings as build arguments, and serve local package directories over HTTP."""
     listed = call(sys.executable, "-m", "pip", "config", "list").stdout
     settings = {}
     for line in listed.splitlines():
@@ -238,33 +255,33 @@ def package_sources() -> Iterator[dict[str, str]]:
         settings[key.rpartition(".")[2]] = value.strip("'\"")
     with contextlib.ExitStack() as stack:
 
-        def reachable(location: str) -> str:
+        def to_url(location: str) -> str:
             path = Path(location.removeprefix("file://"))
             if not path.is_absolute():
                 return location
-            return f"{stack.enter_context(served(path.parent))}/{path.name}/"
+            return f"{stack.enter_context(serve_directory(path.parent))}/{path.name}/"
 
-        found = {}
+        arguments = {}
         for key in ("index-url", "extra-index-url", "find-links"):
             if settings.get(key):
-                found[f"PIP_{key.upper().replace('-', '_')}"] = " ".join(map(reachable, settings[key].split()))
-        yield found
+                arguments[f"PIP_{key.upper().replace('-', '_')}"] = " ".join(map(to_url, settings[key].split()))
+        yield arguments
 
 
-class _Quiet(SimpleHTTPRequestHandler):
+class _QuietHandler(SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
         pass
 
 
 @contextlib.contextmanager
-def served(folder: Path) -> Iterator[str]:
-    """A folder's files over HTTP on the loopback; gives the address.
+def serve_directory(directory: Path) -> Iterator[str]:
+    """Serve a directory over HTTP on the loopback interface, and yield its URL.
 
-    The port follows from the folder, since another one would be another build to the engine.
+    The port is derived from the path, because a different URL would invalidate the engine's build cache.
     """
-    handler = functools.partial(_Quiet, directory=str(folder))
+    handler = functools.partial(_QuietHandler, directory=str(directory))
     try:
-        listening = ThreadingHTTPServer(("127.0.0.1", 20_000 + zlib.crc32(bytes(folder)) % 10_000), handler)
+        listening = ThreadingHTTPServer(("127.0.0.1", 20_000 + zlib.crc32(bytes(directory)) % 10_000), handler)
     except OSError:
         listening = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     with listening as server:
@@ -278,9 +295,9 @@ def served(folder: Path) -> Iterator[str]:
 
 
 _numbers = itertools.count(1)
-_SESSION = secrets.token_hex(3)  # the same process number may have made others before the machine was started again
+_SESSION = secrets.token_hex(3)  # Distinguishes this process from earlier ones with the same PID.
 
 
 def new_name() -> str:
-    """For a container or a project; `sweep` knows by it whose it is."""
-    return f"{PROJECTS}{os.getpid()}x{_SESSION}n{next(_numbers)}"
+    """Return a unique name for a container or project, from which `remove_orphans` can tell its creator."""
+    return f"{NAME_PREFIX}{os.getpid()}x{_SESSION}n{next(_numbers)}"

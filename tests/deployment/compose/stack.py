@@ -1,4 +1,4 @@
-"""Containers, and stacks of them, that no test can leave behind."""
+"""Helpers that run containers and Compose projects, and always remove them afterwards."""
 
 from __future__ import annotations
 
@@ -13,34 +13,36 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from engine import COMMAND_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
+from engine import COMMAND_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
 
-LOOK_S = 5.0
+STATUS_TIMEOUT_S = 5.0
 
 
-def run(image: str, *command: str, options: Sequence[str] = (), limit_s: float = COMMAND_S) -> tuple[int, str]:
-    """A container that ends by itself: its exit status, and what it wrote."""
+def run(
+    image: str, *command: str, options: Sequence[str] = (), timeout_s: float = COMMAND_TIMEOUT_S
+) -> tuple[int, str]:
+    """Run a container until it exits, and return its exit status and output."""
     name = new_name()
     secured = ("--read-only", "--tmpfs", "/tmp", "--cap-drop", "ALL", "--name", name)
     try:
-        done = call("docker", "run", "--rm", *secured, *options, image, *command, limit_s=limit_s, check=False)
+        result = call("docker", "run", "--rm", *secured, *options, image, *command, timeout_s=timeout_s, check=False)
     finally:
         call("docker", "rm", "-f", "-v", name, check=False)
-    return done.returncode, done.stdout + done.stderr
+    return result.returncode, result.stdout + result.stderr
 
 
 def inspect(container: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(call("docker", "inspect", container).stdout)[0]
-    return found
+    details: dict[str, Any] = json.loads(call("docker", "inspect", container).stdout)[0]
+    return details
 
 
 def kill_process(container: str) -> None:
-    """SIGKILL to a container's first process: unlike `docker kill`, a death after which the restart policy acts."""
+    """Send SIGKILL to a container's first process. Unlike `docker kill`, this triggers the restart policy."""
     os.kill(int(inspect(container)["State"]["Pid"]), signal.SIGKILL)
 
 
 def name_of(container: str) -> str:
-    """What a worker in this container is called in the run."""
+    """Return the container's name, which is also the name of its worker."""
     return str(inspect(container)["Name"]).removeprefix("/")
 
 
@@ -49,8 +51,8 @@ def address_of(container: str) -> str:
     return str(network["IPAddress"])
 
 
-class Watch:
-    """`loscar status --watch` in a server's container, which costs a process once and not for every look."""
+class StatusStream:
+    """Runs `loscar status --watch` in a server's container, which avoids starting a process for every poll."""
 
     def __init__(self, container: str, options: str = "") -> None:
         line = f"exec loscar status --watch --json ${{LOSCAR_PROBE:-}} {options}"
@@ -71,18 +73,18 @@ class Watch:
             self._lines.put(line)
 
     @property
-    def over(self) -> bool:
+    def ended(self) -> bool:
         return not self._reader.is_alive()
 
     def next(self) -> dict[str, Any] | None:
-        """The next status that comes, within a bounded time; None when there is none."""
+        """Discard older statuses and return the next one, or None if none arrives within `STATUS_TIMEOUT_S`."""
         while not self._lines.empty():
             self._lines.get()
         try:
-            found: dict[str, Any] = json.loads(self._lines.get(timeout=LOOK_S))
+            status: dict[str, Any] = json.loads(self._lines.get(timeout=STATUS_TIMEOUT_S))
         except queue.Empty:
             return None
-        return found
+        return status
 
     def close(self) -> None:
         self._process.kill()
@@ -92,21 +94,21 @@ class Watch:
         self._process.stdout.close()
 
 
-class Watched:
-    """Something with a server's container in it, whose status can be waited for."""
+class Deployment:
+    """Base class of deployments whose server status can be polled."""
 
     probe = ""
-    """Options of a client of the server."""
+    """Options that `loscar status` needs to connect to the server."""
 
     def __init__(self) -> None:
-        self._watches: dict[str, Watch] = {}
+        self._watches: dict[str, StatusStream] = {}
 
     def running(self, service: str) -> str | None:
-        """The container of a service, or None while there is none."""
+        """Return the container of a service, or None if it has none."""
         raise NotImplementedError
 
     def logs(self) -> str:
-        """The end of what all containers have said."""
+        """Return the last log lines of all containers."""
         raise NotImplementedError
 
     def stop_watching(self) -> None:
@@ -114,48 +116,48 @@ class Watched:
             watch.close()
 
     def status(self, service: str = "server") -> dict[str, Any] | None:
-        """What `loscar status` says in a server's container from now on, or None while it does not answer."""
+        """Return a fresh status of a server, or None if it does not reply."""
         container = self.running(service)
         if container is None:
             return None
         watch = self._watches.get(container)
-        if watch is None or watch.over:
+        if watch is None or watch.ended:
             if watch is not None:
                 watch.close()
-            watch = self._watches[container] = Watch(container, self.probe)
+            watch = self._watches[container] = StatusStream(container, self.probe)
         return watch.next()
 
-    def status_when(
+    def wait_for_status(
         self,
         condition: Callable[[dict[str, Any]], object],
-        what: str,
+        description: str,
         service: str = "server",
         deadline_s: float = DEADLINE_S,
     ) -> dict[str, Any]:
-        """Wait for a status that fulfils the condition; the logs are in the error when there is none."""
+        """Wait for a status that satisfies `condition`. On timeout, the error includes the logs."""
 
-        def found() -> dict[str, Any] | None:
+        def matching_status() -> dict[str, Any] | None:
             status = self.status(service)
             return status if status is not None and condition(status) else None
 
         try:
-            return wait_until(found, what, deadline_s)
+            return wait_until(matching_status, description, deadline_s)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.status(service)}\n{self.logs()}") from None
 
-    def rounds_go_on(self, service: str = "server", rounds: int = 5) -> dict[str, Any]:
-        goal = self.status_when(lambda s: True, "the server answers", service)["round"] + rounds
-        return self.status_when(lambda s: s["round"] >= goal, f"round {goal}", service)
+    def wait_for_rounds(self, service: str = "server", rounds: int = 5) -> dict[str, Any]:
+        goal = self.wait_for_status(lambda s: True, "the server replies", service)["round"] + rounds
+        return self.wait_for_status(lambda s: s["round"] >= goal, f"round {goal}", service)
 
 
 @dataclass
-class Stack(Watched):
+class Stack(Deployment):
     """The containers of one Compose project.
 
     Args:
-        engine: what runs them.
-        overlays: names of the files over compose.yaml, such as "links".
-        settings: what the files read from the environment.
+        engine: Engine that runs the containers.
+        overlays: Names of the overlays of compose.yaml, such as "links".
+        settings: Environment variables that the Compose files read.
     """
 
     engine: Engine
@@ -169,32 +171,32 @@ class Stack(Watched):
     def compose(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         files = ["compose.yaml", *(f"compose.{name}.yaml" for name in self.overlays)]
         words = [word for name in files for word in ("-f", str(ROOT / "deploy" / name))]
-        # No settings of whoever runs the tests.
-        own = {key: "" for key in os.environ if key.startswith(("LOSCAR_", "COMPOSE_"))}
+        # Override any settings in the environment of the user who runs the tests.
+        cleared = {key: "" for key in os.environ if key.startswith(("LOSCAR_", "COMPOSE_"))}
         images = {"LOSCAR_SERVER_IMAGE": SERVER_IMAGE, "LOSCAR_WORKER_IMAGE": WORKER_IMAGE}
-        environment = {**own, **images, **self.settings}
+        environment = {**cleared, **images, **self.settings}
         command = (*self.engine.compose, "-p", self.project, *words, *arguments)
-        return call(*command, limit_s=2 * COMMAND_S, environment=environment, check=check)
+        return call(*command, timeout_s=2 * COMMAND_TIMEOUT_S, environment=environment, check=check)
 
     def up(self, *arguments: str) -> None:
         self.compose("up", "-d", "--no-build", *arguments)
 
     def close(self) -> None:
-        """Take everything away: containers, networks, volumes."""
+        """Remove the project's containers, networks and volumes."""
         self.stop_watching()
         for kind, remove in (("container", ("rm", "-f", "-v")), ("network", ("rm",)), ("volume", ("rm", "-f"))):
-            for found in self._listed(kind):
-                call("docker", kind, *remove, found, check=False)
+            for resource in self._list_resources(kind):
+                call("docker", kind, *remove, resource, check=False)
         for kind in ("container", "network", "volume"):
-            assert not self._listed(kind), f"a {kind} of {self.project} is left"
+            assert not self._list_resources(kind), f"a {kind} of {self.project} was not removed"
 
-    def _listed(self, kind: str) -> list[str]:
+    def _list_resources(self, kind: str) -> list[str]:
         options = ("-a",) if kind == "container" else ()
         label = f"label=com.docker.compose.project={self.project}"
         return call("docker", kind, "ls", "-q", *options, "--filter", label).stdout.split()
 
     def containers(self, service: str | None = None) -> list[str]:
-        """Ids, of stopped ones too, the oldest first."""
+        """Return the IDs of the containers, including stopped ones, oldest first."""
         labels = [f"label=com.docker.compose.project={self.project}"]
         if service is not None:
             labels.append(f"label=com.docker.compose.service={service}")
@@ -202,8 +204,8 @@ class Stack(Watched):
         return call("docker", "ps", "-aq", "--no-trunc", *filters).stdout.split()[::-1]
 
     def container(self, service: str) -> str:
-        [found] = self.containers(service)
-        return found
+        [container] = self.containers(service)
+        return container
 
     def running(self, service: str) -> str | None:
         return self.container(service)
@@ -212,28 +214,28 @@ class Stack(Watched):
         return call("docker", "exec", container, *command, check=False)
 
     def end_run(self, service: str = "server") -> None:
-        done = self.execute(self.container(service), "sh", "-c", "loscar stop $LOSCAR_PROBE")
-        assert done.returncode == 0, done.stderr
+        result = self.execute(self.container(service), "sh", "-c", "loscar stop $LOSCAR_PROBE")
+        assert result.returncode == 0, result.stderr
 
-    def is_healthy(self, service: str) -> None:
-        """Wait until the engine finds a container healthy."""
+    def wait_until_healthy(self, service: str) -> None:
+        """Wait until the engine reports the service's container as healthy."""
         container = self.container(service)
         wait_until(lambda: inspect(container)["State"]["Health"]["Status"] == "healthy", f"{service} is healthy")
 
     def logs(self, container: str | None = None) -> str:
         if container is None:
             return self.compose("logs", "--no-color", "--tail", "40", check=False).stdout
-        done = call("docker", "logs", container)
-        return done.stdout + done.stderr
+        result = call("docker", "logs", container)
+        return result.stdout + result.stderr
 
-    def ended(self, container: str, deadline_s: float = DEADLINE_S) -> int:
-        """Wait until a container has ended for good; its exit status."""
+    def wait_for_exit(self, container: str, deadline_s: float = DEADLINE_S) -> int:
+        """Wait until a container has exited and is not being restarted, and return its exit status."""
 
-        def over() -> dict[str, Any] | None:
+        def exited_state() -> dict[str, Any] | None:
             state: dict[str, Any] = inspect(container)["State"]
             return state if state["Status"] == "exited" else None
 
-        state = wait_until(over, f"{container[:12]} ends", deadline_s)
+        state = wait_until(exited_state, f"{container[:12]} exits", deadline_s)
         return int(state["ExitCode"])
 
 
@@ -243,9 +245,9 @@ def member(status: Mapping[str, Any], name: str) -> dict[str, Any] | None:
 
 @contextlib.contextmanager
 def packet_rules(*rules: Sequence[str]) -> Iterator[None]:
-    """Rules at the head of the engine's chain for what containers send each other, while this is open.
+    """Temporarily insert iptables rules for the traffic between containers.
 
-    Each carries a name as a comment, by which `sweep` finds those that a killed process has left.
+    Each rule has a name as its comment, so that `remove_orphans` can find the rules of a killed process.
     """
     added = []
     owner = ("-m", "comment", "--comment", new_name())

@@ -1,4 +1,4 @@
-"""What the images hold, and how their containers end."""
+"""Tests of the images' contents and of how their containers exit."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from engine import ROOT, SCRIPTS, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
+from engine import ROOT, SCRIPTS_VARIABLE, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
 from stack import Stack, inspect, run
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
-MOST_OVER_BASE = 250_000_000
+MAX_ADDED_BYTES = 250_000_000
 VERSIONS = """
 import json
 from importlib.metadata import distributions
@@ -25,32 +25,32 @@ print(json.dumps({found.name: found.version for found in distributions()}))
 
 @pytest.fixture(scope="module", autouse=True)
 def built(engine: Engine) -> None:
-    """The images are there; the first test waits for them."""
+    """Build the images before the first test."""
 
 
-def normalised(name: str) -> str:
+def normalized(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
 @pytest.mark.parametrize("image", [SERVER_IMAGE, WORKER_IMAGE])
-def test_packages_are_those_of_the_constraints(image: str) -> None:
+def test_installed_packages_match_the_constraints(image: str) -> None:
     pinned = {}
     for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines():
         if "==" in line:
             name, _, version = line.partition("==")
-            pinned[normalised(name)] = version
+            pinned[normalized(name)] = version
     status, text = run(image, "-c", VERSIONS, options=("--entrypoint", "/opt/loscar/bin/python"))
     assert status == 0, text
-    found = {normalised(name): version.partition("+")[0] for name, version in json.loads(text).items()}
-    del found["loscar"]
-    found.pop("setuptools", None)  # what pip freezes leaves it out
-    assert found
-    assert {name: pinned.get(name) for name in found} == found
-    assert ("torch" in found) == (image == WORKER_IMAGE)
+    installed = {normalized(name): version.partition("+")[0] for name, version in json.loads(text).items()}
+    del installed["loscar"]
+    installed.pop("setuptools", None)  # `pip freeze` omits it.
+    assert installed
+    assert {name: pinned.get(name) for name in installed} == installed
+    assert ("torch" in installed) == (image == WORKER_IMAGE)
 
 
-def test_the_server_is_small() -> None:
-    """Measured as the layers over the base image, which are those that this project's Dockerfile has added."""
+def test_server_image_is_small() -> None:
+    """Only the layers that the project's Dockerfile adds to the base image count."""
     layers = call(
         "docker", "history", "--no-trunc", "--human=false", "--format", "{{.Size}}\t{{.CreatedBy}}", SERVER_IMAGE
     )
@@ -62,16 +62,16 @@ def test_the_server_is_small() -> None:
             break
     else:
         pytest.fail("the first layer over the base was not found")
-    assert 10_000_000 < sum(sizes) <= MOST_OVER_BASE
+    assert 10_000_000 < sum(sizes) <= MAX_ADDED_BYTES
 
 
-def test_no_user_with_rights() -> None:
+def test_images_have_a_non_root_user_and_a_health_check() -> None:
     for image in (SERVER_IMAGE, WORKER_IMAGE):
         assert inspect(image)["Config"]["User"] == "10001:10001"
         assert inspect(image)["Config"]["Healthcheck"]["Test"][0] == "CMD"
 
 
-# --- bad input ----------------------------------------------------------------------------------------------
+# --- Invalid input ---
 
 
 @pytest.mark.parametrize(
@@ -87,62 +87,64 @@ def test_no_user_with_rights() -> None:
         ),
         pytest.param(
             SERVER_IMAGE, ("--tmpfs", "/mnt:ro"), "server --checkpoint-dir /mnt/checkpoints",
-            3, "checkpoints in /mnt/checkpoints: Read-only file system", id="volume of checkpoints",
+            3, "checkpoints in /mnt/checkpoints: Read-only file system", id="read-only checkpoint volume",
         ),
         pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_WORKER_CHECKPOINT_DIR=/srv"), "worker", 3, "/srv", id="volume of states"
+            WORKER_IMAGE, ("-e", "LOSCAR_WORKER_CHECKPOINT_DIR=/srv"), "worker",
+            3, "/srv", id="read-only worker checkpoint directory",
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_SERVERS=127.0.0.1:9"), "worker --connect-timeout 2s",
             4, "no server at 127.0.0.1:9 within 2 s", id="no server",
         ),
         pytest.param(
-            WORKER_IMAGE, (), "worker --tls-ca /none.pem", 3, "--tls-ca /none.pem: No such file", id="no authority"
+            WORKER_IMAGE, (), "worker --tls-ca /none.pem", 3, "--tls-ca /none.pem: No such file", id="no CA certificate"
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_OVERLAY_SHARDS=yes", "-e", "LOSCAR_OVERLAY_STANDBY=yes"), "worker",
-            3, "compose.shards.yaml and compose.standby.yaml cannot be combined", id="overlays apart",
+            3, "compose.shards.yaml and compose.standby.yaml cannot be combined", id="incompatible overlays",
         ),
     ],
 )  # fmt: skip
-def test_bad_input_is_named_and_ends_the_container(
+def test_invalid_input_exits_the_container_with_its_cause(
     image: str, options: tuple[str, ...], command: str, status: int, cause: str
 ) -> None:
-    found, text = run(image, *command.split(), options=options)
-    assert found == status, text
+    exit_status, text = run(image, *command.split(), options=options)
+    assert exit_status == status, text
     assert len([line for line in text.splitlines() if cause in line]) == 1, text
     assert "Traceback" not in text
 
 
-def test_the_load_test_of_containers_needs_an_engine_and_says_so(tmp_path: Path) -> None:
-    done = call(
+def test_compose_load_test_reports_a_missing_engine(tmp_path: Path) -> None:
+    result = call(
         sys.executable, "benchmarks/server/compose_load.py", "--output", str(tmp_path / "result.json"), check=False,
-        environment={"PYTHONPATH": "tests/deployment/compose", "DOCKER_HOST": f"unix://{tmp_path}/none", SCRIPTS: ""},
+        environment={"PYTHONPATH": "tests/deployment/compose", "DOCKER_HOST": f"unix://{tmp_path}/none",
+                     SCRIPTS_VARIABLE: ""},
     )  # fmt: skip
-    assert done.returncode == 1
-    assert done.stderr.startswith("no load test of containers here: no container engine with Compose answers")
+    assert result.returncode == 1
+    assert result.stderr.startswith("no load test of containers here: no container engine with Compose is running")
     assert not list(tmp_path.iterdir())
 
 
-def test_how_often_a_failure_is_tried_again_can_be_limited(stacks: Callable[..., Stack]) -> None:
+def test_restart_limit_stops_a_failing_container(stacks: Callable[..., Stack]) -> None:
     stack = stacks(LOSCAR_DENSITY="7", LOSCAR_RESTART="on-failure:1")
     stack.up("server")
     server = stack.container("server")
-    wait_until(lambda: inspect(server)["RestartCount"] == 1, "it is tried once more")
-    assert stack.ended(server) == 3
+    wait_until(lambda: inspect(server)["RestartCount"] == 1, "the server is restarted once")
+    assert stack.wait_for_exit(server) == 3
     assert stack.logs(server).count("--density 7 is outside (0, 1]") == 2
     assert inspect(server)["RestartCount"] == 1
 
 
-# --- signals ------------------------------------------------------------------------------------------------
+# --- Signals ---
 
 
 @pytest.mark.parametrize("image", [SERVER_IMAGE, WORKER_IMAGE])
-def test_a_container_can_be_stopped_while_it_starts(image: str) -> None:
-    """Process 1 gets only those signals that it has a handler for; that is there before the slow imports."""
+def test_container_can_be_stopped_during_startup(image: str) -> None:
+    """PID 1 only receives the signals that it handles, so the handler must be installed before the slow imports."""
     container = call("docker", "run", "-d", "--name", new_name(), image).stdout.strip()
     try:
-        wait_until(lambda: catches_sigterm(int(inspect(container)["State"]["Pid"])), "it can be told to end")
+        wait_until(lambda: catches_sigterm(int(inspect(container)["State"]["Pid"])), "SIGTERM is handled")
         call("docker", "stop", "-t", "30", container)
         assert inspect(container)["State"]["ExitCode"] in (0, 130, 143)
     finally:

@@ -1,6 +1,7 @@
-"""A run in containers, from the base file, to which things happen; the last test ends it.
+"""Tests that inject failures into a run deployed with compose.yaml.
 
-All of them share one stack: a server and three workers, each of which may use half as much of a core as the one before.
+All tests share one stack: a server and three workers, each with half the CPU limit of the previous one. The last
+test ends the run.
 """
 
 from __future__ import annotations
@@ -23,41 +24,41 @@ pytestmark = pytest.mark.timeout(1500, method="signal")
 SERVICES = ("worker", "worker-slow", "worker-slower")
 DELAY_MS = 50
 QUEUE = 1000 + os.getpid() % 60_000
-"""Of packets that wait for a program; one that a killed process has left holds another."""
+"""Netfilter queue number. It depends on the PID, because the delay program of a killed test may still hold a queue."""
 
 
 @pytest.fixture(scope="module")
 def stack(stacks: Callable[..., Stack]) -> Stack:
-    made = stacks(
+    created = stacks(
         LOSCAR_ROUNDS="100000",
         LOSCAR_WORKER_CHECKPOINT_EVERY="2s",
         LOSCAR_CHECKPOINT_EVERY="5s",
         LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
-        # Together they leave room on two cores, or it would not be the limits that tell the workers apart.
+        # The limits add up to less than two cores, so that they alone determine the workers' speeds.
         LOSCAR_CPUS="0.6",
         LOSCAR_CPUS_SLOW="0.3",
         LOSCAR_CPUS_SLOWER="0.15",
     )
-    made.up()
-    everybody(made)
-    return made
+    created.up()
+    wait_for_all_workers(created)
+    return created
 
 
-def everybody(stack: Stack) -> dict[str, Any]:
-    """Wait until the three workers are members that take part."""
+def wait_for_all_workers(stack: Stack) -> dict[str, Any]:
+    """Wait until all three workers have contributed, and return the status."""
     names = [name_of(stack.container(service)) for service in SERVICES]
 
-    def there(status: dict[str, Any]) -> bool:
-        found = [member(status, name) for name in names]
-        return len(status["members"]) == 3 and all(m is not None and m["contributed"] > 0 for m in found)
+    def all_contributed(status: dict[str, Any]) -> bool:
+        members = [member(status, name) for name in names]
+        return len(status["members"]) == 3 and all(m is not None and m["contributed"] > 0 for m in members)
 
-    return stack.status_when(there, "three workers take part")
+    return stack.wait_for_status(all_contributed, "three workers contribute")
 
 
-def contributes_again(stack: Stack, name: str) -> None:
-    """Wait until a worker has contributed to a round that began from now on."""
-    start = stack.status_when(lambda s: True, "the server answers")["round"]
-    stack.status_when(
+def wait_for_contribution(stack: Stack, name: str) -> None:
+    """Wait until a worker has merged a round that opened after this call."""
+    start = stack.wait_for_status(lambda s: True, "the server replies")["round"]
+    stack.wait_for_status(
         lambda s: (m := member(s, name)) is not None and m["contributed"] > 0 and m["merged_round"] > start + 1,
         f"{name} contributes again",
     )
@@ -66,113 +67,117 @@ def contributes_again(stack: Stack, name: str) -> None:
 def test_containers_are_confined_and_healthy(stack: Stack) -> None:
     for service in ("server", *SERVICES):
         container = stack.container(service)
-        found = inspect(container)
-        assert found["HostConfig"]["ReadonlyRootfs"]
-        assert not found["HostConfig"]["PortBindings"]
+        details = inspect(container)
+        assert details["HostConfig"]["ReadonlyRootfs"]
+        assert not details["HostConfig"]["PortBindings"]
         assert stack.execute(container, "id", "-u").stdout.strip() == "10001"
         assert stack.execute(container, "touch", "/opt/loscar/x").returncode != 0
         role = service.partition("-")[0]
         assert stack.execute(container, "loscar-health", role).returncode == 0
-        # A container has no terminal: every line is JSON, and says whose it is.
+        # A container has no terminal, so every log line is JSON and names its source.
         lines = [json.loads(line) for line in stack.logs(container).splitlines()]
         assert {line["role"] for line in lines} == {role}
         assert {line["worker"] for line in lines} == {None if role == "server" else name_of(container)}
         assert {line["run"] for line in lines} - {None} == {"loscar"}
     worker = stack.container("worker")
-    asked = stack.execute(worker, "sh", "-c", "LOSCAR_NAME=somebody-else loscar-health worker")
-    assert asked.returncode == 1, "whoever is no member was called healthy"
-    stack.is_healthy("server")
+    result = stack.execute(worker, "sh", "-c", "LOSCAR_NAME=somebody-else loscar-health worker")
+    assert result.returncode == 1, "a worker that is not a member was reported as healthy"
+    stack.wait_until_healthy("server")
 
 
-def test_unequal_limits_give_unequal_steps_and_nobody_idles(stack: Stack) -> None:
+def test_unequal_cpu_limits_give_unequal_steps_without_idling(stack: Stack) -> None:
     names = [name_of(stack.container(service)) for service in SERVICES]
 
     def steps(status: dict[str, Any]) -> list[int]:
         return [(member(status, name) or {"steps": 0})["steps"] for name in names]
 
-    before = everybody(stack)
+    before = wait_for_all_workers(stack)
 
     def unequal(status: dict[str, Any]) -> bool:
-        most, half, quarter = (new - old for new, old in zip(steps(status), steps(before), strict=True))
-        return status["round"] >= before["round"] + 15 and most > half > quarter > 0 and most > 1.5 * quarter
+        full, half, quarter = (new - old for new, old in zip(steps(status), steps(before), strict=True))
+        return status["round"] >= before["round"] + 15 and full > half > quarter > 0 and full > 1.5 * quarter
 
     fastest = stack.container("worker")
     assert [inspect(stack.container(service))["HostConfig"]["NanoCpus"] for service in SERVICES] == [6e8, 3e8, 1.5e8]
     periods, throttled = throttling(stack, fastest)
     try:
-        after = stack.status_when(unequal, "unequal numbers of steps")
+        after = stack.wait_for_status(unequal, "unequal numbers of steps")
     except AssertionError:
         all_periods, all_throttled = throttling(stack, fastest)
         if all_throttled - throttled < (all_periods - periods) / 2:
-            pytest.skip("this machine is too busy for the limits to matter: the fastest worker does not reach its own")
+            pytest.skip("this machine is too busy: the fastest worker does not reach its CPU limit")
         raise
     for name in names:
-        found = member(after, name)
-        assert found is not None
-        assert found["idle_fraction"] < 0.05
+        worker = member(after, name)
+        assert worker is not None
+        assert worker["idle_fraction"] < 0.05
 
 
 def throttling(stack: Stack, container: str) -> tuple[int, int]:
-    """In how many periods the container ran, and in how many of them it was stopped at its limit."""
+    """Return the number of scheduler periods in which the container ran, and in which it was throttled."""
     text = stack.execute(container, "sh", "-c", "cd /sys/fs/cgroup; cat cpu/cpu.stat || cat cpu.stat").stdout
-    found = dict(line.split() for line in text.splitlines())
-    return int(found["nr_periods"]), int(found["nr_throttled"])
+    counters = dict(line.split() for line in text.splitlines())
+    return int(counters["nr_periods"]), int(counters["nr_throttled"])
 
 
-def test_a_killed_worker_is_started_again_and_goes_on(stack: Stack) -> None:
+def test_killed_worker_restarts_and_resumes(stack: Stack) -> None:
     container = stack.container("worker-slow")
     name = name_of(container)
-    wait_until(lambda: f"states/loscar/{name}.state" in _listed(stack), "its state is saved")
+    wait_until(lambda: f"states/loscar/{name}.state" in list_worker_checkpoints(stack), "the worker saves a checkpoint")
     restarts = inspect(container)["RestartCount"]
     kill_process(container)
-    wait_until(lambda: inspect(container)["RestartCount"] > restarts, "the engine starts it again")
-    wait_until(lambda: "resumes from" in stack.logs(container), "it resumes")
+    wait_until(lambda: inspect(container)["RestartCount"] > restarts, "the engine restarts the worker")
+    wait_until(lambda: "resumes from" in stack.logs(container), "the worker resumes")
     assert name_of(container) == name
-    contributes_again(stack, name)
-    status = everybody(stack)
+    wait_for_contribution(stack, name)
+    status = wait_for_all_workers(stack)
     assert "stream-closed" in {d["reason"] for d in status["departures"] if d["name"] == name}
 
 
-def _listed(stack: Stack) -> str:
+def list_worker_checkpoints(stack: Stack) -> str:
     return stack.execute(stack.container("worker"), "sh", "-c", "cd /var/lib/loscar && ls -d states/loscar/*").stdout
 
 
 def test_scaling_up_and_down(stack: Stack) -> None:
-    everybody(stack)
+    wait_for_all_workers(stack)
     first = set(stack.containers("worker"))
     stack.up("--no-recreate", "--scale", "worker=2")
     [second] = set(stack.containers("worker")) - first
     name = name_of(second)
-    stack.status_when(lambda s: (m := member(s, name)) is not None and m["contributed"] > 0, "a fourth takes part")
+    stack.wait_for_status(
+        lambda s: (m := member(s, name)) is not None and m["contributed"] > 0, "a fourth worker contributes"
+    )
     stack.up("--no-recreate", "--scale", "worker=1")
     assert set(stack.containers("worker")) == first
-    status = everybody(stack)
+    status = wait_for_all_workers(stack)
     assert [d["reason"] for d in status["departures"] if d["name"] == name][-1:] == ["left"]
-    stack.rounds_go_on()
+    stack.wait_for_rounds()
 
 
-def test_a_partition_of_ten_seconds(stack: Stack) -> None:
+def test_worker_rejoins_after_a_network_partition(stack: Stack) -> None:
     server, worker = stack.container("server"), stack.container("worker")
     name = name_of(worker)
-    before = everybody(stack)
-    here, there = address_of(worker), address_of(server)
-    with packet_rules(("-s", here, "-d", there, "-j", "DROP"), ("-s", there, "-d", here, "-j", "DROP")):
-        stack.status_when(lambda s: s["elapsed_s"] >= before["elapsed_s"] + 10, "ten seconds of the run")
-        cut = stack.status_when(lambda s: member(s, name) is None, "it is missed")
+    before = wait_for_all_workers(stack)
+    worker_ip, server_ip = address_of(worker), address_of(server)
+    with packet_rules(
+        ("-s", worker_ip, "-d", server_ip, "-j", "DROP"), ("-s", server_ip, "-d", worker_ip, "-j", "DROP")
+    ):
+        stack.wait_for_status(lambda s: s["elapsed_s"] >= before["elapsed_s"] + 10, "ten seconds of the run")
+        cut = stack.wait_for_status(lambda s: member(s, name) is None, "the worker times out")
         assert [d["reason"] for d in cut["departures"] if d["name"] == name][-1:] == ["lease-expired"]
-        stack.rounds_go_on(rounds=2)
-    contributes_again(stack, name)
-    assert inspect(worker)["RestartCount"] == 0, "it was another process that came back"
+        stack.wait_for_rounds(rounds=2)
+    wait_for_contribution(stack, name)
+    assert inspect(worker)["RestartCount"] == 0, "the worker was restarted instead of reconnecting"
 
 
 @contextlib.contextmanager
-def held_back(stack: Stack, container: str) -> Iterator[None]:
-    """Packets that leave the container are held for 50 ms by a program outside of the containers."""
-    delays = stack.engine.delays
-    if delays is None:
-        pytest.skip("no program that delays packets is beside the project")
+def delayed_packets(stack: Stack, container: str) -> Iterator[None]:
+    """Delay the container's outgoing packets by `DELAY_MS`, using a program on the host."""
+    script = stack.engine.delay_script
+    if script is None:
+        pytest.skip("nfq_delay.py is not available")
     program = subprocess.Popen(
-        [sys.executable, str(delays), str(QUEUE), str(DELAY_MS)],
+        [sys.executable, str(script), str(QUEUE), str(DELAY_MS)],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -181,7 +186,7 @@ def held_back(stack: Stack, container: str) -> Iterator[None]:
         assert program.stdout is not None
         assert program.stderr is not None
         if not program.stdout.readline().startswith("queue"):
-            pytest.skip(f"this kernel hands no packets to programs: {program.stderr.read().strip()[-200:]}")
+            pytest.skip(f"this kernel does not support NFQUEUE: {program.stderr.read().strip()[-200:]}")
         rule = ("-s", address_of(container), "-j", "NFQUEUE", "--queue-num", str(QUEUE), "--queue-bypass")
         with packet_rules(rule):
             yield
@@ -190,129 +195,129 @@ def held_back(stack: Stack, container: str) -> Iterator[None]:
         program.communicate()
 
 
-def answered_in_ms(stack: Stack, container: str) -> int:
-    """How long the server takes to answer there, with the way."""
-    asked = stack.execute(container, "loscar", "doctor", "--server", "server:50051", "--insecure", "--json")
-    [answer] = [f["text"] for f in json.loads(asked.stdout) if f["check"] == "server"]
-    took = re.search(r"replied in (\d+) ms", answer)
-    assert took is not None, answer
-    return int(took[1])
+def response_time_ms(stack: Stack, container: str) -> int:
+    """Return the server's response time in milliseconds, measured from inside the container."""
+    result = stack.execute(container, "loscar", "doctor", "--server", "server:50051", "--insecure", "--json")
+    [text] = [f["text"] for f in json.loads(result.stdout) if f["check"] == "server"]
+    match = re.search(r"replied in (\d+) ms", text)
+    assert match is not None, text
+    return int(match[1])
 
 
-def test_a_delay_below_tcp(stack: Stack) -> None:
+def test_worker_contributes_with_delayed_packets(stack: Stack) -> None:
     container = stack.container("worker-slow")
     name = name_of(container)
-    everybody(stack)
-    with held_back(stack, container):
-        assert answered_in_ms(stack, container) >= DELAY_MS
-        contributes_again(stack, name)
+    wait_for_all_workers(stack)
+    with delayed_packets(stack, container):
+        assert response_time_ms(stack, container) >= DELAY_MS
+        wait_for_contribution(stack, name)
 
 
-def test_two_networks_that_are_50_ms_apart(stack: Stack) -> None:
-    """As between two hosts: a worker that shares no network with the others reaches the server over another one."""
+def test_worker_contributes_from_another_network_with_delay(stack: Stack) -> None:
+    """As with two hosts, the worker shares no network with the other workers."""
     container, server = stack.container("worker-slow"), stack.container("server")
     name, far = name_of(container), new_name()
-    everybody(stack)
+    wait_for_all_workers(stack)
     [near] = inspect(container)["NetworkSettings"]["Networks"]
     call("docker", "network", "create", far)
     try:
         call("docker", "network", "connect", "--alias", "server", far, server)
         call("docker", "network", "connect", far, container)
         call("docker", "network", "disconnect", near, container)
-        with held_back(stack, container):
-            contributes_again(stack, name)
-            assert answered_in_ms(stack, container) >= DELAY_MS
+        with delayed_packets(stack, container):
+            wait_for_contribution(stack, name)
+            assert response_time_ms(stack, container) >= DELAY_MS
             assert address_of(stack.container("worker")) != address_of(container)
     finally:
         call("docker", "network", "connect", near, container, check=False)
         for moved in (container, server):
             call("docker", "network", "disconnect", "--force", far, moved, check=False)
         call("docker", "network", "rm", far, check=False)
-    contributes_again(stack, name)
-    everybody(stack)
+    wait_for_contribution(stack, name)
+    wait_for_all_workers(stack)
 
 
-def test_a_killed_server_is_started_again_and_the_run_goes_on(stack: Stack) -> None:
-    before = everybody(stack)
+def test_killed_server_restarts_and_resumes_the_run(stack: Stack) -> None:
+    before = wait_for_all_workers(stack)
     server = stack.container("server")
     wait_until(
         lambda: "state-" in stack.execute(server, "ls", "/var/lib/loscar/checkpoints/loscar").stdout, "a checkpoint"
     )
     restarts = inspect(server)["RestartCount"]
     kill_process(server)
-    after = stack.status_when(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
+    after = stack.wait_for_status(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
     assert inspect(server)["RestartCount"] > restarts
     assert after["run_id"] == before["run_id"]
-    assert after["round"] >= before["round"], "the run was begun anew"
-    everybody(stack)
-    stack.rounds_go_on()
+    assert after["round"] >= before["round"], "the run restarted from the beginning"
+    wait_for_all_workers(stack)
+    stack.wait_for_rounds()
     assert "resuming run" in stack.logs(server)
     assert all(inspect(stack.container(service))["State"]["Running"] for service in SERVICES)
 
 
-def test_a_server_that_is_restarted_or_replaced_keeps_its_run(stack: Stack) -> None:
-    """By the engine, and by Compose as with a new image: in another container, perhaps at another address."""
-    before = everybody(stack)
+def test_restarted_or_recreated_server_keeps_its_run(stack: Stack) -> None:
+    """Compose recreates a container when its image changes, and the new container may have another address."""
+    before = wait_for_all_workers(stack)
     first = stack.container("server")
     call("docker", "restart", "-t", "40", first)
-    after = stack.status_when(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
-    assert after["round"] >= before["round"], "the run was begun anew"
+    after = stack.wait_for_status(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
+    assert after["round"] >= before["round"], "the run restarted from the beginning"
     log = stack.logs(first)
     assert "pausing the run" in log
     assert "ending the run" not in log
     assert ", which is saved" in log
-    everybody(stack)
+    wait_for_all_workers(stack)
     stack.compose("up", "-d", "--no-build", "--no-deps", "--force-recreate", "-t", "40", "server")
     assert stack.container("server") != first
-    again = stack.status_when(lambda s: s["term"] > after["term"] and s["phase"] == "running", "another term")
+    again = stack.wait_for_status(lambda s: s["term"] > after["term"] and s["phase"] == "running", "another term")
     assert (again["run_id"], again["round"] >= after["round"]) == (before["run_id"], True)
-    everybody(stack)
-    stack.rounds_go_on()
+    wait_for_all_workers(stack)
+    stack.wait_for_rounds()
     assert all(inspect(stack.container(service))["State"]["Running"] for service in SERVICES)
 
 
-def test_workers_are_themselves_after_down_and_up(stack: Stack) -> None:
-    """In new containers: by their names they find their states in the volume."""
-    before = everybody(stack)
+def test_workers_resume_after_down_and_up(stack: Stack) -> None:
+    """The containers are new, but they have the same names and so find their checkpoints in the volume."""
+    before = wait_for_all_workers(stack)
     stack.stop_watching()
     stack.compose("down", "-t", "40")
     stack.up()
-    after = everybody(stack)
+    after = wait_for_all_workers(stack)
     assert {m["name"] for m in after["members"]} == {m["name"] for m in before["members"]}
-    assert after["round"] >= before["round"], "the run was begun anew"
+    assert after["round"] >= before["round"], "the run restarted from the beginning"
     assert all("resumes from" in stack.logs(stack.container(service)) for service in SERVICES)
 
 
-def test_a_running_server_gives_its_model(stack: Stack) -> None:
-    """To whoever is on its network and has the token; here to a process in its own container, which needs no torch."""
+def test_fetch_downloads_the_model_of_a_running_server(stack: Stack) -> None:
+    """The command runs in the server's container, which has no PyTorch."""
     server, fetched = stack.container("server"), "/tmp/model.safetensors"
-    done = stack.execute(server, "loscar", "fetch", "--output", fetched, "--json")
-    assert done.returncode == 0, done.stderr
-    told = json.loads(done.stdout)
-    assert (told["phase"], told["round"] > 0) == ("running", True)
+    result = stack.execute(server, "loscar", "fetch", "--output", fetched, "--json")
+    assert result.returncode == 0, result.stderr
+    report = json.loads(result.stdout)
+    assert (report["phase"], report["round"] > 0) == ("running", True)
     sizes = "import sys; from safetensors.numpy import load_file; "
     sizes += "print(sum(values.nbytes for values in load_file(sys.argv[1]).values()))"
-    done = stack.execute(server, "python3", "-c", sizes, fetched)
-    assert int(done.stdout) == told["bytes"] > 0, done.stderr
+    result = stack.execute(server, "python3", "-c", sizes, fetched)
+    assert int(result.stdout) == report["bytes"] > 0, result.stderr
 
 
 def test_ending_the_run_leaves_the_model_in_the_volume(stack: Stack) -> None:
-    """`loscar stop` ends the run in order: every container exits with 0, and none is started again."""
-    stack.status_when(lambda s: s["round"] >= 40, "enough of training")
+    """After `loscar stop`, every container exits with status 0 and is not restarted."""
+    stack.wait_for_status(lambda s: s["round"] >= 40, "40 rounds")
     server, workers = stack.container("server"), [stack.container(service) for service in SERVICES]
     names = [name_of(worker) for worker in workers]
     stack.end_run()
-    assert [stack.ended(container) for container in (server, *workers)] == [0, 0, 0, 0]
+    assert [stack.wait_for_exit(container) for container in (server, *workers)] == [0, 0, 0, 0]
     models = ", ".join(repr(f"/var/lib/loscar/models/loscar/{name}.safetensors") for name in names)
     check = f"import numpy as np; from safetensors.numpy import load_file; a, *others = map(load_file, ({models})); "
     check += "assert all(np.array_equal(a[k], b[k]) for b in others for k in a)"
     code = 'set -e; python3 -c "$1" >&2; loscar evaluate --task digits --json "$2"'
-    done = stack.compose(
+    result = stack.compose(
         "run", "--rm", "-T", "--no-deps", "--entrypoint", "sh", "worker",
         "-c", code, "sh", check, f"/var/lib/loscar/models/loscar/{names[0]}.safetensors",
     )  # fmt: skip
-    assert json.loads(done.stdout)["accuracy"] >= 0.9
-    # Who starts everything once more finds the run over.
+    assert json.loads(result.stdout)["accuracy"] >= 0.9
+    # Starting the stack again does not restart the finished run.
     stack.up()
-    assert [stack.ended(container) for container in (server, *workers)] == [0, 0, 0, 0]
+    assert [stack.wait_for_exit(container) for container in (server, *workers)] == [0, 0, 0, 0]
     assert all("is left unchanged" in stack.logs(worker) for worker in workers)
