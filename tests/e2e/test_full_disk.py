@@ -20,7 +20,7 @@ from safetensors.numpy import load_file
 
 from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._runner.eval_snapshots import EvalSnapshotWriter
-from loscar.tasks.tiny_imagenet import _pixels
+from loscar.tasks.tiny_imagenet import _load_pixels
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.tls.certificates import create_identity
 from loscar_core.errors import LoscarError, ResourceError
@@ -180,7 +180,7 @@ def test_decoded_image_cache_is_written_atomically(tmp_path: Path) -> None:
     image = tmp_path / "0.JPEG"
     Image.new("RGB", (64, 64), (200, 10, 10)).save(image)
     with file_size_limit(5000):
-        decoded = _pixels(tmp_path, "train", [image])
+        decoded = _load_pixels(tmp_path, "train", [image])
     assert [path.name for path in tmp_path.iterdir()] == ["0.JPEG"]
-    assert (_pixels(tmp_path, "train", [image]) == decoded).all()
+    assert (_load_pixels(tmp_path, "train", [image]) == decoded).all()
     assert len(list(tmp_path.iterdir())) == 2
