@@ -1,10 +1,11 @@
-"""A bare gRPC transfer in messages of 1 MiB: what bringing a model to somebody costs without a protocol.
+"""Baseline for model transfers: a plain gRPC stream of 1 MiB messages, without LOSCAR's protocol.
 
-    python benchmarks/_bare_transfer.py [--host HOST]         serve; says its port, ends with its standard input
+    python benchmarks/_bare_transfer.py [--host HOST]
     python benchmarks/_bare_transfer.py [--host HOST] --from PORT --bytes N
 
-`large_model.py` and `high_bandwidth.py` start both. The second prints the seconds from making the channel to having all bytes
-in one array.
+The first form is the server, which prints its port and exits when its standard input closes. The second form is the
+client, which prints the seconds from creating the channel until all bytes are in one array. `large_model.py` and
+`high_bandwidth.py` start both.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ MESSAGE_BYTES = 1 << 20
 
 
 async def serve(host: str) -> None:
-    held = np.random.default_rng(0).bytes(MESSAGE_BYTES)
+    payload = np.random.default_rng(0).bytes(MESSAGE_BYTES)
 
     async def down(request: bytes, context: Any) -> None:
-        left = int(request)
-        while left > 0:
-            await context.write(held[:left] if left < MESSAGE_BYTES else held)
-            left -= MESSAGE_BYTES
+        remaining = int(request)
+        while remaining > 0:
+            await context.write(payload[:remaining] if remaining < MESSAGE_BYTES else payload)
+            remaining -= MESSAGE_BYTES
 
     server = grpc.aio.server(options=SERVER_OPTIONS)
     handlers = {"Down": grpc.unary_stream_rpc_method_handler(down)}
@@ -46,13 +47,13 @@ async def serve(host: str) -> None:
 
 async def fetch(host: str, port: int, size: int) -> float:
     started = time.perf_counter()
-    taken, at = np.empty(size, np.uint8), 0
+    received, offset = np.empty(size, np.uint8), 0
     async with grpc.aio.insecure_channel(f"{host}:{port}", options=CLIENT_OPTIONS) as channel:
         call: Any = channel.unary_stream(METHOD)(str(size).encode())
         async for message in call:
-            taken[at : at + len(message)] = np.frombuffer(message, np.uint8)
-            at += len(message)
-    assert at == size
+            received[offset : offset + len(message)] = np.frombuffer(message, np.uint8)
+            offset += len(message)
+    assert offset == size
     return time.perf_counter() - started
 
 
@@ -61,11 +62,11 @@ def main() -> None:
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--from", type=int, dest="port", metavar="PORT")
     parser.add_argument("--bytes", type=int, default=100_000_000)
-    given = parser.parse_args()
-    if given.port is None:
-        uvloop.run(serve(given.host))
+    args = parser.parse_args()
+    if args.port is None:
+        uvloop.run(serve(args.host))
     else:
-        print(uvloop.run(fetch(given.host, given.port, given.bytes)))
+        print(uvloop.run(fetch(args.host, args.port, args.bytes)))
 
 
 if __name__ == "__main__":

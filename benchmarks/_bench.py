@@ -1,7 +1,7 @@
-"""What the benchmarks share: options, running `loscar`, targets, the result file with its table, a picture of losses.
+"""Shared benchmark utilities: options, running `loscar`, targets, result files, tables and loss plots.
 
-Every benchmark is a script of its own: seeded, ends by itself, and ends with `finish`, which says what was measured and
-whether the targets are met (exit status 0 or 1), and writes the same as JSON to `benchmarks/results/`.
+Every benchmark is a seeded, standalone script that ends with `finish`. That function prints the measurements, writes
+them as JSON to `benchmarks/results/`, and returns the exit status: 0 if all targets are met, otherwise 1.
 """
 
 from __future__ import annotations
@@ -23,61 +23,63 @@ from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
-PICTURES = ROOT / "docs" / "pictures"
+PLOT_DIR = ROOT / "docs" / "pictures"
 
 
 def parser(doc: str | None, seeds: str = "") -> argparse.ArgumentParser:
-    """A parser with the options that all benchmarks have.
+    """Return a parser with the options that all benchmarks share.
 
     Args:
-        doc: the script's docstring.
-        seeds: the default of `--seeds`, for those that have it; `seeds_of` reads it.
+        doc: The script's docstring, used as the description.
+        seeds: Default of `--seeds`, which `parse_seeds` reads. If empty, the option is not added.
     """
-    made = argparse.ArgumentParser(
+    result = argparse.ArgumentParser(
         description=(doc or "").strip(), formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    made.add_argument("--json", action="store_true", help="print the result as JSON instead of a table")
-    made.add_argument("--output", metavar="FILE", type=Path, help="write it here instead of to benchmarks/results/")
+    result.add_argument("--json", action="store_true", help="print the result as JSON instead of a table")
+    result.add_argument(
+        "--output", metavar="FILE", type=Path, help="write the result to this file instead of benchmarks/results/"
+    )
     if seeds:
-        made.add_argument("--seeds", default=seeds, help="which seeds (default %(default)s)")
-    return made
+        result.add_argument("--seeds", default=seeds, help="comma-separated seeds (default %(default)s)")
+    return result
 
 
-def seeds_of(arguments: argparse.Namespace) -> list[int]:
+def parse_seeds(arguments: argparse.Namespace) -> list[int]:
     return [int(text) for text in arguments.seeds.split(",")]
 
 
 def loscar(arguments: Sequence[str]) -> list[str]:
-    """The command that runs `loscar ARGUMENTS` with this interpreter."""
+    """Return the command that runs `loscar ARGUMENTS` with this interpreter."""
     return [sys.executable, "-m", "loscar_cli", *arguments]
 
 
-def run_summary(arguments: Sequence[str], folder: Path) -> dict[str, Any]:
-    """One `loscar run`; its summary. Exits with the run's own message when it fails."""
-    command = loscar(["run", "--json", "--output", str(folder), "--log-level", "warning", *arguments])
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        sys.exit(f"loscar run {' '.join(arguments)} ended with status {done.returncode}:\n{done.stderr.strip()}")
-    summary: dict[str, Any] = json.loads(done.stdout)
+def run_summary(arguments: Sequence[str], directory: Path) -> dict[str, Any]:
+    """Execute `loscar run` and return its summary. Exit with the run's error message if it fails."""
+    command = loscar(["run", "--json", "--output", str(directory), "--log-level", "warning", *arguments])
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    if process.returncode:
+        sys.exit(f"loscar run {' '.join(arguments)} ended with status {process.returncode}:\n{process.stderr.strip()}")
+    summary: dict[str, Any] = json.loads(process.stdout)
     return summary
 
 
-def overhead_fractions(folder: Path, workers: int) -> list[float]:
-    """Per worker, the share of its run that its training thread spent in `session.step()`, waits apart."""
-    shares = []
+def overhead_fractions(directory: Path, workers: int) -> list[float]:
+    """Return each worker's fraction of the run spent in `session.step()`, excluding waits."""
+    fractions = []
     for i in range(workers):
-        figures = json.loads((folder / "workers" / f"w{i}.json").read_text(encoding="utf-8"))
-        shares.append(round(figures["overhead_seconds"] / figures["run_seconds"], 5))
-    return shares
+        metrics = json.loads((directory / "workers" / f"w{i}.json").read_text(encoding="utf-8"))
+        fractions.append(round(metrics["overhead_seconds"] / metrics["run_seconds"], 5))
+    return fractions
 
 
 def run_seeds(arguments: argparse.Namespace, options: Sequence[str] = ()) -> list[dict[str, Any]]:
-    """One `loscar run` with these options for each seed; their figures."""
+    """Execute `loscar run` with `options` once per seed, and return the metrics of each run."""
     runs = []
     with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
-        for seed in seeds_of(arguments):
-            folder = Path(scratch) / f"seed{seed}"
-            summary = run_summary([*options, "--seed", str(seed)], folder)
+        for seed in parse_seeds(arguments):
+            directory = Path(scratch) / f"seed{seed}"
+            summary = run_summary([*options, "--seed", str(seed)], directory)
             runs.append(
                 {
                     "seed": seed,
@@ -87,7 +89,7 @@ def run_seeds(arguments: argparse.Namespace, options: Sequence[str] = ()) -> lis
                     "steps": summary["steps"],
                     "wall_seconds": round(summary["wall_seconds"], 2),
                     "idle_fraction": [round(f, 5) for f in summary["idle_fraction"]],
-                    "overhead_fraction": overhead_fractions(folder, summary["workers"]),
+                    "overhead_fraction": overhead_fractions(directory, summary["workers"]),
                     "bytes_up": summary["bytes_up"],
                     "bytes_down": summary["bytes_down"],
                     "contributions": summary["contributions"],
@@ -98,7 +100,7 @@ def run_seeds(arguments: argparse.Namespace, options: Sequence[str] = ()) -> lis
 
 
 def machine() -> dict[str, Any]:
-    """What the figures depend on, as far as it can be told without naming anybody's computer."""
+    """Describe the hardware and software of the measurement, without identifying the machine."""
     versions = {}
     for name in ("loscar", "torch", "numpy", "grpcio"):
         try:
@@ -117,13 +119,13 @@ def machine() -> dict[str, Any]:
 
 
 def commit() -> str:
-    """The present commit, with a plus if files have been changed since; empty outside a repository."""
+    """Return the current commit, with "+" if there are uncommitted changes, or "" outside a repository."""
     command = ["git", "-C", str(ROOT), "describe", "--always", "--exclude=*", "--dirty=+"]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Columns as wide as they need to be, numbers to the right."""
+    """Format a table with right-aligned columns."""
     cells = [list(map(str, row)) for row in (headings, *rows)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(headings))]
     lines = ["  ".join(cell.rjust(width) for cell, width in zip(row, widths, strict=True)) for row in cells]
@@ -131,36 +133,37 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def spread(values: Sequence[float], digits: int = 3) -> str:
-    """Mean, and half the range where there are several."""
+    """Format the mean of `values`, followed by ± half their range if there are several."""
     mean = statistics.fmean(values)
     half = (max(values) - min(values)) / 2
     return f"{mean:.{digits}f}" + (f" ± {half:.{digits}f}" if len(values) > 1 else "")
 
 
-COMPARED = {"at most": operator.le, "at least": operator.ge, "exactly": operator.eq}
+COMPARISONS = {"at most": operator.le, "at least": operator.ge, "exactly": operator.eq}
 
 
 class Target(NamedTuple):
-    """What is to be reached, and what was measured: two numbers, or two truths.
+    """A measured value and the threshold that it must meet. Both are numbers, or both are booleans.
 
     Attributes:
-        name: the result has what was measured under this name.
-        measured: None if it could not be measured, which misses the target.
-        how: a key of `COMPARED`.
+        name: Key of the measured value in the result file.
+        measured: The measured value. None means that it could not be measured, which misses the target.
+        comparison: A key of `COMPARISONS`.
+        threshold: The value to compare with.
     """
 
     name: str
     measured: float | None
-    how: str
-    wanted: float
+    comparison: str
+    threshold: float
 
     @property
     def met(self) -> bool:
-        return self.measured is not None and bool(COMPARED[self.how](self.measured, self.wanted))
+        return self.measured is not None and bool(COMPARISONS[self.comparison](self.measured, self.threshold))
 
     def __str__(self) -> str:
-        measured, wanted = (f"{v:.4g}" if isinstance(v, float) else v for v in (self.measured, self.wanted))
-        return f"{self.name}: {measured} (target: {self.how} {wanted})"
+        measured, threshold = (f"{v:.4g}" if isinstance(v, float) else v for v in (self.measured, self.threshold))
+        return f"{self.name}: {measured} (target: {self.comparison} {threshold})"
 
 
 def finish(
@@ -172,19 +175,21 @@ def finish(
     targets: Sequence[Target] = (),
     text: str = "",
 ) -> int:
-    """Write the result, show it, and return the exit status: 0 when all targets are met.
+    """Write and print the result, and return the exit status: 0 if all targets are met, otherwise 1.
 
     Args:
-        name: the result file's, without its ending.
-        result: what to keep besides.
-        headings, rows: the table, which pages can show (see `figures.py`).
-        targets: none if there is nothing to reach.
-        text: what to print besides.
+        name: Name of the result file, without its extension.
+        arguments: Parsed command line, which provides `--output` and `--json`.
+        result: Additional entries for the result file.
+        headings: Column headings of the table, which `figures.py` can insert into the documentation.
+        rows: Rows of the table.
+        targets: Targets of the benchmark, if it has any.
+        text: Additional text to print.
     """
     met = all(target.met for target in targets)
-    kept = {
+    record = {
         "benchmark": name,
-        "targets": {target.name: target.wanted for target in targets},
+        "targets": {target.name: target.threshold for target in targets},
         "met": met,
         **{target.name: target.measured for target in targets},
         **result,
@@ -193,9 +198,9 @@ def finish(
     }
     path: Path = arguments.output or RESULTS / f"{name}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(kept, indent=2) + "\n", encoding="utf-8")
+    path.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
     if arguments.json:
-        print(json.dumps(kept))
+        print(json.dumps(record))
     else:
         verdict = "" if not targets else "all targets are met; " if met else "A TARGET IS MISSED; "
         print(table(headings, rows), *targets, *filter(None, [text]), sep="\n")
@@ -203,12 +208,13 @@ def finish(
     return 0 if met else 1
 
 
-def draw_losses(curves: Mapping[str, tuple[Sequence[float], Sequence[float]]], over: str, path: Path) -> None:
-    """Test losses as a picture, where matplotlib is installed.
+def draw_losses(curves: Mapping[str, tuple[Sequence[float], Sequence[float]]], x_label: str, path: Path) -> None:
+    """Plot test loss curves. Do nothing if matplotlib is not installed.
 
     Args:
-        curves: by label, the places on the axis and the losses there.
-        over: the axis's label.
+        curves: The x values and losses of each curve, by label.
+        x_label: Label of the x axis.
+        path: Image file to write.
     """
     from loscar_lab.report import plots
 
@@ -217,9 +223,9 @@ def draw_losses(curves: Mapping[str, tuple[Sequence[float], Sequence[float]]], o
     except ImportError:
         return
     axes = figure.subplots()
-    for number, (label, (places, losses)) in enumerate(curves.items()):
-        axes.plot(places, losses, label=label, **plots.style(number))
-    axes.set_xlabel(over)
+    for number, (label, (x_values, losses)) in enumerate(curves.items()):
+        axes.plot(x_values, losses, label=label, **plots.style(number))
+    axes.set_xlabel(x_label)
     axes.set_ylabel("test loss")
     plots.legend_above(figure)
     plots.save(figure, path)

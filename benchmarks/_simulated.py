@@ -1,7 +1,7 @@
-"""Simulated runs, and the average of their live models.
+"""Helpers for simulated runs and for evaluating the average of the workers' local models.
 
-They use the same state machines, merges and link models as real processes, under a virtual clock: what
-they find follows from the seed and does not depend on what else this machine does.
+Simulations use the same state machines, merges and link models as real processes, but a virtual clock. Their results
+depend only on the seed, not on the load of this machine.
 """
 
 from __future__ import annotations
@@ -29,12 +29,13 @@ from loscar_netem.link_spec import LinkSpec
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A simulated run's end.
+    """The outcome of a simulated run. Metrics are for the average of the local models right after the last merge.
 
     Attributes:
-        result: all of it.
-        loss, accuracy: on the test data, of the average of all live models just after the last merge.
-        train_loss: of the same average, on the training data.
+        result: The complete simulation result.
+        loss: Test loss.
+        accuracy: Test accuracy.
+        train_loss: Training loss, or NaN if it was not requested.
     """
 
     result: SimulationResult
@@ -61,7 +62,7 @@ def simulate(
     wire_dtype: str = "float32",
     eval_every: int = 0,
 ) -> Outcome:
-    """Run to the end and test the average of the live models; there is no final round."""
+    """Simulate a run without a final round, and evaluate the average of the local models."""
     config = RunConfig(
         seed=seed,
         density=density,
@@ -90,9 +91,9 @@ def simulate_method(
     eval_every: int = 0,
     **settings: Any,
 ) -> SimulationResult:
-    """A run of a method on equal machines without links, whatever settings it needs; there is no final round.
+    """Simulate a method on identical workers, without link delays and without a final round.
 
-    A step takes a virtual millisecond: however many of them a round has, it is over before its deadline.
+    A step takes one virtual millisecond, so that even rounds with many steps end before the round timeout.
     """
     chosen = parse_method(method)
     values = {
@@ -110,7 +111,7 @@ def simulate_method(
 
 
 def average(task: Task, result: SimulationResult, train_loss: bool = True) -> tuple[float, float, float]:
-    """Test loss, test accuracy and training loss of the average of a run's vectors."""
+    """Return the test loss, test accuracy and training loss of the average of the workers' models."""
     mean = np.mean([v.astype(np.float64) for v in result.per_worker.vectors], axis=0).astype(np.float32)
     model = task.make_model(0)
     view = FlatModel(model)
@@ -119,20 +120,20 @@ def average(task: Task, result: SimulationResult, train_loss: bool = True) -> tu
     test = task.evaluate(model)
     if not train_loss:
         return test.loss, test.accuracy, float("nan")
-    kept, task.test = task.test, task.train
+    test_data, task.test = task.test, task.train
     try:
         return test.loss, test.accuracy, task.evaluate(model).loss
     finally:
-        task.test = kept
+        task.test = test_data
 
 
 def parser(doc: str | None, seeds: str) -> argparse.ArgumentParser:
-    """The benchmarks' parser with seeds and a data folder. This process computes in one thread from now on."""
-    made = _bench.parser(doc, seeds)
-    made.add_argument("--data-dir", metavar="DIR", type=Path, help="where a9a, mnist and cifar10 are")
+    """Return the benchmark parser with `--seeds` and `--data-dir`, and limit PyTorch to one thread."""
+    result = _bench.parser(doc, seeds)
+    result.add_argument("--data-dir", metavar="DIR", type=Path, help="directory that contains a9a, mnist and cifar10")
     torch.set_num_threads(1)
-    return made
+    return result
 
 
-def task_of(name: str, arguments: argparse.Namespace) -> Task:
+def make_task(name: str, arguments: argparse.Namespace) -> Task:
     return load_task(name, arguments.data_dir)

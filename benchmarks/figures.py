@@ -1,7 +1,7 @@
-"""The tables of measured figures in README.md and some pages of docs/, made from benchmarks/results/.
+"""Generate the result tables in README.md and docs/ from the files in benchmarks/results/.
 
-python benchmarks/figures.py            write them into the pages, between their marks
-python benchmarks/figures.py --check    say whether they are up to date (exit status 1 when not)
+python benchmarks/figures.py            update the pages between their markers
+python benchmarks/figures.py --check    exit with status 1 if a page is out of date
 python benchmarks/figures.py NAME       print the table of one result
 """
 
@@ -32,44 +32,44 @@ def row(what: str, target: str, measured: str, script: str) -> str:
 
 
 def figures() -> str:
-    """The table and the line about the machine."""
+    """Return the README's table, followed by a line that describes the machine."""
     job, a9a, session, cli = map(load, ("main_job", "a9a", "session_overhead", "cli_start"))
     seeds = len(job["runs"])
     up = [b / r["wall_seconds"] for r in job["runs"] for b in r["bytes_up"]]
     rows = [
         row(
-            f"main job (`loscar run`, seeds 0–{seeds - 1}): consensus test accuracy",
+            f"default run (`loscar run`, seeds 0–{seeds - 1}): test accuracy of the global model",
             f"≥ {job['targets']['accuracy_min']}",
             f"{job['accuracy_min']:.4f} at worst, {job['accuracy_mean']:.4f} on average",
             "default_run",
         ),
         row(
-            "main job: share of the run in which a training thread waited for the service",
+            "default run: fraction of the time that a training thread waited",
             f"≤ {job['targets']['idle_fraction_max']:.0%}",
             f"{job['idle_fraction_max']:.2%} (and {job['overhead_fraction_max']:.2%} inside `session.step()`)",
             "default_run",
         ),
         row(
-            "main job: payload that a worker sends",
+            "default run: payload sent per worker",
             "",
             f"{max(up) / 1000:.1f} kB/s at most",
             "default_run",
         ),
         row(
-            f"a9a, 8 workers of unequal speed, density .25, 100 ms (seeds 0–{len(a9a['runs']) - 1}): "
-            "consensus test accuracy",
+            f"a9a, 8 heterogeneous workers, density .25, 100 ms (seeds 0–{len(a9a['runs']) - 1}): "
+            "test accuracy of the global model",
             f"≥ {a9a['targets']['accuracy_min']}",
             f"{a9a['accuracy_min']:.4f} at worst",
             "a9a",
         ),
         row(
-            "d = 10⁷, density .01, no link delay, default pace: share of a 50 ms step in `session.step()`",
+            "d = 10⁷, density .01, no link delay, default schedule: fraction of a 50 ms step in `session.step()`",
             f"≤ {session['targets']['share']:.0%}",
             f"{session['share_max']['default']:.2%}; slowest call {session['step_call_ms_max']['default']:.1f} ms",
             "session_overhead",
         ),
         row(
-            "the same with a round every two steps, as often as one can be had",
+            "the same with a round every two steps, the highest possible rate",
             "",
             f"{session['share_max']['back-to-back']:.2%}; "
             f"slowest call {session['step_call_ms_max']['back-to-back']:.1f} ms",
@@ -89,26 +89,26 @@ def figures() -> str:
 
 
 def updated(text: str) -> str:
-    """README's text with the block replaced."""
+    """Return the README's text with its generated block replaced."""
     before, _, rest = text.partition(BEGIN)
     _, mark, after = rest.partition(END)
     if not mark:
-        raise SystemExit(f"{README} lacks the marks {BEGIN} and {END}")
+        raise SystemExit(f"{README} lacks the markers {BEGIN} and {END}")
     return f"{before}{BEGIN}\n\n{figures()}\n{END}{after}"
 
 
 def verdicts() -> str:
-    """Which results meet their targets."""
+    """Return a table of the results that meet or miss their targets."""
     return grouped("target", lambda result: ("missed", "met")[result["met"]] if result["targets"] else None)
 
 
 def dates() -> str:
-    """When the results were measured."""
+    """Return a table of the results by measurement date."""
     return grouped("measured", lambda result: result.get("machine", {}).get("date"))
 
 
 def headlines() -> str:
-    """How much lower four machines' test loss is than one's in the same time, by the model's size and the links."""
+    """Return a table of the test loss gain of four machines over one, by model size and link rate."""
     gains = {
         (size, link): gain
         for machines, size, link, _, gain in load("real_sizes_grid")["table"]["rows"]
@@ -126,79 +126,80 @@ def headlines() -> str:
     return "\n".join([f"| parameters | {' | '.join(links)} |", "|---|---|---|---|", *rows])
 
 
-def tried() -> str:
-    """What was done to runs, and what they lost."""
+def fault_summary() -> str:
+    """Return a table of the injected faults and their consequences."""
     chaos, schedules, soak, fuzz = map(load, ("chaos_deaths", "schedules", "soak", "fuzz"))
     keys = ("faults_total", "rounds", "contributions_lost", "contributions_doubled")
-    faults, rounds, lost, twice = (sum(each[key] for each in chaos["runs"]) for key in keys)
+    faults, rounds, lost, duplicated = (sum(each[key] for each in chaos["runs"]) for key in keys)
     deaths = sum(sum(each["deaths"].values()) for each in chaos["runs"])
     _, run, many, broken, violations, committed = schedules["table"]["rows"][-1]
     inputs, _, _, crashes, hangs, *_ = fuzz["table"]["rows"][0]
-    gone = sum(soak["departures"].values())
+    departures = sum(soak["departures"].values())
     rows = [
         (
             chaos,
             f"real processes: {deaths} deaths of servers and workers ({faults} faults) in {rounds:,} rounds",
-            f"{lost} contributions; {twice} were counted twice",
+            f"{lost} contributions; {duplicated} were counted twice",
         ),
         (
             schedules,
             f"{int(run):,} random schedules, {int(many):,} of them with at least three faults: {int(broken):,} faults "
             f"in {int(committed):,} rounds",
-            f"something in {violations} schedules",
+            f"invariant violations in {violations} schedules",
         ),
         (
             soak,
-            f"{soak['seconds'] / 60:.0f} minutes in which workers went and came back {gone:,} times: "
+            f"{soak['seconds'] / 60:.0f} minutes in which workers left and rejoined {departures:,} times: "
             f"{soak['rounds']:,} rounds",
             f"{len(soak['errors'])} errors; the server's memory: {soak['memory_growth']:+.1%} at most",
         ),
-        (fuzz, f"{inputs} damaged conversations", f"{crashes} crashes, {hangs} hangs"),
+        (fuzz, f"{inputs} corrupted message sequences", f"{crashes} crashes, {hangs} hangs"),
     ]
     lines = [
-        f"| {what} | {found} | {result['machine']['date']}, `{result['machine'].get('commit', '–')}` |"
-        for result, what, found in rows
+        f"| {what} | {outcome} | {result['machine']['date']}, `{result['machine'].get('commit', '–')}` |"
+        for result, what, outcome in rows
     ]
-    return "\n".join(["| what was tried | what was lost | date, commit |", "|---|---|---|", *lines])
+    return "\n".join(["| injected faults | losses | date, commit |", "|---|---|---|", *lines])
 
 
 def grouped(heading: str, key: Callable[[dict[str, Any]], str | None]) -> str:
-    """A table of the results' names by something that they have in common; None leaves a result out."""
-    found: dict[str, list[str]] = {}
+    """Return a table of result names grouped by `key`. Results whose key is None are omitted."""
+    groups: dict[str, list[str]] = {}
     for path in sorted(RESULTS.glob("*.json")):
         result = load(path.stem)
         if "met" in result and (common := key(result)):
-            found.setdefault(common, []).append(f"`{path.stem}`")
-    rows = [f"| {common} | {', '.join(names)} |" for common, names in sorted(found.items())]
+            groups.setdefault(common, []).append(f"`{path.stem}`")
+    rows = [f"| {common} | {', '.join(names)} |" for common, names in sorted(groups.items())]
     return "\n".join([f"| {heading} | results |", "|---|---|", *rows])
 
 
 def result_table(name: str) -> str:
-    """A result's table and verdict in Markdown.
+    """Return a result's table and verdict as Markdown.
 
     Args:
-        name: NAME, or NAME.TABLE for a further table of a result; after a space COLUMN=VALUE chooses rows.
+        name: NAME for the main table of a result, or NAME.TABLE for an additional one. An optional " COLUMN=VALUE"
+            suffix filters the rows.
     """
-    made = {"headlines": headlines, "verdicts": verdicts, "dates": dates, "tried": tried}
-    if name in made:
-        return made[name]()
+    generators = {"headlines": headlines, "verdicts": verdicts, "dates": dates, "tried": fault_summary}
+    if name in generators:
+        return generators[name]()
     name, _, condition = name.partition(" ")
-    name, _, further = name.partition(".")
+    name, _, table_name = name.partition(".")
     result = load(name)
-    chosen = result["tables"][further] if further else result["table"]
+    chosen = result["tables"][table_name] if table_name else result["table"]
     headings, rows = chosen["headings"], chosen["rows"]
     if condition:
         column, _, value = condition.partition("=")
         rows = [row for row in rows if row[headings.index(column)] == value]
     lines = [headings, ["---"] * len(headings), *rows]
     table = "\n".join("| " + " | ".join(line) + " |" for line in lines)
-    if further or not result["targets"]:
+    if table_name or not result["targets"]:
         return table
     return f"{table}\n\n{'The target is met.' if result['met'] else '**The target is missed.**'}"
 
 
 def with_tables(text: str) -> str:
-    """A page's text with every result's table replaced."""
+    """Return a page's text with all generated tables replaced."""
 
     def block(match: re.Match[str]) -> str:
         return f"<!-- table: {match[1]} -->\n\n{result_table(match[1])}\n\n<!-- end of table -->"
@@ -215,9 +216,9 @@ def main() -> int:
         print(result_table(args.name))
         return 0
     check, stale = args.check, []
-    for page, renew in ((README, updated), *((page, with_tables) for page in PAGES)):
+    for page, update in ((README, updated), *((page, with_tables) for page in PAGES)):
         text = page.read_text(encoding="utf-8")
-        new = renew(text)
+        new = update(text)
         if new != text and check:
             stale.append(page.name)
         elif new != text:

@@ -1,12 +1,14 @@
-"""The pictures of the documentation, from real runs of `loscar run` on this machine.
+"""Draw the plots of the documentation from real executions of `loscar run` on this machine.
 
-    python benchmarks/plot_docs.py                  draw all of them into docs/pictures/; about three minutes
-    python benchmarks/plot_docs.py --only timeline  one of them
+    python benchmarks/plot_docs.py                  write all plots to docs/pictures/; about three minutes
+    python benchmarks/plot_docs.py --only timeline  write one plot
 
-`timeline.png`: what the training threads did and what was in flight, LOSCAR beside blocking, over the same slow link.
-`losses.png`: the loss against time, overlapped, overwriting and blocking, at two densities over another slow link.
-`selection.png`: which coordinates the rounds of one sweep at density 0.05 carry, by the function that the runs use.
-`paper.png`: what `paper.py` has measured, with the values of the paper.
+The plots are:
+
+    timeline.png     training thread activity and messages in flight, for LOSCAR and a blocking run
+    losses.png       loss over time for overlapped, overwriting and blocking runs, at two densities
+    selection.png    the coordinates that the rounds of one sweep select at density 0.05
+    paper.png        the results of `paper.py`, together with the paper's values
 """
 
 from __future__ import annotations
@@ -28,10 +30,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-FOUR = ["--task", "digits", "--workers", "4", "--slowdown", "1,1,1,2", "--step-time", "10ms"]
-SLOW = "w3"
+COMMON_OPTIONS = ["--task", "digits", "--workers", "4", "--slowdown", "1,1,1,2", "--step-time", "10ms"]
+SLOW_WORKER = "w3"
 BLOCKING = ["--local-steps", "25", "--overlap-steps", "0"]
-"""As many steps as a fast worker takes in the overlapped runs' `--sync-interval`, 250 ms."""
+"""A blocking run with as many steps per round as a fast worker takes in 250 ms."""
 
 TIMELINE_LINK = "rtt=400ms,rate=2mbit"
 WINDOW_S = 1.7, 7.3
@@ -39,16 +41,18 @@ LOSSES_LINK = "rtt=200ms,rate=1mbit"
 DENSITIES = ("1", "0.05")
 LOSSES_S = 15
 DENSITY = 0.05
-SHOWN = 60
+NUM_SHOWN = 60
 
 
-def run(folder: Path, label: str, *flags: str) -> RunData:
-    """One `loscar run` into a folder, read back."""
+def run(directory: Path, label: str, *flags: str) -> RunData:
+    """Execute `loscar run` with `directory` as its output, and load the results."""
     print(f"loscar run {' '.join(flags)}", file=sys.stderr, flush=True)
-    _bench.run_summary([*FOUR, *flags], folder)
-    found = load_run(folder, label)
-    found.rounds = {f"{name}, half speed" if name == SLOW else name: lines for name, lines in found.rounds.items()}
-    return found
+    _bench.run_summary([*COMMON_OPTIONS, *flags], directory)
+    run_data = load_run(directory, label)
+    run_data.rounds = {
+        f"{name}, half speed" if name == SLOW_WORKER else name: lines for name, lines in run_data.rounds.items()
+    }
+    return run_data
 
 
 def timeline(scratch: Path) -> Figure:
@@ -59,27 +63,27 @@ def timeline(scratch: Path) -> Figure:
 
 
 def draw_timeline(*runs: RunData) -> Figure:
-    """Each worker's training thread over some seconds and, above it, its contributions in flight."""
-    looks: dict[str, dict[str, Any]] = {
+    """Plot each worker's training thread over a few seconds, with its contributions in flight above it."""
+    styles: dict[str, dict[str, Any]] = {
         "compute": {"color": plots.SKY, "label": "computing"},
         "wait": {"facecolor": "white", "edgecolor": plots.VERMILLION, "hatch": "/////", "label": "waiting"},
     }
-    flight = {"color": plots.ORANGE, "label": "contribution or answer in flight"}
+    flight = {"color": plots.ORANGE, "label": "contribution or aggregate in flight"}
     figure = plots.new_figure(0.75 + sum(0.55 + 0.42 * len(run.rounds) for run in runs))
     panels = figure.subplots(len(runs), 1, sharex=True)
-    for found, axes in zip(runs, panels, strict=True):
-        for place, lines in enumerate(found.rounds.values()):
-            for what, look in looks.items():
-                spans = [(start, end - start) for kind, start, end, _ in training_spans(lines) if kind == what]
-                axes.broken_barh(spans, (-place - 0.30, 0.36), linewidth=0.8, **look)
+    for run_data, axes in zip(runs, panels, strict=True):
+        for row, lines in enumerate(run_data.rounds.values()):
+            for activity, style in styles.items():
+                spans = [(start, end - start) for kind, start, end, _ in training_spans(lines) if kind == activity]
+                axes.broken_barh(spans, (-row - 0.30, 0.36), linewidth=0.8, **style)
             spans = [(start, end - start) for _, start, end, _ in in_flight_spans(lines)]
-            axes.broken_barh(spans, (-place + 0.12, 0.17), linewidth=0.6, **flight)
+            axes.broken_barh(spans, (-row + 0.12, 0.17), linewidth=0.6, **flight)
             merges = [line["merged_s"] for line in lines]
-            axes.plot(merges, [-place - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="merge")
-        idle = max(w.idle_fraction or 0.0 for w in found.workers())
-        axes.set_yticks([-i for i in range(len(found.rounds))], list(found.rounds))
-        told = "nobody waits" if idle < 0.001 else f"waiting takes up to {idle:.1%} of a worker's run"
-        axes.set_title(f"{found.label}: {told}", loc="left")
+            axes.plot(merges, [-row - 0.12] * len(merges), "|k", markersize=11, markeredgewidth=1.8, label="merge")
+        idle = max(w.idle_fraction or 0.0 for w in run_data.workers())
+        axes.set_yticks([-i for i in range(len(run_data.rounds))], list(run_data.rounds))
+        summary = "no worker waits" if idle < 0.001 else f"waiting takes up to {idle:.1%} of a worker's run"
+        axes.set_title(f"{run_data.label}: {summary}", loc="left")
         axes.grid(False, axis="y")
         axes.spines["left"].set_visible(False)
     panels[-1].set_xlim(*WINDOW_S)
@@ -98,37 +102,37 @@ def losses(scratch: Path) -> Figure:
     for density in DENSITIES:
         for number, (label, flags) in enumerate(variants.items()):
             common = ["--link", LOSSES_LINK, "--density", density, "--duration", f"{LOSSES_S}s"]
-            found = run(scratch / f"{density}-{number}", label, *common, "--eval-every", "1", *flags)
-            series.setdefault(f"density {density}", []).append((label, found, number))
+            run_data = run(scratch / f"{density}-{number}", label, *common, "--eval-every", "1", *flags)
+            series.setdefault(f"density {density}", []).append((label, run_data, number))
     figure = plots.loss_figure(series, "seconds", None)
     assert figure is not None
     return figure
 
 
 def selection(_: Path) -> Figure:
-    dimension = 4810  # of the task digits
+    dimension = 4810  # Number of parameters of the digits task.
     count = count_for_density(DENSITY, dimension)
     rounds = sweep_length(dimension, count)
     figure = plots.new_figure(3.3)
     panels = figure.subplots(1, 2, sharey=True)
-    for axes, kind, colour in zip(
+    for axes, kind, color in zip(
         panels, (SelectionKind.SWEEP, SelectionKind.RANDOM), (plots.BLUE, plots.VERMILLION), strict=True
     ):
-        times = [0] * SHOWN
+        times = [0] * NUM_SHOWN
         for number in range(1, rounds + 1):
             for coordinate in select(kind, 0, number, dimension, count).tolist():
-                if coordinate < SHOWN:
+                if coordinate < NUM_SHOWN:
                     axes.fill_between(
-                        [coordinate, coordinate + 1], number - 0.5, number + 0.5, color=colour, linewidth=0
+                        [coordinate, coordinate + 1], number - 0.5, number + 0.5, color=color, linewidth=0
                     )
                     times[coordinate] += 1
         never, often = sum(t == 0 for t in times), sum(t > 1 for t in times)
-        told = "each once" if (never, often) == (0, 0) else f"{never} never, {often} more than once"
-        axes.set_title(f"{kind.value}: of these {SHOWN}, {told}", loc="left")
-        axes.set_xlim(0, SHOWN)
+        summary = "each once" if (never, often) == (0, 0) else f"{never} never, {often} more than once"
+        axes.set_title(f"{kind.value}: of these {NUM_SHOWN}, {summary}", loc="left")
+        axes.set_xlim(0, NUM_SHOWN)
         axes.set_ylim(rounds + 0.5, 0.5)
         axes.set_yticks([1, 5, 10, 15, 20])
-        axes.set_xlabel(f"coordinate (the first {SHOWN} of {dimension:,})")
+        axes.set_xlabel(f"coordinate (the first {NUM_SHOWN} of {dimension:,})")
     panels[0].set_ylabel("round")
     return figure
 
@@ -138,10 +142,14 @@ def paper(_: Path) -> Figure:
     figure = plots.new_figure(3.2)
     panels = figure.subplots(1, 2, sharey=True)
     for setting, axes in zip((FIGURES["main"][0], FIGURES["delay"][1]), panels, strict=True):
-        for number, (way, label) in enumerate(zip(MERGES[::-1], HEADINGS[4:1:-1], strict=True)):
-            losses = measured[str(setting)][way][1:]
+        for number, (variant, label) in enumerate(zip(MERGES[::-1], HEADINGS[4:1:-1], strict=True)):
+            losses = measured[str(setting)][variant][1:]
             axes.plot(range(1, len(losses) + 1), losses, label=label, **{**plots.style(number), "marker": ""})
-            shown = [(at, values[MERGES.index(way)]) for (what, at), values in setting.paper.items() if what == "loss"]
+            shown = [
+                (at, values[MERGES.index(variant)])
+                for (metric, at), values in setting.paper.items()
+                if metric == "loss"
+            ]
             axes.plot(*zip(*shown, strict=True), "o", color=plots.style(number)["color"])
         axes.plot([], [], "ok", label="the paper's values")
         axes.set_title(str(setting), loc="left")
@@ -154,16 +162,16 @@ def paper(_: Path) -> Figure:
     return figure
 
 
-DRAWN = {"timeline": timeline, "losses": losses, "selection": selection, "paper": paper}
+PLOTS = {"timeline": timeline, "losses": losses, "selection": selection, "paper": paper}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=DRAWN, help="one of them")
-    parser.add_argument("--output", metavar="DIR", type=Path, default=_bench.PICTURES, help="default: docs/pictures")
+    parser.add_argument("--only", choices=PLOTS, help="draw only this plot")
+    parser.add_argument("--output", metavar="DIR", type=Path, default=_bench.PLOT_DIR, help="default: docs/pictures")
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
-    for name, draw in DRAWN.items():
+    for name, draw in PLOTS.items():
         if arguments.only in (None, name):
             with tempfile.TemporaryDirectory(prefix="loscar-pictures-") as scratch:
                 print(plots.save(draw(Path(scratch)), arguments.output / f"{name}.png"))

@@ -1,15 +1,17 @@
 #!/bin/sh
-# accelerate 1.15.0 saves one tensor of four if the parameters lie in one vector.
+# accelerate 1.15.0 saves only one of four tensors if the parameters are views of one vector.
 #
-# `torch.nn.utils.vector_to_parameters` makes each parameter a view of the vector that it is given. The parameters do
-# not overlap, and `state_dict()` is complete. But accelerate takes tensors of one storage for tied ones and keeps only
-# the first. Its log says "Removed shared tensor … This should be OK". `safetensors.torch.save_model` (0.8.0) refuses
-# the same model, and so does `huggingface_hub.save_torch_model`.
+# `torch.nn.utils.vector_to_parameters` makes each parameter a view of the given vector. The parameters do not overlap,
+# and `state_dict()` is complete. However, accelerate treats tensors that share a storage as tied and keeps only the
+# first. It logs "Removed shared tensor … This should be OK". `safetensors.torch.save_model` (0.8.0) and
+# `huggingface_hub.save_torch_model` reject the same model.
 #
-# Whoever sets weights from a vector and then saves a checkpoint loses all layers but one, and notices when loading it.
-# A way out: `p.data = p.data.clone()` for each parameter.
+# A checkpoint that is saved after setting the weights from a vector therefore loses all tensors but one, and the loss
+# is noticed only when the checkpoint is loaded.
 #
-# Seen with torch 2.13.0:
+# Workaround: `p.data = p.data.clone()` for each parameter.
+#
+# Output with torch 2.13.0:
 #     in the model: 0.weight 0.bias 2.weight 2.bias
 #     in the file:  0.weight
 set -eu

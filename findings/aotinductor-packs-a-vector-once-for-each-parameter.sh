@@ -1,13 +1,13 @@
 #!/bin/sh
-# AOTInductor (torch 2.13.0) packs a model's weights once for each parameter, if the parameters lie in one vector.
+# AOTInductor (torch 2.13.0) packs all weights once per parameter if the parameters are views of one vector.
 #
-# After `torch.nn.utils.vector_to_parameters` each parameter is a view of one vector. `torch.save` of the state dict
-# then writes the vector once. But `aoti_compile_and_package` writes for each weight the whole memory that it lies in:
-# n parameters make a package of n times the model. GPT-2 has 148.
+# After `torch.nn.utils.vector_to_parameters`, each parameter is a view of one vector. `torch.save` writes that vector
+# once, but `aoti_compile_and_package` writes the entire underlying storage for every weight. With n parameters, the
+# package is n times as large as the model. GPT-2 has 148 parameters.
 #
-# A way out: `p.data = p.data.clone()` for each parameter before exporting.
+# Workaround: `p.data = p.data.clone()` for each parameter before exporting.
 #
-# Needs a C++ compiler. Seen with 8 linear layers, 2.1 MB of weights in 16 parameters:
+# Requires a C++ compiler. Output for 8 linear layers with 2.1 MB of weights in 16 parameters:
 #     package: 3.6 MB with memory of their own, 35.2 MB in one vector
 set -eu
 dir=$(mktemp -d)

@@ -1,15 +1,15 @@
 #!/bin/sh
-# llama.cpp (b9222) applies a quarter of a rank-stabilised LoRA adapter of rank 16, and says nothing.
+# llama.cpp (b9222) silently applies a rank-stabilized LoRA adapter of rank 16 at a quarter of its strength.
 #
-# With `use_rslora=True` PEFT scales an adapter by alpha / √rank. `convert_lora_to_gguf.py` writes alpha only, without a
-# warning, and llama.cpp scales by alpha / rank. So an adapter of rank r has 1 / √r of its effect: a half at rank 4, an
-# eighth at rank 64. The model still answers, only less like what it was trained on.
+# With `use_rslora=True`, PEFT scales an adapter by alpha / √rank. `convert_lora_to_gguf.py` writes only alpha, without
+# a warning, and llama.cpp scales by alpha / rank. An adapter of rank r therefore has 1 / √r of its effect: one half at
+# rank 4 and one eighth at rank 64. The model still works, but shows less of its fine-tuning.
 #
-# A way out: `merge_and_unload()` with PEFT and convert the whole model, or multiply `lora_alpha` in the adapter's
+# Workaround: call PEFT's `merge_and_unload()` and convert the merged model, or multiply `lora_alpha` in the adapter's
 # configuration by √rank before converting.
 #
-# Needs micromamba; downloads some 600 MB. Seen with peft 0.22.0, transformers 5.23.0 and the converter that
-# llama-cpp-python 0.3.38 brings:
+# Requires micromamba and downloads about 600 MB. Output with peft 0.22.0, transformers 5.23.0 and the converter from
+# llama-cpp-python 0.3.38:
 #     norm of the change of one matrix: 23.324 with PEFT, 5.831 with llama.cpp, which is 0.250 of it
 set -eu
 dir=$(mktemp -d)

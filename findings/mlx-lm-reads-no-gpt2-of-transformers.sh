@@ -1,12 +1,13 @@
 #!/bin/sh
-# mlx-lm 0.32.2 reads no GPT-2 that transformers 5.23.0 has written.
+# mlx-lm 0.32.2 cannot load a GPT-2 that was saved by transformers 5.23.0.
 #
-# `save_pretrained` leaves `n_ctx` out of config.json, which mlx-lm requires. With it, the weights do not fit: their names
-# begin with "transformer.", and mlx-lm looks for them without that. So a model that was trained here cannot be converted.
+# `save_pretrained` omits `n_ctx` from config.json, but mlx-lm requires it. Once it is added, the weight names do not
+# match: they start with "transformer.", and mlx-lm expects them without that prefix. A GPT-2 that was trained with
+# transformers therefore cannot be converted.
 #
-# A way out: add "n_ctx" (the same number as "n_positions"), and take "transformer." from the names of the weights.
+# Workaround: add "n_ctx" with the value of "n_positions", and remove the prefix "transformer." from the weight names.
 #
-# Seen with torch 2.13.0 and mlx 0.32.5 on Linux's CPU:
+# Output with torch 2.13.0 and mlx 0.32.5 on a Linux CPU:
 #     as written:    TypeError
 #     with n_ctx:    ValueError
 #     and new names: loaded

@@ -1,13 +1,15 @@
 #!/bin/sh
-# PyTorch (2.13.0) calls the step hooks of a derived optimizer once or twice, by what else the process has made before.
+# PyTorch (2.13.0) calls the step hooks of an optimizer subclass once or twice, depending on which other optimizers the
+# process has created.
 #
-# An optimizer's class gets its hooks with its first instance. If `step` of a derived class calls `super().step()`, the
-# hooks are called once a step, until somebody makes an optimizer of the parent class as well: from then on twice.
-# Both kinds of hooks do so: those of one optimizer, and those of `register_optimizer_step_post_hook`.
+# PyTorch wraps the `step` of an optimizer class when the first instance is created. If a subclass's `step` calls
+# `super().step()`, the hooks run once per step until the parent class is also instantiated, and twice from then on.
+# This affects both the hooks of one optimizer and the global hooks of `register_optimizer_step_post_hook`.
 #
-# Whoever counts steps in a hook, for a schedule or a trace, counts double, perhaps from the middle of a training on.
+# Code that counts steps in a hook, such as a schedule or a trace, then counts each step twice, possibly starting in the
+# middle of training.
 #
-# Seen:
+# Output:
 #     calls in 10 steps: 10
 #     calls in 10 steps after another AdamW was made: 20
 set -eu

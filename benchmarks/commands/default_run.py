@@ -1,12 +1,11 @@
-"""The main job: `loscar run` without options, once a seed.
+"""Measure `loscar run` with default options, once per seed.
 
-Four workers, one of them half as fast, train the digits perceptron over links of 100 ms and 20 Mbit/s at density
-0.05. Targets, for every seed: the saved consensus has a test accuracy of at least 0.95, and no worker's training
-thread spent more than 3 % of the run waiting for the service (`idle_fraction`). With these options a worker
-waits for the final round only; what the service costs it besides is the time inside `session.step()`: that is shown
-too (`overhead_fraction`).
+Four workers, one of them at half speed, train the digits MLP over links of 100 ms and 20 Mbit/s. Targets for every
+seed: the saved global model has a test accuracy of at least 0.95, and no training thread waits for more than 3 % of
+the run (`idle_fraction`). With these options a worker waits only for the final round. The remaining cost of
+synchronization is the time in `session.step()`, which is also reported (`overhead_fraction`).
 
-    python benchmarks/commands/default_run.py                    five seeds, about four minutes
+    python benchmarks/commands/default_run.py                five seeds, about four minutes
     python benchmarks/commands/default_run.py --seeds 0,1
 """
 
@@ -16,8 +15,8 @@ import sys
 
 from benchmarks import _bench
 
-ACCURACY = 0.95
-IDLE = 0.03
+MIN_ACCURACY = 0.95
+MAX_IDLE_FRACTION = 0.03
 
 
 def main() -> int:
@@ -43,8 +42,8 @@ def main() -> int:
     ]
     headings = ("seed", "accuracy", "loss", "rounds", "steps", "idle, worst", "in step(), worst", "bytes up")
     targets = [
-        _bench.Target("accuracy_min", min(r["accuracy"] for r in runs), "at least", ACCURACY),
-        _bench.Target("idle_fraction_max", max(max(r["idle_fraction"]) for r in runs), "at most", IDLE),
+        _bench.Target("accuracy_min", min(r["accuracy"] for r in runs), "at least", MIN_ACCURACY),
+        _bench.Target("idle_fraction_max", max(max(r["idle_fraction"]) for r in runs), "at most", MAX_IDLE_FRACTION),
     ]
     return _bench.finish("main_job", arguments, result, headings, rows, targets)
 

@@ -1,10 +1,10 @@
-"""What `loscar simulate --workers N --task digits --rounds 20` takes with thousands of workers, and for what.
+"""Measure the CPU time of `loscar simulate --workers N --task digits --rounds 20` with thousands of workers.
 
-Processor time of the whole simulation with default settings: for the optimizers' steps, and for all the rest, which is
-what real workers and a real server do in each round. Targets: with steps computed together a thousand workers are ten
-times as fast as with separate ones, ten thousand take two minutes, and the same seed gives the same bits.
+The time is split into optimizer steps and everything else, which is the per-round work of real workers and a real
+server. Targets: with 1,000 workers, batched steps are ten times as fast as separate steps; 10,000 workers take at
+most two minutes; and the same seed gives bitwise identical results.
 
-    python benchmarks/commands/simulate_scale.py      some 20 minutes
+    python benchmarks/commands/simulate_scale.py      about 20 minutes
 """
 
 from __future__ import annotations
@@ -22,52 +22,57 @@ from loscar_lab.commands.simulate import add_arguments, simulation_plan
 from loscar_lab.simulator.batched_steps import BatchedSgd
 from loscar_lab.simulator.simulator import Simulation
 
-RATIO, MANY_S = 10, 120
+MIN_SPEEDUP, MAX_LARGE_RUN_S = 10, 120
 
 
 class Timed(NamedTuple):
     workers: int
-    way: str
-    whole_s: float
+    mode: str
+    total_s: float
     steps_s: float
     global_model: bytes
 
 
-def timed(workers: int, way: str) -> Timed:
+def timed(workers: int, mode: str) -> Timed:
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     plan = simulation_plan(parser.parse_args(["--workers", str(workers), "--task", "digits", "--rounds", "20"]))
-    owner, name = (Trainer, "step") if way == "separate" else (BatchedSgd, "run_steps")
-    take, steps_s = getattr(owner, name), 0.0
+    owner, name = (Trainer, "step") if mode == "separate" else (BatchedSgd, "run_steps")
+    original, steps_s = getattr(owner, name), 0.0
 
-    def counted(*arguments: Any) -> Any:
+    def timed_call(*arguments: Any) -> Any:
         nonlocal steps_s
         steps_s -= time.process_time()
-        losses = take(*arguments)
+        losses = original(*arguments)
         steps_s += time.process_time()
         return losses
 
     began = time.process_time()
-    with patch.object(owner, name, counted):
-        result = Simulation(replace(plan, separate_steps=way == "separate")).run()
+    with patch.object(owner, name, timed_call):
+        result = Simulation(replace(plan, separate_steps=mode == "separate")).run()
     assert result.global_model is not None
-    return Timed(workers, way, time.process_time() - began, steps_s, result.global_model.parameters.tobytes())
+    return Timed(workers, mode, time.process_time() - began, steps_s, result.global_model.parameters.tobytes())
 
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--workers", type=int, default=1000, help="then ten times as many (default 1000)")
+    parser.add_argument(
+        "--workers",
+        type=int,
+        default=1000,
+        help="size of the small runs; the large run has ten times as many (default 1000)",
+    )
     arguments = parser.parse_args()
-    first = timed(arguments.workers, "together")  # which imports what the others need
-    slow, fast = (timed(arguments.workers, way) for way in ("separate", "together"))
-    many = timed(10 * arguments.workers, "together")
+    first = timed(arguments.workers, "together")  # This run also warms up the imports.
+    slow, fast = (timed(arguments.workers, mode) for mode in ("separate", "together"))
+    large = timed(10 * arguments.workers, "together")
     rows = [
-        [f"{run.workers:,}", run.way, *(f"{s:.0f}" for s in (run.whole_s, run.steps_s, run.whole_s - run.steps_s))]
-        for run in (slow, fast, many)
+        [f"{run.workers:,}", run.mode, *(f"{s:.0f}" for s in (run.total_s, run.steps_s, run.total_s - run.steps_s))]
+        for run in (slow, fast, large)
     ]
     targets = [
-        _bench.Target("ratio", round(slow.whole_s / fast.whole_s, 1), "at least", RATIO),
-        _bench.Target("seconds of the many", round(many.whole_s), "at most", MANY_S),
+        _bench.Target("ratio", round(slow.total_s / fast.total_s, 1), "at least", MIN_SPEEDUP),
+        _bench.Target("seconds of the many", round(large.total_s), "at most", MAX_LARGE_RUN_S),
         _bench.Target("the same bits", first.global_model == fast.global_model, "exactly", True),
     ]
     headings = ["workers", "steps", "seconds", "for steps", "for the rest"]

@@ -24,7 +24,7 @@ from loscar.tasks.digits import Digits
 from loscar_core.protocol.config import Aggregation, RunConfig
 
 STEP_S, STEPS = 0.1, 300
-PACES: dict[str, tuple[str, dict[str, Any]]] = {
+SCHEDULES: dict[str, tuple[str, dict[str, Any]]] = {
     "automatic": ("rtt=300ms,rate=20mbit", {}),
     "every step": ("none", {"local_steps": 1, "overlap_steps": 0, "density": 1.0}),
 }
@@ -49,13 +49,13 @@ class DigitsWith(Digits):
 
 
 def final_loss(
-    speeds: tuple[float, ...], optimizer: str, partition: str, pace: str, aggregation: Aggregation, seed: int
+    speeds: tuple[float, ...], optimizer: str, partition: str, sync_schedule: str, aggregation: Aggregation, seed: int
 ) -> float:
     """Return the test loss at the end of one simulated run."""
     torch.set_num_threads(1)
-    link, settings = PACES[pace]
+    link, settings = SCHEDULES[sync_schedule]
     config = RunConfig(seed=seed, duration_s=STEPS * STEP_S, aggregation=aggregation, **settings)
-    plan = {"partition": partition, "separate": True}
+    plan = {"partition": partition, "separate_steps": True}
     task = DigitsWith(optimizer)
 
     def schedule(_: int, progress: float) -> float:
@@ -66,7 +66,9 @@ def final_loss(
     loss = simulation.evaluate().loss
     if alarms := simulation.logged("may be diverging"):
         raise RuntimeError(f"the divergence guard was triggered in a healthy run: {alarms[0]}")
-    print(len(speeds), optimizer, partition, pace, aggregation, seed, f"{loss:.4f}", file=sys.stderr, flush=True)
+    print(
+        len(speeds), optimizer, partition, sync_schedule, aggregation, seed, f"{loss:.4f}", file=sys.stderr, flush=True
+    )
     return loss
 
 
@@ -75,7 +77,7 @@ def main() -> int:
     parser.add_argument("--workers", default="2,8,32,128", help="default: %(default)s")
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time (default: %(default)s)")
     options = parser.parse_args()
-    seeds = _bench.seeds_of(options)
+    seeds = _bench.parse_seeds(options)
     with ProcessPoolExecutor(options.jobs) as pool:
 
         def submit(speeds: tuple[float, ...], *settings: Any) -> list[Any]:
@@ -87,7 +89,7 @@ def main() -> int:
         stability = {
             (count, *case): [submit((1.0,) * count, *case, rule) for rule in (Aggregation.ADAPTIVE, Aggregation.MEAN)]
             for count in map(int, options.workers.split(","))
-            for case in product(OPTIMIZERS, PARTITIONS, PACES)
+            for case in product(OPTIMIZERS, PARTITIONS, SCHEDULES)
         }
         weights = {
             (speed, partition): [submit((1.0, speed), "AdamW", partition, "automatic", rule) for rule in Aggregation]

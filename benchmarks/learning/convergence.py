@@ -1,13 +1,11 @@
-"""Convergence for each byte: every value type and every selection, on digits and on CIFAR-10, at equal rounds.
+"""Measure convergence per byte for every wire dtype and selection, on digits and CIFAR-10, at equal round counts.
 
-Simulated runs (the real state machines and real gradients under a virtual clock) of four workers with unequal shares of
-the classes (dirichlet:0.3), a round every two steps (N = Q = 1), density 0.05 or everything. digits is the built-in
-task; for CIFAR-10 a convolutional network of 0.11 M parameters stands in for the task's ResNet, of which a step takes
-many times as long, and the first 2,000 test images. Verdict: int8 is no less accurate than float32 at equal rounds,
-that is, its mean over the seeds is not below the worst seed of float32. The bytes are the payload that one worker
-sends, indices included. Draws `docs/pictures/convergence_TASK.png`.
+Four simulated workers have non-IID data (dirichlet:0.3) and run a round every two steps (N = Q = 1), at density 0.05
+or 1. For CIFAR-10, a CNN of 0.11 M parameters replaces the task's much slower ResNet, and only the first 2,000 test
+images are used. Bytes are the payload that one worker sends, including indices. Target: the mean accuracy of int8
+over the seeds is not below the worst seed of float32. The script also writes `docs/pictures/convergence_TASK.png`.
 
-    python benchmarks/learning/convergence.py                        digits, three seeds: two minutes on one core
+    python benchmarks/learning/convergence.py      digits, three seeds; two minutes on one core
     python benchmarks/learning/convergence.py --task cifar10 --seeds 0,1 --data-dir DIR      ten minutes
 """
 
@@ -33,13 +31,13 @@ from loscar_lab.report import plots
 WORKERS, LOCAL, OVERLAP, BATCH, DENSITY, PARTITION = 4, 1, 1, 32, 0.05, "dirichlet:0.3"
 POINTS = 25
 TEST_IMAGES = 2000
-LEGEND = 0.75
-"""Height of the room below the curves, in heights of the curves."""
-# (selection, value type), in two groups that share a picture: what a value is, and which are sent.
-TYPES = [("sweep", dtype) for dtype in ("float32", "bfloat16", "float16", "int8")] + [("all", "int8")]
-KINDS = [(selection, "float32") for selection in ("all", "random", "topk")]
-CASES = list(dict.fromkeys([("all", "float32"), ("all", "int8"), *TYPES, *KINDS]))
-# rounds, and the test loss whose bytes are compared
+LEGEND_SPACE = 0.75
+"""Space for the legend below the curves, relative to their height."""
+# (selection, wire dtype) pairs. The plot has one panel for the dtypes and one for the selections.
+DTYPE_CASES = [("sweep", dtype) for dtype in ("float32", "bfloat16", "float16", "int8")] + [("all", "int8")]
+SELECTION_CASES = [(selection, "float32") for selection in ("all", "random", "topk")]
+CASES = list(dict.fromkeys([("all", "float32"), ("all", "int8"), *DTYPE_CASES, *SELECTION_CASES]))
+# Number of rounds, and the test loss at which the bytes sent are compared.
 SETTINGS = {"digits": (400, 0.3), "cifar10": (300, 1.7)}
 
 
@@ -53,7 +51,7 @@ class SmallCifar10(Cifar10):
         return nn.Sequential(*layers, nn.Flatten(), nn.Linear(1024, 80), nn.ReLU(), nn.Linear(80, 10))
 
 
-def task_of(name: str, data_dir: Path | None) -> Task:
+def make_task(name: str, data_dir: Path | None) -> Task:
     if name == "digits":
         task = _simulated.load_task(name, data_dir)
     else:
@@ -64,8 +62,8 @@ def task_of(name: str, data_dir: Path | None) -> Task:
     return task
 
 
-def offered(selection: str) -> bool:
-    """Whether a run may have this selection."""
+def is_supported(selection: str) -> bool:
+    """Return whether `RunConfig` accepts this selection."""
     try:
         RunConfig(selection=SelectionKind(selection))
     except ConfigError:
@@ -96,13 +94,13 @@ def measure(task: Task, selection: str, wire_dtype: str, seed: int, rounds: int)
         "accuracy": outcome.accuracy,
         "loss": outcome.loss,
         "bytes_up": bytes_up,
-        # Rounds are equally large, but for a sweep's and topk's few bytes more or less.
+        # All rounds have the same size, up to a few bytes with sweep and top-k.
         "curve": [[round(bytes_up * e.round / rounds), round(e.loss, 5)] for e in outcome.result.evaluations],
     }
 
 
-def kept(path: Path, rounds: int) -> list[dict[str, Any]]:
-    """The runs of an earlier result of as many rounds."""
+def recorded_runs(path: Path, rounds: int) -> list[dict[str, Any]]:
+    """Return the runs in an existing result file, if they have the same number of rounds."""
     if not path.exists():
         return []
     result = json.loads(path.read_text(encoding="utf-8"))
@@ -110,26 +108,26 @@ def kept(path: Path, rounds: int) -> list[dict[str, Any]]:
 
 
 def bytes_to(run: dict[str, Any], target: float) -> float | None:
-    """Payload bytes when the loss was first at or below the target, between evaluations on a straight line."""
+    """Return the payload bytes sent until the loss first reached `target`, interpolated linearly, or None."""
     before = None
     for sent, loss in run["curve"]:
         if loss <= target:
             if before is None:
                 return float(sent)
-            share = (before[1] - target) / (before[1] - loss)
-            return float(before[0] + share * (sent - before[0]))
+            fraction = (before[1] - target) / (before[1] - loss)
+            return float(before[0] + fraction * (sent - before[0]))
         before = sent, loss
     return None
 
 
 def late_loss(run: dict[str, Any]) -> float:
-    """The mean test loss over the last quarter of a run, in which single evaluations' noise averages out."""
+    """Return the mean test loss over the last quarter of a run, which averages out evaluation noise."""
     losses = [loss for _, loss in run["curve"]]
     return statistics.fmean(losses[-(-3 * len(losses) // 4) :])
 
 
 def draw(name: str, runs: list[dict[str, Any]], target: float) -> Path:
-    """Loss over payload, the mean over the seeds."""
+    """Plot the loss against the payload sent, averaged over the seeds."""
     from matplotlib.ticker import FuncFormatter, NullFormatter
 
     figure = plots.new_figure(3.8)
@@ -137,8 +135,8 @@ def draw(name: str, runs: list[dict[str, Any]], target: float) -> Path:
     values: list[float] = []
     shared = [("all", "float32"), ("sweep", "float32")]
     groups = {
-        "value types": [*shared, *(case for case in TYPES if case not in shared)],
-        "selections, all with float32": [*shared, *(case for case in KINDS if case not in shared)],
+        "wire dtypes": [*shared, *(case for case in DTYPE_CASES if case not in shared)],
+        "selections, all with float32": [*shared, *(case for case in SELECTION_CASES if case not in shared)],
     }
     for axes, (title, group) in zip(panels, groups.items(), strict=True):
         for number, case in enumerate(group):
@@ -147,7 +145,9 @@ def draw(name: str, runs: list[dict[str, Any]], target: float) -> Path:
                 continue
             sent = [statistics.fmean(point[0] for point in points) / 1e6 for points in zip(*curves, strict=True)]
             loss = [statistics.fmean(point[1] for point in points) for points in zip(*curves, strict=True)]
-            axes.plot(sent, loss, label=", ".join(case) if group[2] == TYPES[1] else case[0], **plots.style(number))
+            axes.plot(
+                sent, loss, label=", ".join(case) if group[2] == DTYPE_CASES[1] else case[0], **plots.style(number)
+            )
             values += loss
         axes.axhline(target, color="#555555", linewidth=0.9, linestyle=(0, (2, 2)), label=f"test loss {target:g}")
         axes.set_xscale("log")
@@ -158,58 +158,61 @@ def draw(name: str, runs: list[dict[str, Any]], target: float) -> Path:
     plots.loss_axis(panels[0], values, "test loss of the average")
     for axes in panels:
         lowest, highest = min(values), max(values)
-        # Room for the legend below the curves, of which the cheapest end early.
-        axes.set_ylim(lowest * (lowest / highest) ** LEGEND, highest * 1.1)
+        # Leave space for the legend below the curves.
+        axes.set_ylim(lowest * (lowest / highest) ** LEGEND_SPACE, highest * 1.1)
         axes.legend(loc="lower left", fontsize=8, handlelength=3.4)
-    return plots.save(figure, _bench.PICTURES / f"convergence_{name}.png")
+    return plots.save(figure, _bench.PLOT_DIR / f"convergence_{name}.png")
 
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--task", choices=tuple(SETTINGS), default="digits", help="default digits")
     parser.add_argument("--rounds", type=int, help="rounds of each run (default 400, cifar10 300)")
-    parser.add_argument("--resume", action="store_true", help="keep the runs that the result has, do those it lacks")
-    parser.add_argument("--no-picture", action="store_true", help="leave the picture as it is")
+    parser.add_argument("--resume", action="store_true", help="skip the runs that are already recorded")
+    parser.add_argument("--no-plot", action="store_true", help="do not update the plot")
     arguments = parser.parse_args()
-    seeds = _bench.seeds_of(arguments)
+    seeds = _bench.parse_seeds(arguments)
     rounds, target = SETTINGS[arguments.task]
     rounds = arguments.rounds or rounds
-    task = task_of(arguments.task, arguments.data_dir)
+    task = make_task(arguments.task, arguments.data_dir)
     name = f"convergence_{arguments.task}"
-    runs = kept(arguments.output or _bench.RESULTS / f"{name}.json", rounds) if arguments.resume else []
-    there = {(r["selection"], r["wire_dtype"], r["seed"]) for r in runs}
-    cases = [case for case in CASES if offered(case[0])]
+    runs = recorded_runs(arguments.output or _bench.RESULTS / f"{name}.json", rounds) if arguments.resume else []
+    completed = {(r["selection"], r["wire_dtype"], r["seed"]) for r in runs}
+    cases = [case for case in CASES if is_supported(case[0])]
     for seed in seeds:
         for selection, wire_dtype in cases:
-            if (selection, wire_dtype, seed) in there:
+            if (selection, wire_dtype, seed) in completed:
                 continue
             runs.append(measure(task, selection, wire_dtype, seed, rounds))
-            found = runs[-1]["accuracy"]
-            print(f"{selection} {wire_dtype}, seed {seed}: {found:.4f}", file=sys.stderr, flush=True)
+            value = runs[-1]["accuracy"]
+            print(f"{selection} {wire_dtype}, seed {seed}: {value:.4f}", file=sys.stderr, flush=True)
 
-    def of(case: tuple[str, str], what: str) -> list[float]:
-        return [r[what] for r in runs if (r["selection"], r["wire_dtype"]) == case]
+    def values_of(case: tuple[str, str], key: str) -> list[float]:
+        return [r[key] for r in runs if (r["selection"], r["wire_dtype"]) == case]
 
     targets = []
     for selection in ("sweep", "all"):
-        mean, worst = statistics.fmean(of((selection, "int8"), "accuracy")), min(of((selection, "float32"), "accuracy"))
+        mean, worst = (
+            statistics.fmean(values_of((selection, "int8"), "accuracy")),
+            min(values_of((selection, "float32"), "accuracy")),
+        )
         targets.append(_bench.Target(f"{selection}, int8 against float32's worst seed", mean, "at least", worst))
     rows = []
     for case in cases:
-        mine = [r for r in runs if (r["selection"], r["wire_dtype"]) == case]
-        needed = [found for r in mine if (found := bytes_to(r, target)) is not None]
-        reached = f"{statistics.fmean(needed) / 1e6:.2f}" if len(needed) == len(mine) else "not reached"
+        case_runs = [r for r in runs if (r["selection"], r["wire_dtype"]) == case]
+        needed = [value for r in case_runs if (value := bytes_to(r, target)) is not None]
+        reached = f"{statistics.fmean(needed) / 1e6:.2f}" if len(needed) == len(case_runs) else "not reached"
         rows.append(
             (
                 *case,
-                _bench.spread(of(case, "accuracy"), 4),
-                _bench.spread(of(case, "loss")),
-                _bench.spread([late_loss(r) for r in mine]),
-                f"{statistics.fmean(of(case, 'bytes_up')) / 1e6:.2f}",
+                _bench.spread(values_of(case, "accuracy"), 4),
+                _bench.spread(values_of(case, "loss")),
+                _bench.spread([late_loss(r) for r in case_runs]),
+                f"{statistics.fmean(values_of(case, 'bytes_up')) / 1e6:.2f}",
                 reached,
             )
         )
-    headings = ["selection", "values", "test accuracy", "test loss", "over the last quarter", "MB sent a worker"]
+    headings = ["selection", "values", "test accuracy", "test loss", "over the last quarter", "MB sent per worker"]
     headings.append(f"MB to a loss of {target:g}")
     result = {
         "task": arguments.task,
@@ -219,7 +222,7 @@ def main() -> int:
         "seeds": seeds,
         "runs": runs,
     }
-    if not arguments.no_picture:
+    if not arguments.no_plot:
         print(draw(arguments.task, runs, target), file=sys.stderr)
     return _bench.finish(name, arguments, result, headings, rows, targets)
 

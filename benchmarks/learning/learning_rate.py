@@ -1,10 +1,11 @@
-"""Is one machine's best learning rate the best one for several, too? For SGD, momentum and AdamW.
+"""Test whether the best learning rate for one machine is also the best for several, with SGD, momentum and AdamW.
 
-n copies of a model train on their own batches, and after each step a part of the coordinates is averaged as the server
-does it by default (`loscar_core/server/agreement.py`): a quarter, so that each coordinate is averaged every 4 steps, or
-less. That is a run without links, delays and rounding. The result is the test loss of the copies' average after a fixed
-number of steps, so n workers see n times as many samples in the same time. All learning rates train side by side, each
-with a warm-up and a cosine. `digits` is the built-in task; `text` is a GPT of 30,000 parameters on tiny Shakespeare.
+n replicas of a model train on their own batches. After each step, a quarter of the coordinates or fewer are averaged
+with the server's default rule (`loscar_core/server/aggregation/update_rule.py`). This corresponds to a run without
+link delays and quantization. The result is the test loss of the replicas' average after a fixed number of steps, so
+n workers see n times as many samples in the same time. All learning rates are trained in one batched computation,
+with warmup and cosine decay. `digits` is the built-in task; `text` is a GPT of 30,000 parameters on Tiny
+Shakespeare.
 
     python benchmarks/learning/learning_rate.py --data-dir DIR      six minutes on one core
 """
@@ -33,7 +34,7 @@ from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.server.aggregation.update_rule import EXTRAPOLATION_EXPONENT
 
 WORKERS = [(1, 4), (2, 4), (4, 4), (8, 4), (8, 32)]
-"""How many there are, and every how many steps each coordinate is averaged."""
+"""Pairs of the number of workers and the number of steps between two averages of a coordinate."""
 
 OPTIMIZERS: dict[str, Callable[[list[Tensor]], torch.optim.Optimizer]] = {
     "sgd": lambda tensors: torch.optim.SGD(tensors, lr=1.0),
@@ -41,7 +42,7 @@ OPTIMIZERS: dict[str, Callable[[list[Tensor]], torch.optim.Optimizer]] = {
     "adamw": lambda tensors: torch.optim.AdamW(tensors, lr=1.0, betas=(0.9, 0.99), weight_decay=0.1),
 }
 CASES = [
-    # task, samples in a step, optimizer, smallest learning rate, number of rates (each twice the last), steps, seeds
+    # task, batch size, optimizer, smallest learning rate, number of rates (doubling each time), steps, number of seeds
     ("digits", 2, "sgd", 0.05, 8, 400, 2),
     ("digits", 2, "momentum", 0.005, 8, 400, 2),
     ("digits", 2, "adamw", 0.002, 8, 400, 2),
@@ -66,11 +67,13 @@ class Text(CharLm):
         return Gpt(self.vocabulary_size, context=self.context, width=32, layers=2, heads=2)
 
 
-def gradients_of(task: Task, model: nn.Module) -> Callable[[dict[str, Tensor], Tensor, Tensor], dict[str, Tensor]]:
-    """A function from parameters (rows, copies, …), and inputs and targets (copies, samples, …), to gradients."""
+def make_gradient_fn(task: Task, model: nn.Module) -> Callable[[dict[str, Tensor], Tensor, Tensor], dict[str, Tensor]]:
+    """Return a function that maps parameters (rates, workers, …), inputs and targets (workers, batch, …) to
+    gradients.
+    """
 
-    def loss(own: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
-        return task.criterion(functional_call(model, own, (inputs,)), targets)
+    def loss(parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
+        return task.criterion(functional_call(model, parameters, (inputs,)), targets)
 
     return vmap(vmap(grad(loss)), in_dims=(0, None, None))
 
@@ -78,25 +81,25 @@ def gradients_of(task: Task, model: nn.Module) -> Callable[[dict[str, Tensor], T
 def train(
     task: Task, optimizer: str, rates: Sequence[float], workers: int, every: int, steps: int, seed: int
 ) -> list[float]:
-    """Test losses of the workers' average after training, one per learning rate."""
+    """Train, and return the test loss of the workers' average for each learning rate."""
     model = task.make_model(seed)
     shape, scale = (len(rates), workers), torch.tensor(rates)
     tensors = {name: p.detach().expand(*shape, *p.shape).clone() for name, p in model.named_parameters()}
 
-    gradients, run, parameters = gradients_of(task, model), SimpleNamespace(progress=0.0), list(tensors.values())
+    gradients, run, parameters = make_gradient_fn(task, model), SimpleNamespace(progress=0.0), list(tensors.values())
     anchors = [p[:, 0].clone() for p in parameters]
     stepper = OPTIMIZERS[optimizer](parameters)
     scheduler = loscar.lr_scheduler(stepper, run)
-    draws = torch.Generator().manual_seed(seed)
+    generator = torch.Generator().manual_seed(seed)
     for step in range(steps):
-        samples = torch.randint(0, len(task.train), (workers * task.batch_size,), generator=draws)
-        inputs, targets = (torch.unflatten(t, 0, (workers, -1)) for t in task.train.take(samples, draws))
-        found, before = gradients(tensors, inputs, targets), [p.clone() for p in parameters]
+        samples = torch.randint(0, len(task.train), (workers * task.batch_size,), generator=generator)
+        inputs, targets = (torch.unflatten(t, 0, (workers, -1)) for t in task.train.take(samples, generator))
+        grads, before = gradients(tensors, inputs, targets), [p.clone() for p in parameters]
         for name, p in tensors.items():
-            p.grad = found[name]
+            p.grad = grads[name]
         stepper.step()
         for p, old in zip(parameters, before, strict=True):
-            p.sub_(old).mul_(scale.view(-1, *[1] * (p.ndim - 1))).add_(old)  # all steps are proportional to the rate
+            p.sub_(old).mul_(scale.view(-1, *[1] * (p.ndim - 1))).add_(old)  # An update is linear in the learning rate.
         average([(p.flatten(2), a.flatten(1)) for p, a in zip(parameters, anchors, strict=True)], step % every, every)
         run.progress = (step + 1) / steps
         scheduler.step()
@@ -108,21 +111,23 @@ def train(
 
 
 def average(tensors: Sequence[tuple[Tensor, Tensor]], first: int, every: int) -> None:
-    """Average every so many of the coordinates, from the first one on.
+    """Average every `every`-th coordinate in place, starting at index `first`.
 
     Args:
-        tensors: pairs of the workers' values (rates, workers, n) and those after the last average (rates, n).
+        tensors: Pairs of the workers' values, shape (rates, workers, n), and the last average, shape (rates, n).
     """
-    parts = [(values[..., first::every], anchor[:, first::every]) for values, anchor in tensors]
-    sent = torch.cat([values - anchor.unsqueeze(1) for values, anchor in parts], -1)
+    slices = [(values[..., first::every], anchor[:, first::every]) for values, anchor in tensors]
+    sent = torch.cat([values - anchor.unsqueeze(1) for values, anchor in slices], -1)
     size, workers = sent.shape[-1], sent.shape[1]
-    runs = functional.pad(sent, (0, -size % QUANTIZATION_BLOCK_SIZE)).view(*sent.shape[:2], -1, QUANTIZATION_BLOCK_SIZE)
-    ratios = runs.norm(dim=-1).sum(1) / runs.sum(1).norm(dim=-1).clamp(min=1e-30)
-    further = (ratios.clamp(1, workers**0.5) ** EXTRAPOLATION_EXPONENT).repeat_interleave(QUANTIZATION_BLOCK_SIZE, -1)[
-        :, :size
-    ]
-    changes = (further * sent.mean(1)).split([anchor.shape[-1] for _, anchor in parts], -1)
-    for (values, anchor), change in zip(parts, changes, strict=True):
+    blocks = functional.pad(sent, (0, -size % QUANTIZATION_BLOCK_SIZE)).view(
+        *sent.shape[:2], -1, QUANTIZATION_BLOCK_SIZE
+    )
+    ratios = blocks.norm(dim=-1).sum(1) / blocks.sum(1).norm(dim=-1).clamp(min=1e-30)
+    extrapolation = (ratios.clamp(1, workers**0.5) ** EXTRAPOLATION_EXPONENT).repeat_interleave(
+        QUANTIZATION_BLOCK_SIZE, -1
+    )[:, :size]
+    changes = (extrapolation * sent.mean(1)).split([anchor.shape[-1] for _, anchor in slices], -1)
+    for (values, anchor), change in zip(slices, changes, strict=True):
         anchor += change
         values.copy_(anchor.unsqueeze(1).expand_as(values))
 
@@ -131,18 +136,18 @@ def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1")
     arguments = parser.parse_args()
     rows, runs = [], []
-    for name, samples, optimizer, lowest, count, steps, most in CASES:
+    for name, samples, optimizer, lowest, count, steps, num_seeds in CASES:
         task = Text(arguments.data_dir) if name == "text" else load_task(name)
         task.batch_size = samples
         rates, best = [lowest * 2**i for i in range(count)], 0
         for workers, every in WORKERS:
-            with sdpa_kernel(SDPBackend.MATH):  # the only one that vmap knows
-                found = [
+            with sdpa_kernel(SDPBackend.MATH):  # vmap supports only this backend.
+                seed_losses = [
                     train(task, optimizer, rates, workers, every, steps, seed)
-                    for seed in _bench.seeds_of(arguments)[:most]
+                    for seed in _bench.parse_seeds(arguments)[:num_seeds]
                 ]
-            losses = list(zip(*found, strict=True))  # of each rate, by seed
-            means = [statistics.fmean(of) if all(map(math.isfinite, of)) else math.inf for of in losses]
+            losses = list(zip(*seed_losses, strict=True))  # Indexed by learning rate, then by seed.
+            means = [statistics.fmean(values) if all(map(math.isfinite, values)) else math.inf for values in losses]
             if workers == 1:
                 best = means.index(min(means))
             curve = {factor: best + int(math.log2(factor)) for factor in FACTORS}
@@ -153,7 +158,7 @@ def main() -> int:
             print(*rows[-1], file=sys.stderr, flush=True)
     headings = (
         "task",
-        "samples a step",
+        "batch size",
         "optimizer",
         "workers",
         "averaged every",

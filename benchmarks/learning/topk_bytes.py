@@ -1,10 +1,10 @@
-"""What `topk` costs in each direction: the answer has the union of what the workers chose.
+"""Measure the upload and download cost of `topk`, whose aggregate covers the union of the workers' selections.
 
-Simulated runs of four workers on digits with unequal shares of the classes (dirichlet:0.3), a perceptron of 85,002
-parameters and a round every two steps. Beside each `topk` run there is a `sweep` with the same value type and as many
-bytes, up and down together; the losses say what the bytes were good for. No target.
+Four simulated workers train an MLP of 85,002 parameters on non-IID digits (dirichlet:0.3), with a round every two
+steps. Each `topk` run is paired with a `sweep` run of the same wire dtype and the same total traffic, so the losses
+show which selection makes better use of the bytes. There is no target.
 
-    python benchmarks/learning/topk_bytes.py                 some minutes on one core
+    python benchmarks/learning/topk_bytes.py      a few minutes on one core
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from loscar.tasks.models import mlp
 from loscar_core.compression.dtypes import WireDtype, payload_size
 
 WORKERS, ROUNDS, DENSITIES, TYPES = 4, 100, (0.01, 0.05), ("float32", "int4", "int2")
-HEADINGS = ["selection", "density", "values", "kB up a round", "kB down a round", "test loss", "test accuracy"]
+HEADINGS = ["selection", "density", "values", "kB up per round", "kB down per round", "test loss", "test accuracy"]
 
 
 class WideDigits(Digits):
@@ -31,46 +31,46 @@ class WideDigits(Digits):
         return mlp((64, 256, 256, 10))
 
 
-def measure(selection: str, density: float, kind: str, seeds: list[int]) -> dict[str, Any]:
+def measure(selection: str, density: float, dtype: str, seeds: list[int]) -> dict[str, Any]:
     up, down, loss, accuracy = [], [], [], []
     for seed in seeds:
-        found = _simulated.simulate(
+        outcome = _simulated.simulate(
             WideDigits(),
             workers=WORKERS,
             rounds=ROUNDS,
             density=density,
             selection=selection,
-            wire_dtype=kind,
+            wire_dtype=dtype,
             local_steps=1,
             overlap_steps=1,
             partition="dirichlet:0.3",
             seed=seed,
             train_loss=False,
         )
-        up.append(statistics.fmean(found.result.per_worker.bytes_up) / ROUNDS)
-        down.append(statistics.fmean(found.result.per_worker.bytes_down) / ROUNDS)
-        loss.append(found.loss)
-        accuracy.append(found.accuracy)
-    case = {"selection": selection, "density": density, "values": kind, "loss": loss, "accuracy": accuracy}
+        up.append(statistics.fmean(outcome.result.per_worker.bytes_up) / ROUNDS)
+        down.append(statistics.fmean(outcome.result.per_worker.bytes_down) / ROUNDS)
+        loss.append(outcome.loss)
+        accuracy.append(outcome.accuracy)
+    case = {"selection": selection, "density": density, "values": dtype, "loss": loss, "accuracy": accuracy}
     print(case, file=sys.stderr, flush=True)
     return {**case, "up": round(statistics.fmean(up)), "down": round(statistics.fmean(down))}
 
 
-def as_dense(case: dict[str, Any], dimension: int) -> float:
-    """The density at which a seeded selection takes as many bytes in both directions together."""
-    kind, each_way = WireDtype(case["values"]), (case["up"] + case["down"]) / 2
-    return round(each_way / payload_size(kind, dimension), 4)
+def equivalent_density(case: dict[str, Any], num_parameters: int) -> float:
+    """Return the density at which a shared selection has the same total traffic as `case`."""
+    dtype, each_way = WireDtype(case["values"]), (case["up"] + case["down"]) / 2
+    return round(each_way / payload_size(dtype, num_parameters), 4)
 
 
 def main() -> int:
     arguments = _simulated.parser(__doc__, "0,1").parse_args()
-    seeds = _bench.seeds_of(arguments)
-    dimension = sum(p.numel() for p in WideDigits().make_model(0).parameters())
+    seeds = _bench.parse_seeds(arguments)
+    num_parameters = sum(p.numel() for p in WideDigits().make_model(0).parameters())
     cases = []
     for density in DENSITIES:
-        for kind in TYPES:
-            cases.append(measure("topk", density, kind, seeds))
-            cases.append(measure("sweep", as_dense(cases[-1], dimension), kind, seeds))
+        for dtype in TYPES:
+            cases.append(measure("topk", density, dtype, seeds))
+            cases.append(measure("sweep", equivalent_density(cases[-1], num_parameters), dtype, seeds))
     rows = [
         [
             c["selection"],
@@ -83,7 +83,7 @@ def main() -> int:
         ]
         for c in cases
     ]
-    result = {"params": dimension, "cases": cases}
+    result = {"params": num_parameters, "cases": cases}
     return _bench.finish("topk_bytes", arguments, result, HEADINGS, rows)
 
 

@@ -1,14 +1,14 @@
-"""What a fast line with a long round trip carries: 1 Gbit/s and 100 ms, between hosts of their own.
+"""Measure throughput over a link with a high bandwidth-delay product: 1 Gbit/s and 100 ms.
 
-Linux keeps at most 4 MB of a connection's bytes under way, unless it is told otherwise, so one TCP stream cannot fill
-such a line. The same with larger buffers, and over a short way:
+By default, Linux keeps at most 4 MB in flight per connection, so one TCP stream cannot saturate such a link. The
+measurement is repeated with larger buffers and with a short round trip. The columns are:
 
-    a stream      bytes over one TCP connection
-    gRPC          the same in gRPC's messages, as LOSCAR sends them
-    a worker      joins a run whose model has as many bytes; with all that it does before and after they travel
-    four shards   the same with four servers on one host, and so four connections
+    TCP         raw bytes over one TCP connection
+    gRPC        the same bytes in gRPC messages, as LOSCAR sends them
+    join        a worker joins a run whose model has that size, including all work before and after the transfer
+    4 shards    the same join with four servers on one host, and therefore four connections
 
-    sudo python benchmarks/links/high_bandwidth.py             four minutes, needs root, and both cores for itself
+    sudo python benchmarks/links/high_bandwidth.py      four minutes; needs root and two idle cores
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ loscar.join(sys.argv[1], model)
 print(time.perf_counter() - started, flush=True)
 sys.stdin.read()
 """
-FULL = 0.6
-"""Least share of what a short way carries that a long one carries with larger buffers."""
+MIN_THROUGHPUT_RATIO = 0.6
+"""Minimum throughput with a long round trip and larger buffers, relative to a short round trip."""
 
 
 class Hosts(ExitStack):
-    """A server's host, and one behind the line; their programs end with it."""
+    """A server host and a host behind the link. Their processes are killed when the context exits."""
 
     def __init__(self, link: str, buffers: str | None) -> None:
         super().__init__()
@@ -83,7 +83,7 @@ class Hosts(ExitStack):
         return float(self.start(1, [*bare, "--from", port, "--bytes", str(size)]).stdout.readline())
 
     def join_s(self, size: int, shards: int) -> float:
-        """Of a worker behind the line. Another one has begun the run, and takes no steps."""
+        """Return the seconds that a worker behind the link needs to join a run that an idle worker has started."""
         flags = ["server", "--listen", f"{self.server}:0", "--insecure", "--json", "--log-level", "error"]
         flags += ["--run-name", "line", "--min-workers", "1", "--local-steps", "1"]
         started = [self.start(0, _bench.loscar([*flags, "--shard", f"{i}/{shards}"])) for i in range(shards)]
@@ -98,27 +98,29 @@ class Hosts(ExitStack):
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--megabytes", type=int, default=400, help="that are sent each time (default 400)")
-    parser.add_argument("--rate", default="1000mbit", help="of the line (default 1000mbit)")
-    parser.add_argument("--buffers", default="4096 131072 67108864", help="larger ones, as for net.ipv4.tcp_wmem")
+    parser.add_argument("--megabytes", type=int, default=400, help="size of each transfer (default 400)")
+    parser.add_argument("--rate", default="1000mbit", help="link rate (default 1000mbit)")
+    parser.add_argument(
+        "--buffers", default="4096 131072 67108864", help="larger buffers, in the format of net.ipv4.tcp_wmem"
+    )
     options = parser.parse_args()
     size = options.megabytes * 1_000_000 // _bare_transfer.MESSAGE_BYTES * _bare_transfer.MESSAGE_BYTES
-    rows, found = [], []
+    rows, all_rates = [], []
     for rtt, buffers in (("2ms", None), ("100ms", None), ("100ms", options.buffers)):
         with Hosts(f"rtt={rtt},rate={options.rate}", buffers) as hosts:
             times_s = hosts.stream_s(size), hosts.grpc_s(size), hosts.join_s(size, 1), hosts.join_s(size, 4)
         rates = [size / 1e6 / seconds for seconds in times_s]
-        found.append(rates)
-        rows.append([rtt, "larger" if buffers else "as they are", *(f"{rate:.0f}" for rate in rates)])
-    headings = ["round trip", "buffers", "a stream, MB/s", "gRPC", "a worker", "four shards"]
+        all_rates.append(rates)
+        rows.append([rtt, "larger" if buffers else "default", *(f"{rate:.0f}" for rate in rates)])
+    headings = ["round trip", "buffers", "TCP, MB/s", "gRPC", "join", "4 shards"]
     result = {
         "megabytes": options.megabytes,
         "rate": options.rate,
         "buffers": options.buffers,
-        "found": found,
+        "found": all_rates,
     }
-    share = min(far / near for near, far in zip(found[0], found[-1], strict=True))
-    target = _bench.Target("share of a short way's", share, "at least", FULL)
+    ratio = min(far / near for near, far in zip(all_rates[0], all_rates[-1], strict=True))
+    target = _bench.Target("share of a short way's", ratio, "at least", MIN_THROUGHPUT_RATIO)
     return _bench.finish("fat_line", options, result, headings, rows, [target])
 
 

@@ -1,10 +1,9 @@
-"""How fast coordinates become bytes and come back, and how many bytes they take.
+"""Measure the speed and the size of the index coding.
 
-Explicit indices, chosen at random as the hardest case for their coding: millions a second coded and decoded in NumPy,
-one after the other, each the median of several turns (target: at least 40 M/s), and the size against the entropy bound
-log2 C(d, K) (target: at most 1.1 times it).
+The indices are random, which is the worst case for the coding. Targets: the median encoding and decoding speeds are
+at least 40 M indices/s, and the size is at most 1.1 times the entropy bound log2 C(d, K).
 
-    python benchmarks/links/index_coding.py                     half a minute on one core
+    python benchmarks/links/index_coding.py      half a minute on one core
     python benchmarks/links/index_coding.py --params 1e8
 """
 
@@ -24,32 +23,32 @@ from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.selection.selectors import SelectionKind, count_for_density, select
 
 DENSITIES = (1e-4, 1e-3, 1e-2, 1e-1)
-SPEED, SIZE = 40.0, 1.1
-TURNS, LEAST_S, MOST = 7, 0.3, 2000
+MIN_SPEED, MAX_SIZE_RATIO = 40.0, 1.1
+MIN_CALLS, MIN_TOTAL_S, MAX_CALLS = 7, 0.3, 2000
 
 
-def seconds(what: Callable[[], object]) -> float:
-    """The median of several calls; short ones are called more often."""
-    took: list[float] = []
-    while len(took) < TURNS or (sum(took) < LEAST_S and len(took) < MOST):
+def seconds(function: Callable[[], object]) -> float:
+    """Return the median duration of `function`. Fast functions are called more often."""
+    durations: list[float] = []
+    while len(durations) < MIN_CALLS or (sum(durations) < MIN_TOTAL_S and len(durations) < MAX_CALLS):
         started = time.perf_counter()
-        what()
-        took.append(time.perf_counter() - started)
-    return statistics.median(took)
+        function()
+        durations.append(time.perf_counter() - started)
+    return statistics.median(durations)
 
 
 def entropy_bits(span: int, count: int) -> float:
-    """log2 of the number of ways to choose `count` of `span`."""
+    """Return log2 of the binomial coefficient C(span, count)."""
     chosen = math.lgamma(span + 1) - math.lgamma(count + 1) - math.lgamma(span - count + 1)
     return chosen / math.log(2)
 
 
-def indices(dimension: int, density: float) -> dict[str, Any]:
+def measure(dimension: int, density: float) -> dict[str, Any]:
     count = count_for_density(density, dimension)
     chosen = select(SelectionKind.RANDOM, 0, 1, dimension, count)
     payload = encode_indices(chosen, dimension)
     if not np.array_equal(decode_indices(payload, count, dimension), chosen):
-        sys.exit("the indices that came back are not those that were coded")
+        sys.exit("the decoded indices differ from the encoded ones")
     return {
         "density": density,
         "coordinates": count,
@@ -65,8 +64,8 @@ def main() -> int:
     parser.add_argument("--params", type=float, default=2.5e7, help="coordinates (default 2.5e7)")
     arguments = parser.parse_args()
     dimension = int(arguments.params)
-    coded = [indices(dimension, density) for density in DENSITIES]
-    headings = ["K/d", "K", "coded, M/s", "decoded, M/s", "bits an index", "× the entropy bound"]
+    cases = [measure(dimension, density) for density in DENSITIES]
+    headings = ["K/d", "K", "encoded, M/s", "decoded, M/s", "bits per index", "× the entropy bound"]
     rows = [
         [
             f"{c['density']:g}",
@@ -76,13 +75,15 @@ def main() -> int:
             f"{c['bits']:.2f}",
             f"{c['to_entropy']:.3f}",
         ]
-        for c in coded
+        for c in cases
     ]
     targets = [
-        _bench.Target("m_per_s", min(min(c["encode_m_per_s"], c["decode_m_per_s"]) for c in coded), "at least", SPEED),
-        _bench.Target("to_entropy", max(c["to_entropy"] for c in coded), "at most", SIZE),
+        _bench.Target(
+            "m_per_s", min(min(c["encode_m_per_s"], c["decode_m_per_s"]) for c in cases), "at least", MIN_SPEED
+        ),
+        _bench.Target("to_entropy", max(c["to_entropy"] for c in cases), "at most", MAX_SIZE_RATIO),
     ]
-    return _bench.finish("wire", arguments, {"params": dimension, "indices": coded}, headings, rows, targets)
+    return _bench.finish("wire", arguments, {"params": dimension, "indices": cases}, headings, rows, targets)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
-"""How much of what a slow link carries is payload: four workers, each behind an emulated link of 100 Mbit/s.
+"""Measure the fraction of link traffic that is payload, with four workers behind emulated 100 Mbit/s links.
 
-The load test's synthetic workers, over `loscar link`'s emulator, average a vector densely as bfloat16, and a hundredth
-of a larger one as float32. Counted at the emulator, for each link and direction, from one commit to the next: the bytes
-that it carried, in which gRPC's framing, heartbeats and messages about rounds are included (TCP's and IP's are not,
-since the emulator is above them). Target: at least 0.95 of them are values. Beside it: how much of the link's rate was
-used from the first to the last byte of a transfer, which is what a member waits for.
+Synthetic workers average one vector densely as bfloat16, and 1 % of a larger one as float32. The emulator counts the
+bytes per link and direction between two commits. They include gRPC framing, heartbeats and control messages, but not
+TCP/IP headers. Target: at least 95 % of the bytes are values. The table also shows the link utilization from the
+first to the last byte of a transfer, which is the time that a worker waits for.
 
     python benchmarks/links/link_payload.py            about two minutes
     python benchmarks/links/link_payload.py --rounds 3
@@ -38,23 +37,23 @@ RATE_BYTES = 100e6 / 8
 LINK = "rtt=20ms,rate=100mbit"
 SAMPLE_S = 0.005
 EDGE = 0.01
-"""Share of a transfer's bytes that may come before it counts as begun, and after it as ended: small messages."""
-# selection, density, value type, coordinates
+"""Fraction of a transfer's bytes that is ignored at each end, to exclude small control messages."""
+# selection, density, wire dtype, number of coordinates
 CASES = {
     "dense bfloat16": ("all", 1.0, "bfloat16", 12_500_000),
     "0.01 sweep, float32": ("sweep", 0.01, "float32", 50_000_000),
 }
 
 Counts = tuple[float, int, int]
-"""Seconds, and bytes up and down so far."""
+"""A timestamp in seconds, and the bytes uploaded and downloaded so far."""
 
 
-class Measured(LoadTest):
-    """A load test that notes what its links have carried at every commit, and in between.
+class MeteredLoadTest(LoadTest):
+    """A load test that records its links' byte counters.
 
     Attributes:
-        commits: of each worker, by its number.
-        samples: of each worker's link.
+        commits: Counters at every commit, by worker index.
+        samples: Counters every `SAMPLE_S` seconds, by worker index.
     """
 
     def __init__(self, plan: LoadTestOptions, farm: LinkFarm) -> None:
@@ -78,8 +77,8 @@ class Measured(LoadTest):
                 samples.append(self._counts(number))
             await asyncio.sleep(SAMPLE_S)
 
-    async def live(self, ports: list[int]) -> None:
-        """All workers, each over its own link, until enough rounds were measured."""
+    async def run_workers(self, ports: list[int]) -> None:
+        """Run all workers, each over its own link, until enough rounds have been measured."""
         sampling = asyncio.create_task(self._sample())
         self._workers = [SyntheticWorker(self, number) for number in range(len(ports))]
         tasks = [
@@ -93,8 +92,8 @@ class Measured(LoadTest):
             await asyncio.gather(sampling, return_exceptions=True)
 
 
-def used(samples: list[Counts], began: Counts, ended: Counts, direction: int) -> float | None:
-    """Share of the rate that a direction's transfer between two commits used, from its first to its last bytes."""
+def utilization(samples: list[Counts], began: Counts, ended: Counts, direction: int) -> float | None:
+    """Return the link utilization in one direction during the transfer between two commits, or None if too short."""
     size = ended[direction] - began[direction]
     inside = [s for s in samples if began[0] <= s[0] <= ended[0]]
     moving = [s for s in inside if EDGE * size < s[direction] - began[direction] < (1 - EDGE) * size]
@@ -104,11 +103,11 @@ def used(samples: list[Counts], began: Counts, ended: Counts, direction: int) ->
     return (last[direction] - first[direction]) / (RATE_BYTES * (last[0] - first[0]))
 
 
-async def over_links(address: str, plan: LoadTestOptions) -> Measured:
+async def over_links(address: str, plan: LoadTestOptions) -> MeteredLoadTest:
     host, port = parse_address(address, "the server")
     async with LinkFarm(host, port, [plan.link] * plan.workers) as farm:
-        test = Measured(plan, farm)
-        await test.live([link.address[1] for link in farm.links])
+        test = MeteredLoadTest(plan, farm)
+        await test.run_workers([link.address[1] for link in farm.links])
         return test
 
 
@@ -129,42 +128,42 @@ def measure(name: str, selection: str, density: float, dtype: str, coordinates: 
         server.kill()
         server.communicate()
     payload = payload_size(WireDtype(dtype), max(1, round(density * coordinates)))
-    # A sweep's rounds differ by one coordinate at most.
-    found: dict[str, list[float]] = {"up": [], "down": [], "up_used": [], "down_used": [], "round_s": []}
+    # The rounds of a sweep differ in size by at most one coordinate.
+    metrics: dict[str, list[float]] = {"up": [], "down": [], "up_used": [], "down_used": [], "round_s": []}
     for commits, samples in zip(test.commits, test.samples, strict=True):
         for began, ended in pairwise(commits):
-            found["round_s"].append(ended[0] - began[0])
-            for direction, way in ((1, "up"), (2, "down")):
-                found[way].append(payload / (ended[direction] - began[direction]))
-                if (share := used(samples, began, ended, direction)) is not None:
-                    found[f"{way}_used"].append(share)
+            metrics["round_s"].append(ended[0] - began[0])
+            for direction, name_of_direction in ((1, "up"), (2, "down")):
+                metrics[name_of_direction].append(payload / (ended[direction] - began[direction]))
+                if (fraction := utilization(samples, began, ended, direction)) is not None:
+                    metrics[f"{name_of_direction}_used"].append(fraction)
     return {
         "case": name,
         "coordinates": coordinates,
         "payload_bytes": payload,
         "rounds": len(test.commits[0]) - 1,
-        **{what: round(statistics.median(values), 4) if values else None for what, values in found.items()},
+        **{key: round(statistics.median(values), 4) if values else None for key, values in metrics.items()},
     }
 
 
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--rounds", type=int, default=8, help="rounds of each case (default 8)")
-    parser.add_argument("--scale", type=float, default=1.0, help="take so much of the coordinates (default 1)")
+    parser.add_argument("--scale", type=float, default=1.0, help="factor for the number of coordinates (default 1)")
     arguments = parser.parse_args()
     cases = []
     for name, (selection, density, dtype, coordinates) in CASES.items():
         size = int(arguments.scale * coordinates)
         cases.append(measure(name, selection, density, dtype, size, arguments.rounds))
         print(cases[-1], file=sys.stderr, flush=True)
-    headings = ["", "payload, MB", "s a round", "payload of the bytes up", "down", "of the rate used up", "down"]
+    headings = ["", "payload, MB", "s per round", "payload fraction up", "down", "utilization up", "down"]
     rows = [
         [
             c["case"],
             f"{c['payload_bytes'] / 1e6:.1f}",
             f"{c['round_s']:.2f}",
-            *(f"{c[what]:.4f}" for what in ("up", "down")),
-            *("" if c[what] is None else f"{c[what]:.2f}" for what in ("up_used", "down_used")),
+            *(f"{c[key]:.4f}" for key in ("up", "down")),
+            *("" if c[key] is None else f"{c[key]:.2f}" for key in ("up_used", "down_used")),
         ]
         for c in cases
     ]

@@ -1,11 +1,10 @@
-"""Choosing the K largest of a worker's changes, against `torch.topk`.
+"""Compare LOSCAR's top-k selection with `torch.topk`.
 
-10⁷ values, densities 0.001, 0.01 and 0.1, one thread each, taking turns; the figure is the ratio of the medians
-(target: at most 2). Ours gives the positions in ascending order, equal ones from the lowest on; `torch.topk` of the
-magnitudes, unsorted, gives them in any. The values are drawn from a normal distribution, with heavy tails (the cube of
-one), with nine of ten equal to zero, and in ascending order.
+Both select from 10⁷ values at densities 0.001, 0.01 and 0.1, interleaved and on one thread. Target: the ratio of the
+median times is at most 2. LOSCAR returns ascending indices and breaks ties by the lowest index, whereas the unsorted
+`torch.topk` returns any order. The inputs are normal, heavy-tailed (cubed normal), 90 % zeros, or sorted.
 
-    python benchmarks/links/topk.py                       about five minutes, 500 MB of memory
+    python benchmarks/links/topk.py      about five minutes, 500 MB of memory
     python benchmarks/links/topk.py --params 1e6
 """
 
@@ -26,7 +25,7 @@ from loscar_core.selection.topk import top_k
 
 DENSITIES = (0.001, 0.01, 0.1)
 TARGET = 2.0
-TURNS = 7
+REPETITIONS = 7
 
 
 def normal(rng: np.random.Generator, size: int) -> np.ndarray:
@@ -45,12 +44,12 @@ def ordered(rng: np.random.Generator, size: int) -> np.ndarray:
     return np.sort(normal(rng, size))
 
 
-KINDS = (normal, heavy, sparse, ordered)
+DISTRIBUTIONS = (normal, heavy, sparse, ordered)
 
 
-def seconds(what: Callable[[], object]) -> float:
+def seconds(function: Callable[[], object]) -> float:
     started = time.perf_counter()
-    what()
+    function()
     return time.perf_counter() - started
 
 
@@ -65,28 +64,28 @@ def measure(name: str, values: np.ndarray, density: float) -> dict[str, Any]:
         return top_k(values, count)
 
     theirs(), ours()
-    pairs = [(seconds(theirs), seconds(ours)) for _ in range(TURNS)]
-    reference, own = (statistics.median(times) for times in zip(*pairs, strict=True))
+    pairs = [(seconds(theirs), seconds(ours)) for _ in range(REPETITIONS)]
+    reference, ours_s = (statistics.median(times) for times in zip(*pairs, strict=True))
     return {
         "values": name,
         "density": density,
         "coordinates": count,
         "torch_ms": round(1e3 * reference, 2),
-        "ours_ms": round(1e3 * own, 2),
-        "ratio": round(own / reference, 3),
+        "ours_ms": round(1e3 * ours_s, 2),
+        "ratio": round(ours_s / reference, 3),
     }
 
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--params", type=float, default=1e7, help="values (default 1e7)")
+    parser.add_argument("--params", type=float, default=1e7, help="number of values (default 1e7)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     cases = []
-    for kind in KINDS:
-        values = kind(np.random.default_rng(1), int(arguments.params))
+    for distribution in DISTRIBUTIONS:
+        values = distribution(np.random.default_rng(1), int(arguments.params))
         for density in DENSITIES:
-            cases.append(measure(kind.__name__, values, density))
+            cases.append(measure(distribution.__name__, values, density))
             print(cases[-1], file=sys.stderr, flush=True)
     headings = ["values", "density", "coordinates", "torch ms", "ours ms", "ratio"]
     rows = [

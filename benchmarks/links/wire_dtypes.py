@@ -1,11 +1,10 @@
-"""How fast values become bytes and come back, for each value type.
+"""Measure the encoding and decoding speed of each wire dtype.
 
-Normal float32 values in small, usual and large messages, on one core, with all checks: millions a second coded and
-decoded, and how long that takes against a copy of the same values. Each figure is the fastest of many turns, in which a
-copy, the coding and the decoding of one message follow one another. Target: int4 and int2 at 200 M/s in messages of
-65,536 values.
+Normally distributed float32 values are encoded and decoded on one core, with all checks, in three message sizes. The
+table shows millions of values per second, and the time relative to a plain copy. Each result is the fastest of many
+interleaved repetitions. Target: int4 and int2 reach 200 M values/s in messages of 65,536 values.
 
-    python benchmarks/links/wire_dtypes.py                half a minute
+    python benchmarks/links/wire_dtypes.py      half a minute
 """
 
 from __future__ import annotations
@@ -21,34 +20,34 @@ from benchmarks import _bench
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.server.aggregation.accumulator import MAX_MAGNITUDE
 
-MESSAGES, SECONDS = (1 << 14, 1 << 16, 1 << 20), 1.5
+MESSAGE_SIZES, SECONDS = (1 << 14, 1 << 16, 1 << 20), 1.5
 TARGET = 200
-HEADINGS = ["values in a message", "type", "coded, M/s", "× a copy", "decoded, M/s", "× a copy", "bytes a value"]
+HEADINGS = ["values in a message", "type", "encoded, M/s", "× a copy", "decoded, M/s", "× a copy", "bytes per value"]
 
 
-def seconds(what: Callable[[], object]) -> float:
+def seconds(function: Callable[[], object]) -> float:
     started = time.perf_counter()
-    what()
+    function()
     return time.perf_counter() - started
 
 
-def measure(kind: WireDtype, message: int) -> dict[str, Any]:
+def measure(dtype: WireDtype, message: int) -> dict[str, Any]:
     values = np.random.default_rng(0).standard_normal(message, np.float32)
-    payload, target = encode(values, kind), np.empty(message, np.float32)
+    payload, target = encode(values, dtype), np.empty(message, np.float32)
     steps: list[Callable[[], object]] = [
         lambda: np.copyto(target, values),
-        lambda: encode(values, kind),
-        lambda: decode(payload, kind, message, MAX_MAGNITUDE),
+        lambda: encode(values, dtype),
+        lambda: decode(payload, dtype, message, MAX_MAGNITUDE),
     ]
-    turns, end = [], time.perf_counter() + SECONDS
+    timings, end = [], time.perf_counter() + SECONDS
     while time.perf_counter() < end:
-        turns.append([seconds(step) for step in steps])
-    copied, coded, decoded = map(min, zip(*turns, strict=True))
+        timings.append([seconds(step) for step in steps])
+    copied, encoded, decoded = map(min, zip(*timings, strict=True))
     return {
-        "type": kind.value,
+        "type": dtype.value,
         "message": message,
-        "encode_m_per_s": round(message / coded / 1e6),
-        "encode_to_copy": round(coded / copied, 1),
+        "encode_m_per_s": round(message / encoded / 1e6),
+        "encode_to_copy": round(encoded / copied, 1),
         "decode_m_per_s": round(message / decoded / 1e6),
         "decode_to_copy": round(decoded / copied, 1),
         "bytes": round(len(payload) / message, 3),
@@ -57,7 +56,7 @@ def measure(kind: WireDtype, message: int) -> dict[str, Any]:
 
 def main() -> int:
     arguments = _bench.parser(__doc__).parse_args()
-    cases = [measure(kind, message) for message in MESSAGES for kind in WireDtype]
+    cases = [measure(dtype, message) for message in MESSAGE_SIZES for dtype in WireDtype]
     usual = [c for c in cases if c["message"] == 1 << 16 and c["type"] in ("int4", "int2")]
     slowest = min(min(c["encode_m_per_s"], c["decode_m_per_s"]) for c in usual)
     rows = [

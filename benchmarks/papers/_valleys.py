@@ -1,4 +1,4 @@
-"""Tasks for the widths that DPPF holds: a network whose learning rate decays, and a quadratic valley."""
+"""Tasks for measuring DPPF's valley width: a network with a decaying learning rate, and a quadratic."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ DECAY_STEPS = int(os.environ.get("VALLEY_DECAY_STEPS", "0"))
 CURVATURE = float(os.environ.get("VALLEY_CURVATURE", "1"))
 
 
-class Decaying(torch.optim.SGD):
-    """SGD whose learning rate falls linearly to 0 within DECAY_STEPS steps, where that is not 0."""
+class DecayingSgd(torch.optim.SGD):
+    """SGD whose learning rate decays linearly to 0 over `DECAY_STEPS` steps, or stays constant if that is 0."""
 
     def __init__(self, parameters: Any, lr: float) -> None:
         super().__init__(parameters, lr=lr)
@@ -30,14 +30,14 @@ class Decaying(torch.optim.SGD):
 
 
 def digits() -> Task:
-    """The digits, with that optimizer."""
+    """Return the digits task with `DecayingSgd` as its optimizer."""
     task = load_task("digits")
-    task.make_optimizer = lambda model: Decaying(model.parameters(), task.lr)  # type: ignore[method-assign]
+    task.make_optimizer = lambda model: DecayingSgd(model.parameters(), task.lr)  # type: ignore[method-assign]
     return task
 
 
-class Place(nn.Module):
-    """A point; its value at a sample s is h/2 ‖x‖² + s·x."""
+class Point(nn.Module):
+    """A point x whose loss for a sample s is h/2 ‖x‖² + s·x."""
 
     def __init__(self, dimension: int) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class Place(nn.Module):
 
 
 class Quadratic(Task):
-    """A valley of one curvature, with a little noise: without any the workers would have no direction to part in."""
+    """An isotropic quadratic with a little gradient noise, which gives the workers directions in which to separate."""
 
     dimension = 200
 
@@ -59,7 +59,7 @@ class Quadratic(Task):
         super().__init__("quadratic", data, data, batch_size=8, lr=0.05)
 
     def build_model(self) -> nn.Module:
-        return Place(self.dimension)
+        return Point(self.dimension)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return model(batch[0]).mean()

@@ -1,9 +1,10 @@
-"""Claim: in the steady state the workers disagree by V* = η²σ²(1 − 1/n)[Q + (q/p)H] a coordinate.
+"""Claim: the steady-state variance among workers is V* = η²σ²(1 − 1/n)[Q + (q/p)H] per coordinate.
 
-n workers, step size η, gradient noise of variance σ², density p = 1 − q, N local steps, Q in flight, H = N + Q. A
-quadratic whose noise dominates, simulated until it is stationary; measured is the variance among the workers (with
-divisor n), averaged over all coordinates, just after a merge. Overwriting has the same formula without Q. For `sweep`
-a coordinate's age is uniform instead of geometric: q/2p in place of q/p. Verdict: every case within 5 %.
+Here n is the number of workers, η the step size, σ² the gradient noise variance, p = 1 − q the density, and H = N +
+Q the sum of local and overlap steps. A noise-dominated quadratic is simulated until it is stationary. The variance
+among the workers (with divisor n) is measured right after a merge and averaged over all coordinates. For the
+overwriting merge, the formula has no Q term. With `sweep`, a coordinate's age is uniform instead of geometric, so
+q/2p replaces q/p. Target: every case is within 5 % of the formula.
 
     python benchmarks/papers/claim_disagreement.py      about two minutes
 """
@@ -32,7 +33,7 @@ CASES = [
 
 
 class Point(nn.Module):
-    """The parameters alone, starting at the optimum."""
+    """A parameter vector that starts at the optimum."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,8 +64,8 @@ class NoisyQuadratic(Task):
 
 def theory(p: float, selection: str, local: int, overlap: int, merge: str) -> float:
     age = (1 - p) / p * (0.5 if selection == "sweep" else 1.0)
-    own = 0 if merge == "overwrite" else overlap
-    return ETA**2 * SIGMA**2 * (1 - 1 / WORKERS) * (own + age * (local + overlap))
+    overlap_term = 0 if merge == "overwrite" else overlap
+    return ETA**2 * SIGMA**2 * (1 - 1 / WORKERS) * (overlap_term + age * (local + overlap))
 
 
 def main() -> int:
@@ -75,7 +76,7 @@ def main() -> int:
     for p, selection, local, overlap, merge in CASES:
         expected = theory(p, selection, local, overlap, merge)
         measured = []
-        for seed in _bench.seeds_of(arguments):
+        for seed in _bench.parse_seeds(arguments):
             outcome = _simulated.simulate(
                 task,
                 workers=WORKERS,
@@ -90,11 +91,11 @@ def main() -> int:
             vectors = np.stack(outcome.result.per_worker.vectors).astype(np.float64)
             measured.append(float(vectors.var(axis=0).mean()))
         mean = sum(measured) / len(measured)
-        # Where theory says that all are equal, rounding of single precision is all that may be left.
-        off = mean / expected - 1 if expected else float(mean >= 1e-9)
+        # If the predicted variance is zero, only float32 rounding errors may remain.
+        error = mean / expected - 1 if expected else float(mean >= 1e-9)
         case = {"density": p, "selection": selection, "local_steps": local, "overlap_steps": overlap, "merge": merge}
-        runs.append({**case, "theory": expected, "measured": measured, "off": off})
-        row = (f"{p:g}", selection, local, overlap, merge, f"{expected:.4f}", f"{mean:.4f}", f"{off:+.1%}")
+        runs.append({**case, "theory": expected, "measured": measured, "off": error})
+        row = (f"{p:g}", selection, local, overlap, merge, f"{expected:.4f}", f"{mean:.4f}", f"{error:+.1%}")
         rows.append(row)
         print(*row, file=sys.stderr, flush=True)
     headings = ("density", "selection", "N", "Q", "merge", "theory", "measured", "off")

@@ -1,9 +1,10 @@
-"""The width that DPPF holds: λ/α on a network, whatever its learning rate does, and less in a curved valley.
+"""Claim: DPPF keeps a valley width of λ/α on a network, whatever the learning rate, and less in a curved valley.
 
-Real processes: four workers, digits, η = 0.05, τ = 4 steps between averages, for λ/α from 0.5 to 8 (α = 0.5), blocking
-and overlapped, with a constant learning rate and with one that has decayed to 0 when the distances are read (the last
-fifth of the rounds). Then a quadratic of curvature h, where the steps between two averages pull together as well:
-λ / (1 − (1 − α)(1 − ηh)^τ) (α = 0.3). Verdict: within 3 %, and within 5 % on the quadratic.
+Four worker processes train digits with η = 0.05, τ = 4 steps between averages, α = 0.5, and λ/α from 0.5 to 8. Runs
+are blocking or overlapped. The learning rate is constant, or has decayed to 0 before the distances are measured in
+the last fifth of the rounds. On a quadratic of curvature h, local steps also pull the workers together, and the
+predicted width is λ / (1 − (1 − α)(1 − ηh)^τ), with α = 0.3. Target: within 3 % on the network and 5 % on the
+quadratic.
 
     python benchmarks/papers/claim_dppf.py      about five minutes
 """
@@ -20,7 +21,7 @@ from benchmarks import _bench, _simulated
 
 WIDTHS = (0.5, 1.0, 2.0, 4.0, 8.0)
 ALPHA, STEPS, ROUNDS = 0.5, 4, 150
-NETWORK, VALLEY = 0.03, 0.05
+NETWORK_TOLERANCE, QUADRATIC_TOLERANCE = 0.03, 0.05
 VALLEYS = ((1.0, 8), (4.0, 4), (4.0, 16))
 VALLEY_ALPHA, VALLEY_PUSH, VALLEY_LR = 0.3, 0.3, 0.05
 WORKERS = 4
@@ -28,26 +29,26 @@ TASKS = "benchmarks.papers._valleys"
 
 
 def width(flags: list[str], seed: int, environment: dict[str, str]) -> float:
-    """`valley_width` of one run."""
+    """Execute one run and return its `valley_width`."""
     os.environ.update(environment)
     common = ["--workers", str(WORKERS), "--slowdown", "1", "--step-time", "0s", "--link", "none", "--seed", str(seed)]
     with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
-        found: float = _bench.run_summary([*common, *flags], Path(scratch) / "run")["valley_width"]
-    return found
+        value: float = _bench.run_summary([*common, *flags], Path(scratch) / "run")["valley_width"]
+    return value
 
 
 def outcome(valley: str, seed: int, expected: float, measured: float, tolerance: float) -> dict[str, Any]:
-    """One run's entry in the result; shown at once."""
+    """Print and return the result entry of one run."""
     error = measured / expected - 1
-    found = {"valley": valley, "seed": seed, "expected": expected, "measured": measured}
-    found |= {"error": error, "tolerance": tolerance}
-    print(found, file=sys.stderr, flush=True)
-    return found
+    entry = {"valley": valley, "seed": seed, "expected": expected, "measured": measured}
+    entry |= {"error": error, "tolerance": tolerance}
+    print(entry, file=sys.stderr, flush=True)
+    return entry
 
 
 def networks(seed: int) -> list[dict[str, Any]]:
-    found = []
-    for pace, overlap in (("blocking", "0"), ("overlapped", "2")):
+    entries = []
+    for mode, overlap in (("blocking", "0"), ("overlapped", "2")):
         for rate, decay in (("constant", 0), ("decayed to 0", int(0.7 * STEPS * ROUNDS))):
             for expected in WIDTHS:
                 local = STEPS - int(overlap)
@@ -55,32 +56,34 @@ def networks(seed: int) -> list[dict[str, Any]]:
                 flags += ["--local-steps", str(local), "--overlap-steps", overlap, "--rounds", str(ROUNDS)]
                 flags += ["--lr", "0.05"]
                 measured = width(flags, seed, {"VALLEY_DECAY_STEPS": str(decay)})
-                found.append(outcome(f"digits, {pace}, rate {rate}", seed, expected, measured, NETWORK))
-    return found
+                entries.append(outcome(f"digits, {mode}, rate {rate}", seed, expected, measured, NETWORK_TOLERANCE))
+    return entries
 
 
 def quadratics(seed: int) -> list[dict[str, Any]]:
-    found = []
+    entries = []
     for curvature, steps in VALLEYS:
         expected = VALLEY_PUSH / (1 - (1 - VALLEY_ALPHA) * (1 - VALLEY_LR * curvature) ** steps)
         flags = ["--task", f"{TASKS}:Quadratic", "--method", f"dppf:alpha={VALLEY_ALPHA},lambda={VALLEY_PUSH}"]
         flags += ["--local-steps", str(steps), "--overlap-steps", "0", "--rounds", str(ROUNDS)]
         measured = width(flags, seed, {"VALLEY_CURVATURE": str(curvature), "VALLEY_DECAY_STEPS": "0"})
-        found.append(outcome(f"quadratic, h = {curvature:g}, τ = {steps}", seed, expected, measured, VALLEY))
-    return found
+        entries.append(
+            outcome(f"quadratic, h = {curvature:g}, τ = {steps}", seed, expected, measured, QUADRATIC_TOLERANCE)
+        )
+    return entries
 
 
 def main() -> int:
     arguments = _simulated.parser(__doc__, seeds="0").parse_args()
     runs: list[dict[str, Any]] = []
-    for seed in _bench.seeds_of(arguments):
+    for seed in _bench.parse_seeds(arguments):
         runs += [*networks(seed), *quadratics(seed)]
     rows = [
         (r["valley"], r["seed"], f"{r['expected']:.3f}", f"{r['measured']:.3f}", f"{r['error']:+.1%}") for r in runs
     ]
     targets = [
         _bench.Target(name, max(abs(r["error"]) for r in runs if r["tolerance"] == tolerance), "at most", tolerance)
-        for name, tolerance in (("network", NETWORK), ("quadratic", VALLEY))
+        for name, tolerance in (("network", NETWORK_TOLERANCE), ("quadratic", QUADRATIC_TOLERANCE))
     ]
     headings = ("valley", "seed", "formula", "measured", "error")
     return _bench.finish("claim_dppf", arguments, {"runs": runs}, headings, rows, targets)

@@ -1,14 +1,14 @@
-"""Claim: the delay-corrected merge beats overwriting, the more the longer the delay; the gap closes with the density.
+"""Claim: the delay-corrected merge beats overwriting, by more at longer delays and by less at lower densities.
 
-The paper shows it on a9a, and no difference on networks at densities of 0.25 and 0.1. That it is large on a network at
-density 1 is ours.
+The paper shows this on a9a, and finds no difference on networks at densities 0.25 and 0.1. The large difference on a
+network at density 1 is our own claim.
 
-Four equal workers take the same number of steps by both merges: N local steps, Q in flight, Q/N = 1, 4 and 20. Shown is
-the training loss of the average of the live models after the last merge. Verdict: on digits at density 1 the
-overwriting merge's loss is at least 1.5, 3 and 10 times the corrected one's, and at density 0.05 the ratios are smaller
-than at density 1. a9a and CIFAR-10's small ResNet are shown beside it where their data are there.
+Four identical workers take the same number of steps with both merges, at Q/N = 1, 4 and 20. The table shows the
+training loss of the average of the local models after the last merge. Targets: on digits at density 1, the loss with
+overwriting is at least 1.5, 3 and 10 times the corrected loss, and the ratios are smaller at density 0.05. a9a and
+the small CIFAR-10 ResNet are included if their data is available.
 
-    python benchmarks/papers/claim_merge.py --data-dir DIR      about ten minutes, most of them for CIFAR-10
+    python benchmarks/papers/claim_merge.py --data-dir DIR      about ten minutes, mostly for CIFAR-10
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from benchmarks import _bench, _simulated
 from loscar_core.errors import DataMissingError
 
 WORKERS = 4
-PACES = [(10, 10), (5, 20), (2, 40)]
-RATIOS = {(10, 10): 1.5, (5, 20): 3.0, (2, 40): 10.0}
+SCHEDULES = [(10, 10), (5, 20), (2, 40)]
+MIN_RATIOS = {(10, 10): 1.5, (5, 20): 3.0, (2, 40): 10.0}
 # task, steps of each worker, batch size, densities
 TASKS = [
     ("digits", 600, 16, (1.0, 0.25, 0.05)),
@@ -32,21 +32,21 @@ TASKS = [
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     arguments = parser.parse_args()
-    seeds = _bench.seeds_of(arguments)
+    seeds = _bench.parse_seeds(arguments)
     rows, runs, ratios = [], [], {}
     for name, steps, batch, densities in TASKS:
         try:
-            task = _simulated.task_of(name, arguments)
+            task = _simulated.make_task(name, arguments)
         except DataMissingError as error:
-            print(f"{name} is left out: {error}", file=sys.stderr)
+            print(f"skipping {name}: {error}", file=sys.stderr)
             continue
         task.configure(batch_size=batch)
-        mine = seeds if name != "cifar10" else seeds[:1]
+        task_seeds = seeds if name != "cifar10" else seeds[:1]
         for density in densities:
-            for local, overlap in PACES:
+            for local, overlap in SCHEDULES:
                 losses: dict[str, list[float]] = {}
                 for merge in ("delay-corrected", "overwrite"):
-                    for seed in mine:
+                    for seed in task_seeds:
                         outcome = _simulated.simulate(
                             task,
                             workers=WORKERS,
@@ -78,10 +78,10 @@ def main() -> int:
                 rows.append((*row, f"{ratio:.2f}"))
                 print(*rows[-1], file=sys.stderr, flush=True)
     targets = [
-        _bench.Target(f"ratio, N = {pace[0]}", ratios["digits", 1.0, *pace], "at least", least)
-        for pace, least in RATIOS.items()
+        _bench.Target(f"ratio, N = {schedule[0]}", ratios["digits", 1.0, *schedule], "at least", min_ratio)
+        for schedule, min_ratio in MIN_RATIOS.items()
     ]
-    closer = all(ratios["digits", 0.05, *pace] < ratios["digits", 1.0, *pace] for pace in PACES)
+    closer = all(ratios["digits", 0.05, *schedule] < ratios["digits", 1.0, *schedule] for schedule in SCHEDULES)
     targets.append(_bench.Target("smaller ratios at density 0.05", closer, "exactly", True))
     headings = ("task", "density", "N", "Q", "corrected", "overwriting", "ratio")
     return _bench.finish("claim_merge", arguments, {"runs": runs}, headings, rows, targets)

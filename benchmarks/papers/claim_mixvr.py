@@ -1,15 +1,15 @@
-"""Local MixVR on convex logistic regression: the excess loss after so many rounds, with every sample used once.
+"""Measure the excess loss of Local MixVR on single-pass logistic regression, by number of rounds.
 
-N = 16,384 samples are drawn from a population (a9a's training rows, or 32,768 rows of a synthetic one) and shared among
-M workers; each takes K = N/(MR) of them in each of R rounds. The excess loss is that of the population's loss over its
-minimum. Local MixVR has α = 0.1 and the schedules of the theory; Local SGD takes K single-sample steps a round, and is
-judged by its last average, and by the mean of its R averages with a learning rate of its own. Minibatch SGD and its
-accelerated form (Nesterov's, momentum (r − 1)/(r + 2)) take one step of M·K samples a round. All choose their learning
-rate from the same grid by the first seed; for the schedule of MixVR, which takes steps of η t, it is that of the last
-step. The first three are simulated runs of the methods of this project; the others are loops of this script.
+N = 16,384 samples are drawn from a population (the a9a training set, or 32,768 synthetic rows) and split among M
+workers. Each worker uses K = N/(MR) samples in each of R rounds. The excess loss is the population loss minus its
+minimum. Local MixVR uses α = 0.1 and the theoretical schedules. Local SGD takes K single-sample steps per round and
+is evaluated twice, with separately tuned learning rates: at its last average, and at the mean of its R averages.
+Minibatch SGD and its Nesterov-accelerated form (momentum (r − 1)/(r + 2)) take one step on M·K samples per round.
+All learning rates are tuned on the same grid with the first seed. MixVR takes steps of η t, so its grid value is the
+size of the last step. MixVR and Local SGD run in LOSCAR's simulator; the minibatch baselines are implemented here.
 
-Verdict: with R ≥ M, MixVR's excess loss is at least 1.5 times lower than that of Local SGD's last average. The ratio to
-the better one of Local SGD's two figures is shown beside it.
+Target: for R ≥ M, the excess loss of MixVR is at least 1.5 times lower than that of Local SGD's last average. The
+table also shows the ratio to the better of the two Local SGD results.
 
     python benchmarks/papers/claim_mixvr.py      about half an hour
 """
@@ -33,7 +33,7 @@ from loscar.tasks.base import ArrayDataset, Evaluation, Task
 SAMPLES = 16_384
 WORKERS = (4, 16)
 ROUNDS = (4, 16, 64)
-SHARE = 0.1
+SYNC_FRACTION = 0.1
 GRID = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 TARGET = 1.5
 POPULATION = 32_768
@@ -43,11 +43,12 @@ Rows = NDArray[np.float32]
 
 
 class Convex(Task):
-    """Logistic regression without a penalty, on samples of a population; all values start at 0.
+    """Unregularized logistic regression on samples from a population, starting from zero weights.
 
     Args:
-        inputs, targets: the population's rows, and 0 or 1.
-        seed: of the samples.
+        inputs: Feature rows of the population.
+        targets: Labels of the population, 0 or 1.
+        seed: Seed for drawing the samples.
     """
 
     def __init__(self, inputs: Rows, targets: Rows, seed: int) -> None:
@@ -67,34 +68,34 @@ class Convex(Task):
 
     @torch.no_grad()
     def evaluate(self, model: nn.Module) -> Evaluation:
-        """The averages of the rounds are kept: their mean is Local SGD's other result."""
+        """Record the average of this round instead of evaluating it, for `local_sgd_mean`."""
         self.seen.append(next(model.parameters()).detach().flatten().clone())
         return Evaluation(0.0, 0.0)
 
     @torch.no_grad()
     def value(self, weights: Tensor) -> float:
-        """The population's loss."""
+        """Return the population loss at `weights`."""
         rows, labels = self.population
         return float(functional.binary_cross_entropy_with_logits((rows.double() @ weights.double()), labels.double()))
 
-    def least(self) -> float:
-        """Its minimum, by L-BFGS in float64."""
+    def min_loss(self) -> float:
+        """Return the minimum of the population loss, computed by L-BFGS in float64."""
         rows, labels = (t.double() for t in self.population)
         weights = torch.zeros(rows.shape[1], dtype=torch.float64, requires_grad=True)
         solver = torch.optim.LBFGS([weights], max_iter=2000, tolerance_grad=1e-10, line_search_fn="strong_wolfe")
 
         def closure() -> Tensor:
             solver.zero_grad()
-            found = functional.binary_cross_entropy_with_logits(rows @ weights, labels)
-            found.backward()  # type: ignore[no-untyped-call]
-            return found
+            loss = functional.binary_cross_entropy_with_logits(rows @ weights, labels)
+            loss.backward()  # type: ignore[no-untyped-call]
+            return loss
 
         solver.step(closure)
         return float(closure().detach())
 
 
 def synthetic() -> tuple[Rows, Rows]:
-    """Features whose variances fall from 1 to 0.02, labels drawn with a logistic model's probabilities."""
+    """Return features with variances from 1 down to 0.02, and labels drawn from a logistic model."""
     rng = np.random.default_rng(1)
     rows = rng.normal(size=(POPULATION, FEATURES)) * np.sqrt(np.geomspace(1.0, 0.02, FEATURES))
     truth = rng.normal(size=FEATURES)
@@ -103,29 +104,29 @@ def synthetic() -> tuple[Rows, Rows]:
 
 
 def a9a(arguments: argparse.Namespace) -> tuple[Rows, Rows]:
-    """With a column of ones for the bias."""
-    data = _simulated.task_of("a9a", arguments).train
+    """Return the a9a training set with a column of ones for the bias."""
+    data = _simulated.make_task("a9a", arguments).train
     rows = data.inputs.numpy()
     return np.concatenate([rows, np.ones((len(rows), 1), np.float32)], axis=1), data.targets.numpy()
 
 
 def excess(
-    method: str, population: tuple[Rows, Rows], least: float, workers: int, rounds: int, rate: float, seed: int
+    method: str, population: tuple[Rows, Rows], min_loss: float, workers: int, rounds: int, rate: float, seed: int
 ) -> float:
-    """Of one run; infinite when it diverged."""
+    """Return the excess loss of one run, or infinity if it diverged."""
     task = Convex(*population, seed)
     with np.errstate(all="ignore"):
-        found = task.value(_ENDS[method](task, workers, rounds, rate, seed)) - least
-    return found if np.isfinite(found) else float("inf")
+        loss = task.value(_TRAINERS[method](task, workers, rounds, rate, seed)) - min_loss
+    return loss if np.isfinite(loss) else float("inf")
 
 
 def mixvr(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
     budget = SAMPLES // (workers * rounds)
-    method = f"mixvr:budget={budget},sync_fraction={SHARE},schedule=theory"
-    local = budget - int(np.ceil(SHARE * budget - 1e-9))
+    method = f"mixvr:budget={budget},sync_fraction={SYNC_FRACTION},schedule=theory"
+    local = budget - int(np.ceil(SYNC_FRACTION * budget - 1e-9))
     task.configure(lr=rate / (rounds * (local + 1)))
-    found = _simulated.simulate_method(task, method, workers=workers, rounds=rounds, seed=seed)
-    return torch.from_numpy(np.mean(found.per_worker.vectors, axis=0, dtype=np.float64))
+    result = _simulated.simulate_method(task, method, workers=workers, rounds=rounds, seed=seed)
+    return torch.from_numpy(np.mean(result.per_worker.vectors, axis=0, dtype=np.float64))
 
 
 def local_sgd(task: Convex, workers: int, rounds: int, rate: float, seed: int) -> Tensor:
@@ -148,10 +149,10 @@ def minibatch(task: Convex, workers: int, rounds: int, rate: float, seed: int, *
     weights = torch.zeros(rows.shape[1], dtype=torch.float64)
     before, size = weights.clone(), SAMPLES // rounds
     for r in range(rounds):
-        ahead = weights + (r / (r + 3) * (weights - before) if accelerated else 0.0)
+        lookahead = weights + (r / (r + 3) * (weights - before) if accelerated else 0.0)
         x, y = rows[r * size : (r + 1) * size], labels[r * size : (r + 1) * size]
-        gradient = x.T @ (torch.sigmoid(x @ ahead) - y) / size
-        before, weights = weights, ahead - rate * gradient
+        gradient = x.T @ (torch.sigmoid(x @ lookahead) - y) / size
+        before, weights = weights, lookahead - rate * gradient
     return weights
 
 
@@ -159,7 +160,7 @@ def accelerated(task: Convex, workers: int, rounds: int, rate: float, seed: int)
     return minibatch(task, workers, rounds, rate, seed, accelerated=True)
 
 
-_ENDS = {
+_TRAINERS = {
     "mixvr": mixvr,
     "local-sgd": local_sgd,
     "local-sgd, mean": local_sgd_mean,
@@ -171,37 +172,42 @@ _ENDS = {
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     arguments = parser.parse_args()
-    seeds = _bench.seeds_of(arguments)
+    seeds = _bench.parse_seeds(arguments)
     runs: list[dict[str, Any]] = []
     for name, population in (("synthetic", synthetic()), ("a9a", a9a(arguments))):
-        least = Convex(*population, 0).least()
+        min_loss = Convex(*population, 0).min_loss()
         for workers in WORKERS:
             for rounds in ROUNDS:
                 for method in METHODS:
-                    tried = {g: excess(method, population, least, workers, rounds, g, seeds[0]) for g in GRID}
-                    rate = min(tried, key=lambda g: tried[g])
-                    more = [excess(method, population, least, workers, rounds, rate, seed) for seed in seeds[1:]]
+                    grid_losses = {g: excess(method, population, min_loss, workers, rounds, g, seeds[0]) for g in GRID}
+                    rate = min(grid_losses, key=lambda g: grid_losses[g])
+                    other_seeds = [
+                        excess(method, population, min_loss, workers, rounds, rate, seed) for seed in seeds[1:]
+                    ]
                     runs.append({"data": name, "workers": workers, "rounds": rounds, "method": method, "lr": rate})
-                    runs[-1] |= {"excess": [tried[rate], *more], "tried": {str(g): e for g, e in tried.items()}}
+                    runs[-1] |= {
+                        "excess": [grid_losses[rate], *other_seeds],
+                        "tried": {str(g): e for g, e in grid_losses.items()},
+                    }
                     print(runs[-1], file=sys.stderr, flush=True)
     return report(arguments, runs)
 
 
 def report(arguments: argparse.Namespace, runs: list[dict[str, Any]]) -> int:
-    def of(data: str, workers: int, rounds: int, method: str) -> list[float]:
+    def excess_losses(data: str, workers: int, rounds: int, method: str) -> list[float]:
         keys = (data, workers, rounds, method)
-        [found] = [r for r in runs if (r["data"], r["workers"], r["rounds"], r["method"]) == keys]
-        return [1e3 * e for e in found["excess"]]
+        [selected] = [r for r in runs if (r["data"], r["workers"], r["rounds"], r["method"]) == keys]
+        return [1e3 * e for e in selected["excess"]]
 
     rows, ratios = [], []
     for data in ("synthetic", "a9a"):
         for workers in WORKERS:
             for rounds in ROUNDS:
-                found = [of(data, workers, rounds, method) for method in METHODS]
-                ours, last, mean = map(statistics.fmean, found[:3])
+                selected = [excess_losses(data, workers, rounds, method) for method in METHODS]
+                ours, last, mean = map(statistics.fmean, selected[:3])
                 if rounds >= workers:
                     ratios.append(last / ours)
-                cells = [_bench.spread(values, 1) for values in found]
+                cells = [_bench.spread(values, 1) for values in selected]
                 rows.append((data, workers, rounds, *cells, f"{last / ours:.2f}", f"{min(last, mean) / ours:.2f}"))
     headings = ("data", "M", "R", *METHODS, "local-sgd / mixvr", "better one / mixvr")
     target = _bench.Target("ratio", min(ratios), "at least", TARGET)

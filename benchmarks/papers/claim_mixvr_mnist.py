@@ -1,10 +1,10 @@
-"""Local MixVR on a network: accuracy on MNIST after so many rounds, with the same number of samples for all.
+"""Measure the MNIST accuracy of Local MixVR by number of rounds, at an equal number of samples.
 
-A two-layer convolutional network, four workers, batches of 4. 32,000 training images are seen once in each run, in 8,
-32 or 128 rounds. Local MixVR (α = 0.1, β = 0.1, and γ = 0.95 as in the paper's experiments; the direction of γ is not
-sourced, so 0.05 is tried as well) and Local SGD are simulated runs of this project's methods; minibatch SGD and its
-accelerated form (Nesterov's, momentum (r − 1)/(r + 2)) take one step a round, with all its samples. All choose their
-learning rate from the same grid by the first seed. There is no target: the table shows which of them needs few rounds.
+Four workers train a two-layer CNN with batch size 4. Each run makes one pass over 32,000 images in 8, 32 or 128
+rounds. Local MixVR uses α = 0.1, β = 0.1 and γ = 0.95, as in the paper's experiments. We have no source for the
+direction of γ, so 0.05 is tried too. MixVR and Local SGD run in LOSCAR's simulator. Minibatch SGD and its
+Nesterov-accelerated form (momentum (r − 1)/(r + 2)) take one step per round on all of its samples. All learning
+rates are tuned on the same grid with the first seed. There is no target.
 
     python benchmarks/papers/claim_mixvr_mnist.py      about fifteen minutes
 """
@@ -24,30 +24,31 @@ from loscar_core.errors import NonFiniteError
 
 WORKERS, BATCH, SAMPLES = 4, 4, 32_000
 ROUNDS = (8, 32, 128)
-SHARE = 0.1
+SYNC_FRACTION = 0.1
 GRID = (0.01, 0.05, 0.1)
 METHODS = ("mixvr, γ = 0.95", "mixvr, γ = 0.05", "local-sgd", "minibatch", "accelerated minibatch")
 CHUNK = 500
 
 
 def accuracy(task: Task, method: str, rounds: int, rate: float, seed: int) -> float:
-    """Of one run's last average, on the test images; 0 where it diverged."""
+    """Return the test accuracy of a run's last average, or 0 if the run diverged."""
     try:
-        return trained(task, method, rounds, rate, seed)
+        return train(task, method, rounds, rate, seed)
     except NonFiniteError:
         return 0.0
 
 
-def trained(task: Task, method: str, rounds: int, rate: float, seed: int) -> float:
+def train(task: Task, method: str, rounds: int, rate: float, seed: int) -> float:
     task.configure(lr=rate, batch_size=BATCH)
     budget = SAMPLES // (WORKERS * BATCH * rounds)
     if method == "local-sgd":
-        found = _simulated.simulate_method(task, method, workers=WORKERS, rounds=rounds, seed=seed, local_steps=budget)
-        return _simulated.average(task, found, False)[1]
+        result = _simulated.simulate_method(task, method, workers=WORKERS, rounds=rounds, seed=seed, local_steps=budget)
+        return _simulated.average(task, result, False)[1]
     if method.startswith("mixvr"):
-        text = f"mixvr:budget={budget},sync_fraction={SHARE},schedule=fixed,beta=0.1,gamma={method.rpartition(' ')[2]}"
-        found = _simulated.simulate_method(task, text, workers=WORKERS, rounds=rounds, seed=seed)
-        return _simulated.average(task, found, False)[1]
+        gamma = method.rpartition(" ")[2]
+        text = f"mixvr:budget={budget},sync_fraction={SYNC_FRACTION},schedule=fixed,beta=0.1,gamma={gamma}"
+        result = _simulated.simulate_method(task, text, workers=WORKERS, rounds=rounds, seed=seed)
+        return _simulated.average(task, result, False)[1]
     return minibatch(task, rounds, rate, seed, accelerated=method.startswith("accelerated"))
 
 
@@ -72,37 +73,39 @@ def minibatch(task: Task, rounds: int, rate: float, seed: int, *, accelerated: b
 
 
 def gradients(task: Task, model: torch.nn.Module, chosen: Tensor) -> list[Tensor]:
-    """The mean gradient of these samples, in pieces that fit into the caches."""
+    """Return the mean gradient of the chosen samples, computed in chunks that fit into the CPU caches."""
     parameters = list(model.parameters())
     total = [torch.zeros_like(p) for p in parameters]
-    for some in chosen.split(CHUNK):
-        found = torch.autograd.grad(task.loss(model, task.train.take(some)), parameters)
-        for t, g in zip(total, found, strict=True):
-            t.add_(g, alpha=len(some) / len(chosen))
+    for chunk in chosen.split(CHUNK):
+        grads = torch.autograd.grad(task.loss(model, task.train.take(chunk)), parameters)
+        for t, g in zip(total, grads, strict=True):
+            t.add_(g, alpha=len(chunk) / len(chosen))
     return total
 
 
 def main() -> int:
     arguments = _simulated.parser(__doc__, seeds="0,1,2").parse_args()
-    seeds = _bench.seeds_of(arguments)
-    whole = _simulated.task_of("mnist", arguments)
-    whole.momentum = 0.0  # plain steps for Local SGD, as for the others
-    data = whole.train
+    seeds = _bench.parse_seeds(arguments)
+    task = _simulated.make_task("mnist", arguments)
+    task.momentum = 0.0  # Local SGD uses plain SGD, like the other methods.
+    data = task.train
     chosen = torch.from_numpy(np.random.default_rng(0).permutation(len(data))[:SAMPLES])
-    whole.train = ArrayDataset(data.inputs[chosen], data.targets[chosen], data.transform)
+    task.train = ArrayDataset(data.inputs[chosen], data.targets[chosen], data.transform)
     runs: list[dict[str, Any]] = []
     for rounds in ROUNDS:
         for method in METHODS:
-            tried = {g: accuracy(whole, method, rounds, g, seeds[0]) for g in GRID}
-            rate = max(tried, key=lambda g: tried[g])
-            more = [accuracy(whole, method, rounds, rate, seed) for seed in seeds[1:]]
-            runs.append({"rounds": rounds, "method": method, "lr": rate, "accuracy": [tried[rate], *more]})
-            runs[-1]["tried"] = {str(g): a for g, a in tried.items()}
+            grid_accuracies = {g: accuracy(task, method, rounds, g, seeds[0]) for g in GRID}
+            rate = max(grid_accuracies, key=lambda g: grid_accuracies[g])
+            other_seeds = [accuracy(task, method, rounds, rate, seed) for seed in seeds[1:]]
+            runs.append(
+                {"rounds": rounds, "method": method, "lr": rate, "accuracy": [grid_accuracies[rate], *other_seeds]}
+            )
+            runs[-1]["tried"] = {str(g): a for g, a in grid_accuracies.items()}
             print(runs[-1], file=sys.stderr, flush=True)
     rows = []
     for method in METHODS:
-        mine = [r for r in runs if r["method"] == method]
-        rows.append((method, *(_bench.spread([100 * a for a in r["accuracy"]], 2) for r in mine)))
+        method_runs = [r for r in runs if r["method"] == method]
+        rows.append((method, *(_bench.spread([100 * a for a in r["accuracy"]], 2) for r in method_runs)))
     headings = ("accuracy, %", *(f"{rounds} rounds" for rounds in ROUNDS))
     return _bench.finish("claim_mixvr_mnist", arguments, {"runs": runs}, headings, rows)
 

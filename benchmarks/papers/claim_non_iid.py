@@ -1,10 +1,9 @@
-"""The limit: strongly unequal data with aggressive overlap hurts; a smaller Q or a larger density is the remedy.
+"""Limitation: long overlap hurts with strongly non-IID data. A smaller Q or a higher density helps.
 
-Digits, five workers with shares that are IID, drawn from a Dirichlet distribution, or sorted by label (two classes
-each). The delay-corrected merge with Q from 0 (blocking) to 40 steps in flight beside N = 10 local ones, and the same
-number of steps for all. Shown is the test accuracy of the average of the live models. There is no target; the verdict
-says whether the limit shows: sorted by label, the longest overlap is at least five points behind no overlap, and IID it
-is not.
+Five workers train digits on partitions that are IID, Dirichlet-distributed, or split by label (two classes each).
+They use the delay-corrected merge with N = 10, Q from 0 (blocking) to 40, and the same total number of steps. The
+table shows the test accuracy of the average of the local models. The targets check that the limitation is visible:
+the longest overlap costs at least five points with data split by label, but not with IID data.
 
     python benchmarks/papers/claim_non_iid.py      about two minutes
 """
@@ -26,9 +25,9 @@ DENSITIES = (1.0, 0.25, 0.05)
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     arguments = parser.parse_args()
-    seeds = _bench.seeds_of(arguments)
-    task = _simulated.task_of("digits", arguments)
-    rows, runs, found = [], [], {}
+    seeds = _bench.parse_seeds(arguments)
+    task = _simulated.make_task("digits", arguments)
+    rows, runs, mean_accuracy = [], [], {}
     for partition in PARTITIONS:
         for density in DENSITIES:
             cells = []
@@ -49,13 +48,16 @@ def main() -> int:
                     accuracies.append(outcome.accuracy)
                     case = {"partition": partition, "density": density, "overlap_steps": overlap, "seed": seed}
                     runs.append({**case, "accuracy": outcome.accuracy, "loss": outcome.loss})
-                found[partition, density, overlap] = sum(accuracies) / len(accuracies)
+                mean_accuracy[partition, density, overlap] = sum(accuracies) / len(accuracies)
                 cells.append(_bench.spread(accuracies))
             rows.append((partition, f"{density:g}", *cells))
             print(*rows[-1], file=sys.stderr, flush=True)
-    hurt = found["by-label", 0.25, 0] - found["by-label", 0.25, 40]
-    spared = found["iid", 0.25, 0] - found["iid", 0.25, 40]
-    targets = [_bench.Target("hurt", hurt, "at least", 0.05), _bench.Target("spared", spared, "at most", 0.05)]
+    by_label_drop = mean_accuracy["by-label", 0.25, 0] - mean_accuracy["by-label", 0.25, 40]
+    iid_drop = mean_accuracy["iid", 0.25, 0] - mean_accuracy["iid", 0.25, 40]
+    targets = [
+        _bench.Target("hurt", by_label_drop, "at least", 0.05),
+        _bench.Target("spared", iid_drop, "at most", 0.05),
+    ]
     headings = ("data", "density", *(f"Q = {q}" for q in OVERLAPS))
     return _bench.finish("claim_non_iid", arguments, {"runs": runs}, headings, rows, targets)
 

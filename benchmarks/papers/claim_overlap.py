@@ -1,9 +1,9 @@
-"""Claim: overlapping saves time where the link is slow.
+"""Claim: overlapping communication with computation saves time on slow links.
 
-Real processes and the wall clock: digits, a9a and MNIST, each over a satellite-like link whose round trip takes four
-times the N-phase, density 0.05. Overlapped (N local steps, merged when the answer is there, delay-corrected) against
-blocking (the same N, then waiting), the same seed and target one after the other. Verdict: for each task the
-overlapped run needs at most 0.4 of the blocking run's time to the target loss, in the median of the pairs.
+Worker processes train digits, a9a and MNIST in real time at density 0.05, over a satellite-like link whose round
+trip is four times as long as the N local steps. Each overlapped, delay-corrected run is paired with a blocking run
+that has the same N, seed and target loss. Target: for each task, the median ratio of overlapped to blocking time to
+the target loss is at most 0.4.
 
     python benchmarks/papers/claim_overlap.py --data-dir DIR      about ten minutes
 """
@@ -18,12 +18,12 @@ from typing import Any
 
 from benchmarks import _bench, _simulated
 
-RATIO = 0.4
+MAX_TIME_RATIO = 0.4
 DENSITY = 0.05
 LOCAL = 10
-STEP_MS = 15  # N-phase 150 ms
+STEP_MS = 15  # The local steps take 150 ms.
 ROUND_TRIP_MS = 600
-# task, workers, target test loss of the average of the live models, other options
+# task, workers, target test loss of the average of the local models, additional options
 TASKS: list[tuple[str, int, float, list[str]]] = [
     ("digits", 4, 0.35, []),
     ("a9a", 8, 0.345, []),
@@ -31,37 +31,39 @@ TASKS: list[tuple[str, int, float, list[str]]] = [
 ]
 
 
-def measure(task: str, workers: int, target: float, overlap: str, seed: int, more: list[str]) -> dict[str, Any]:
+def measure(task: str, workers: int, target: float, overlap: str, seed: int, extra_flags: list[str]) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
         flags = ["--task", task, "--workers", str(workers), "--slowdown", "1", "--density", f"{DENSITY}"]
         flags += ["--local-steps", str(LOCAL), "--overlap-steps", overlap, "--step-time", f"{STEP_MS}ms"]
-        flags += ["--aggregation", "mean"]  # the paper's
+        flags += ["--aggregation", "mean"]  # As in the paper.
         flags += ["--link", f"rtt={ROUND_TRIP_MS}ms,rate=10mbit", "--target-loss", str(target)]
-        flags += ["--duration", "180s", "--eval-every", "1", "--seed", str(seed), *more]
+        flags += ["--duration", "180s", "--eval-every", "1", "--seed", str(seed), *extra_flags]
         summary = _bench.run_summary(flags, Path(scratch) / "run")
-    kept = ("seconds_to_target", "wall_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
-    return {"task": task, "overlap_steps": overlap, "seed": seed, **{key: summary[key] for key in kept}}
+    keys = ("seconds_to_target", "wall_seconds", "rounds", "steps", "loss", "accuracy", "idle_fraction", "bytes_up")
+    return {"task": task, "overlap_steps": overlap, "seed": seed, **{key: summary[key] for key in keys}}
 
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     arguments = parser.parse_args()
-    more = [] if arguments.data_dir is None else ["--data-dir", str(arguments.data_dir)]
+    extra_flags = [] if arguments.data_dir is None else ["--data-dir", str(arguments.data_dir)]
     rows, runs, targets = [], [], []
-    for task, workers, target, own in TASKS:
+    for task, workers, target, task_flags in TASKS:
         pairs = []
-        for seed in _bench.seeds_of(arguments):
-            pair = [measure(task, workers, target, overlap, seed, [*own, *more]) for overlap in ("auto", "0")]
+        for seed in _bench.parse_seeds(arguments):
+            pair = [
+                measure(task, workers, target, overlap, seed, [*task_flags, *extra_flags]) for overlap in ("auto", "0")
+            ]
             runs += pair
             pairs.append(pair)
             print(task, seed, *(r["seconds_to_target"] for r in pair), file=sys.stderr, flush=True)
         reached = all(r["seconds_to_target"] is not None for pair in pairs for r in pair)
         if not reached:
-            targets.append(_bench.Target(f"ratio, {task}", None, "at most", RATIO))
+            targets.append(_bench.Target(f"ratio, {task}", None, "at most", MAX_TIME_RATIO))
             rows.append((task, workers, target, "not reached", "not reached", "", "", ""))
             continue
         ratios = [a["seconds_to_target"] / b["seconds_to_target"] for a, b in pairs]
-        targets.append(_bench.Target(f"ratio, {task}", statistics.median(ratios), "at most", RATIO))
+        targets.append(_bench.Target(f"ratio, {task}", statistics.median(ratios), "at most", MAX_TIME_RATIO))
         idle = [max(max(pair[k]["idle_fraction"]) for pair in pairs) for k in (0, 1)]
         seconds = [_bench.spread([pair[k]["seconds_to_target"] for pair in pairs], 1) for k in (0, 1)]
         rows.append((task, workers, target, *seconds, f"{statistics.median(ratios):.2f}", *(f"{i:.1%}" for i in idle)))

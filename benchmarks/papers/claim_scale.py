@@ -1,10 +1,10 @@
-"""Scale: a thousand workers under the virtual clock, some of them dying and coming back.
+"""Simulate 1,000 workers, some of which crash and rejoin.
 
-1,000 workers with speeds from 1 to 4 and links of 100 ms and 20 Mbit/s; every ten virtual seconds 1 % of them die
-without a word and come back as new ones five seconds later. Shown are the average model's loss over time and what the
-server's own link would have to carry. The task is a9a: 32,561 samples, some 32 a worker, and so cheap that a thousand
-workers are simulated with their real gradients. Verdict: the run ends, the loss of the average is at most 0.36 (central
-training reaches 0.326), and the ledger balances.
+The workers have step times from 1× to 4× and links of 100 ms and 20 Mbit/s. Every ten virtual seconds, 1 % of them
+crash, and they rejoin as new workers five seconds later. The table shows the loss of the average model over time and
+the bandwidth that the server would need. The task is a9a (32,561 samples, about 32 per worker), which is cheap
+enough to compute real gradients. Targets: the run finishes, the loss is at most 0.36 (centralized training reaches
+0.326), and every contribution is accounted for.
 
     python benchmarks/papers/claim_scale.py --data-dir DIR      about five minutes
 """
@@ -26,7 +26,7 @@ WORKERS = 1000
 
 
 ROUNDS = 60
-LOSS = 0.36
+MAX_LOSS = 0.36
 
 
 def simulate(task: Task, workers: int, seed: int) -> SimulationResult:
@@ -41,17 +41,17 @@ def simulate(task: Task, workers: int, seed: int) -> SimulationResult:
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0")
-    parser.add_argument("--workers", type=int, default=WORKERS, help=f"how many (default {WORKERS})")
+    parser.add_argument("--workers", type=int, default=WORKERS, help=f"number of workers (default {WORKERS})")
     arguments = parser.parse_args()
     n = arguments.workers
     rows, runs = [], []
-    task = _simulated.task_of("a9a", arguments)
-    for seed in _bench.seeds_of(arguments):
+    task = _simulated.make_task("a9a", arguments)
+    for seed in _bench.parse_seeds(arguments):
         result = simulate(task, n, seed)
-        carried = (sum(result.per_worker.wire_up) + sum(result.per_worker.wire_down)) / result.virtual_seconds
+        bytes_per_s = (sum(result.per_worker.wire_up) + sum(result.per_worker.wire_down)) / result.virtual_seconds
         counts = result.contributions
         balanced = counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]
-        link = f"{8 * carried / 1e6:.1f}"
+        link = f"{8 * bytes_per_s / 1e6:.1f}"
         rows += [
             (seed, f"{e.time:.0f}", e.round, f"{e.loss:.3f}", f"{e.accuracy:.3f}", result.deaths, link)
             for e in result.evaluations
@@ -63,16 +63,16 @@ def main() -> int:
                 "virtual_seconds": result.virtual_seconds,
                 "rounds": result.rounds,
                 "deaths": result.deaths,
-                "server_bytes_per_s": carried,
+                "server_bytes_per_s": bytes_per_s,
                 "steps_total": sum(result.per_worker.steps),
                 "contributions": counts,
                 "ledger_balances": balanced,
                 "evaluations": [{"time": e.time, "loss": e.loss, "accuracy": e.accuracy} for e in result.evaluations],
             }
         )
-    headings = ("seed", "virtual s", "round", "loss", "accuracy", "deaths in all", "server's link, Mbit/s")
+    headings = ("seed", "virtual s", "round", "loss", "accuracy", "total crashes", "server's link, Mbit/s")
     targets = [
-        _bench.Target("loss", max(run["evaluations"][-1]["loss"] for run in runs), "at most", LOSS),
+        _bench.Target("loss", max(run["evaluations"][-1]["loss"] for run in runs), "at most", MAX_LOSS),
         _bench.Target("all ledgers balance", all(run["ledger_balances"] for run in runs), "exactly", True),
     ]
     return _bench.finish("claim_scale", arguments, {"runs": runs}, headings, rows, targets)

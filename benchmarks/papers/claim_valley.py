@@ -1,18 +1,18 @@
-"""What DPPF's width is worth: valleys, test accuracy, and whether a wide valley means a small generalisation gap.
+"""Measure DPPF's valley width and test accuracy, and whether wide valleys have a small generalization gap.
 
-Two problems on which a network can learn its training data by heart: MNIST, 10,000 images of which 15 % have a wrong
-label, a multilayer perceptron; and CIFAR-10, 5,000 images, a narrow residual network with 8 layers. Four workers
-average every 8 steps. Compared are DPPF, Local SGD, and synchronous SGD at the same communication and with the same
-samples: it averages as often and steps then only, with batches 8 times as large. Momentum 0.9 everywhere; learning rate
-and λ/α (α = 0.5) are chosen by the first seed's accuracy on images that are in neither set. All are simulated runs.
+The networks can memorize both training sets: an MLP on 10,000 MNIST images with 15 % label noise, and a narrow
+8-layer ResNet on 5,000 CIFAR-10 images. Four simulated workers average every 8 steps. DPPF is compared with Local
+SGD and with synchronous SGD, which takes one step per average on 8 times larger batches and so has the same
+communication and samples. All use momentum 0.9. The learning rate and λ/α (α = 0.5) are tuned with the first seed on
+a validation set.
 
-The valley's width is that of `loscar evaluate --sharpness`: from the average of the workers' models along each one's
-direction to where the loss of 1,000 training images is twice the average's. Local SGD's workers are all at the average
-when a run is over; their directions are those of the steps until the next average. Then, on MNIST, 24 runs with other
-learning rates, batches and widths: the rank correlation of the sharpness with the gap between training and test
-accuracy (both with wrong labels in the same share).
+The valley width is that of `loscar evaluate --sharpness`: the distance from the average model, along each worker's
+direction, at which the loss on 1,000 training images doubles. Local SGD's workers end at the average, so their
+directions are those of the following local steps. Finally, 24 MNIST runs with various learning rates, batch sizes
+and widths give the rank correlation between sharpness and the gap between training and test accuracy, both with the
+same label noise.
 
-Verdict: DPPF's valley is at least 4 times as wide as Local SGD's, on both problems.
+Target: on both problems, DPPF's valley is at least 4 times as wide as Local SGD's.
 
     python benchmarks/papers/claim_valley.py             about an hour
     python benchmarks/papers/claim_valley.py --only mnist
@@ -42,21 +42,22 @@ from loscar_lab.sharpness import Landscape, Vector
 
 WORKERS, PERIOD = 4, 8
 ALPHA = 0.5
-WIDER = 4.0
+MIN_WIDTH_RATIO = 4.0
 NOISE = 0.15
 CLASSES = 10
-LOOKED_AT = 1000
+LANDSCAPE_SAMPLES = 1000
 
 
 @dataclass(frozen=True)
 class Setting:
-    """One run's.
+    """Hyperparameters of one run.
 
     Attributes:
-        method: dppf, local-sgd or synchronous.
-        lr, batch: of a worker.
-        width: λ/α of dppf.
-        epochs: over the training data.
+        method: "dppf", "local-sgd" or "synchronous".
+        lr: Learning rate of a worker.
+        batch: Batch size of a worker.
+        epochs: Number of passes over the training data.
+        width: DPPF's λ/α.
     """
 
     method: str
@@ -67,8 +68,8 @@ class Setting:
 
 
 @dataclass(frozen=True)
-class Found:
-    """One run's end; everything is about the average of the workers' models."""
+class Metrics:
+    """Metrics of the average of the workers' models at the end of a run."""
 
     valley: float | None
     training_loss: float
@@ -80,31 +81,33 @@ class Found:
 
 
 class Problem(Task):
-    """Part of a data set, with wrong labels for some of it.
+    """A subset of a data set, with label noise.
 
     Args:
-        base: the whole.
-        network: makes the model.
-        sizes: images to train on, and to choose by.
-        noise: share of wrong labels.
+        base: Task that provides the full data set.
+        network: Function that builds the model.
+        sizes: Numbers of training and validation images.
+        noise: Fraction of wrong labels.
     """
 
     def __init__(self, base: Task, network: Callable[[], nn.Module], sizes: tuple[int, int], noise: float) -> None:
-        count, more = sizes
+        count, num_validation = sizes
         order = torch.from_numpy(np.random.default_rng(0).permutation(len(base.train)))
-        chosen, kept = order[:count], order[count : count + more]
+        chosen, held_out = order[:count], order[count : count + num_validation]
         data, transform = base.train, base.train.transform
         self.noise = noise
-        labels = self.disturbed(data.targets[chosen], 1)
+        labels = self.with_label_noise(data.targets[chosen], 1)
         train = ArrayDataset(data.inputs[chosen], labels, transform, has_random_transform=data.has_random_transform)
         super().__init__(base.name, train, base.test, batch_size=32, lr=0.05)
-        self.validation = ArrayDataset(data.inputs[kept], data.targets[kept], base.test.transform)
-        self.noisy_test = ArrayDataset(base.test.inputs, self.disturbed(base.test.targets, 2), base.test.transform)
+        self.validation = ArrayDataset(data.inputs[held_out], data.targets[held_out], base.test.transform)
+        self.noisy_test = ArrayDataset(
+            base.test.inputs, self.with_label_noise(base.test.targets, 2), base.test.transform
+        )
         self._network = network
 
     momentum = 0.9
 
-    def disturbed(self, labels: Tensor, seed: int) -> Tensor:
+    def with_label_noise(self, labels: Tensor, seed: int) -> Tensor:
         rng = np.random.default_rng(seed)
         wrong = torch.from_numpy(rng.random(len(labels)) < self.noise)
         shift = torch.from_numpy(rng.integers(1, CLASSES, len(labels)))
@@ -114,25 +117,25 @@ class Problem(Task):
         return self._network()
 
     def accuracy_on(self, model: nn.Module, data: ArrayDataset) -> tuple[float, float]:
-        """Loss and accuracy on other data, without augmentation."""
-        kept, self.test = self.test, ArrayDataset(data.inputs, data.targets, self.test.transform)
+        """Return the loss and accuracy on `data`, without augmentation."""
+        original, self.test = self.test, ArrayDataset(data.inputs, data.targets, self.test.transform)
         try:
-            found = self.evaluate(model)
+            metrics = self.evaluate(model)
         finally:
-            self.test = kept
-        return found.loss, found.accuracy
+            self.test = original
+        return metrics.loss, metrics.accuracy
 
 
 def problem(name: str, arguments: argparse.Namespace) -> Problem:
     if name == "mnist":
         network = lambda: nn.Sequential(nn.Flatten(), *mlp((784, 256, CLASSES)))  # noqa: E731
-        return Problem(_simulated.task_of("mnist", arguments), network, (10_000, 5_000), NOISE)
+        return Problem(_simulated.make_task("mnist", arguments), network, (10_000, 5_000), NOISE)
     network = lambda: ResNet(CLASSES, (8, 16, 32), 1, project=False)  # noqa: E731
-    return Problem(_simulated.task_of("cifar10", arguments), network, (5_000, 2_000), 0.0)
+    return Problem(_simulated.make_task("cifar10", arguments), network, (5_000, 2_000), 0.0)
 
 
-def train(task: Problem, setting: Setting, seed: int) -> Found:
-    """One run, and all that is measured of it."""
+def train(task: Problem, setting: Setting, seed: int) -> Metrics:
+    """Simulate one run and return its metrics."""
     started = time.monotonic()
     steps = setting.epochs * len(task.train) // (WORKERS * setting.batch)
     if setting.method == "synchronous":
@@ -160,32 +163,34 @@ def train(task: Problem, setting: Setting, seed: int) -> Found:
     if setting.method == "dppf":
         width = valley(task, model, [v[:size] for v in result.per_worker.vectors])
     elif setting.method == "local-sgd":
-        width = valley(task, model, [onward(task, mean, i, seed) for i in range(WORKERS)])
-    return Found(
+        width = valley(task, model, [continue_locally(task, mean, i, seed) for i in range(WORKERS)])
+    return Metrics(
         width, training_loss, training_accuracy, validation, accuracy, noisy, round(time.monotonic() - started, 1)
     )
 
 
-def valley(task: Problem, model: nn.Module, places: list[Vector]) -> float | None:
-    """Its width, by the loss on some of the training images."""
-    kept = task.train
-    task.train = ArrayDataset(kept.inputs[:LOOKED_AT], kept.targets[:LOOKED_AT], task.test.transform)
+def valley(task: Problem, model: nn.Module, points: list[Vector]) -> float | None:
+    """Return the valley width, measured on a subset of the training images."""
+    original = task.train
+    task.train = ArrayDataset(
+        original.inputs[:LANDSCAPE_SAMPLES], original.targets[:LANDSCAPE_SAMPLES], task.test.transform
+    )
     try:
-        return Landscape(task, model, places).valley().mean_width
+        return Landscape(task, model, points).valley().mean_width
     finally:
-        task.train = kept
+        task.train = original
 
 
-def onward(task: Problem, place: Vector, worker: int, seed: int) -> Vector:
-    """Where the steps until the next average take a worker."""
+def continue_locally(task: Problem, point: Vector, worker: int, seed: int) -> Vector:
+    """Return a worker's parameters after `PERIOD` more local steps from `point`."""
     model = task.make_model(0)
     view = FlatModel(model)
     size = view.layout.num_parameters
-    view.load_parameters(place[:size])
-    view.load_buffers(place[size:])
+    view.load_parameters(point[:size])
+    view.load_buffers(point[size:])
     optimizer = task.make_optimizer(model)
-    share = partition(task.train.targets.numpy(), "iid", WORKERS, worker, seed)
-    batches = BatchIterator(task.train, share, task.batch_size, seed=seed, slot=worker, incarnation=1)
+    indices = partition(task.train.targets.numpy(), "iid", WORKERS, worker, seed)
+    batches = BatchIterator(task.train, indices, task.batch_size, seed=seed, slot=worker, incarnation=1)
     for _ in range(PERIOD):
         optimizer.zero_grad()
         task.loss(model, next(batches)).backward()  # type: ignore[no-untyped-call]
@@ -193,8 +198,8 @@ def onward(task: Problem, place: Vector, worker: int, seed: int) -> Vector:
     return view.read_parameters().copy()
 
 
-def tell(name: str, seed: int, setting: Setting, found: Found) -> dict[str, Any]:
-    entry = {"data": name, "seed": seed, **asdict(setting), **asdict(found)}
+def log_run(name: str, seed: int, setting: Setting, metrics: Metrics) -> dict[str, Any]:
+    entry = {"data": name, "seed": seed, **asdict(setting), **asdict(metrics)}
     print(entry, file=sys.stderr, flush=True)
     return entry
 
@@ -206,36 +211,36 @@ GRIDS: dict[str, dict[str, Any]] = {
 
 
 def comparison(name: str, arguments: argparse.Namespace) -> list[dict[str, Any]]:
-    """The best setting of each method by the first seed, and the other seeds with it."""
-    task, grid, seeds = problem(name, arguments), GRIDS[name], _bench.seeds_of(arguments)
+    """Tune each method with the first seed, and repeat its best setting with the other seeds."""
+    task, grid, seeds = problem(name, arguments), GRIDS[name], _bench.parse_seeds(arguments)
     runs: list[dict[str, Any]] = []
 
-    def tried(settings: list[Setting]) -> Setting:
-        found = [(train(task, s, seeds[0]), s) for s in settings]
-        entries = [tell(name, seeds[0], s, f) for f, s in found]
-        best = max(range(len(found)), key=lambda i: found[i][0].validation_accuracy)
+    def tune(settings: list[Setting]) -> Setting:
+        metrics = [(train(task, s, seeds[0]), s) for s in settings]
+        entries = [log_run(name, seeds[0], s, f) for f, s in metrics]
+        best = max(range(len(metrics)), key=lambda i: metrics[i][0].validation_accuracy)
         entries[best]["chosen"] = True
         runs.extend(entries)
         chosen = settings[best]
-        runs.extend(tell(name, seed, chosen, train(task, chosen, seed)) | {"chosen": True} for seed in seeds[1:])
+        runs.extend(log_run(name, seed, chosen, train(task, chosen, seed)) | {"chosen": True} for seed in seeds[1:])
         return chosen
 
     base = Setting("local-sgd", 0.0, 32, grid["epochs"])
-    local = tried([replace(base, lr=lr) for lr in grid["lr"]])
-    tried([replace(base, method="synchronous", lr=lr) for lr in (*grid["lr"], *grid["more"])])
-    tried([replace(base, method="dppf", lr=local.lr, width=width) for width in grid["width"]])
+    local = tune([replace(base, lr=lr) for lr in grid["lr"]])
+    tune([replace(base, method="synchronous", lr=lr) for lr in (*grid["lr"], *grid["more"])])
+    tune([replace(base, method="dppf", lr=local.lr, width=width) for width in grid["width"]])
     return runs
 
 
 def correlation(arguments: argparse.Namespace) -> tuple[list[dict[str, Any]], float, float]:
-    """The runs, and the rank correlation with its p-value."""
+    """Return the runs, the rank correlation of sharpness and generalization gap, and its p-value."""
     task = problem("mnist", arguments)
     runs = []
     for lr in (0.01, 0.03):
         for batch in (16, 64):
             for width in (0.0, 0.5, 1.0, 2.0, 4.0, 8.0):
                 setting = Setting("dppf" if width else "local-sgd", lr, batch, 20, width)
-                runs.append(tell("mnist, gap", 0, setting, train(task, setting, 0)))
+                runs.append(log_run("mnist, gap", 0, setting, train(task, setting, 0)))
     known = [r for r in runs if r["valley"]]
     gaps = [r["training_accuracy"] - r["noisy_accuracy"] for r in known]
     rank = spearmanr([1 / r["valley"] for r in known], gaps)
@@ -244,7 +249,7 @@ def correlation(arguments: argparse.Namespace) -> tuple[list[dict[str, Any]], fl
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
-    parser.add_argument("--only", choices=("mnist", "cifar10", "gap"), help="one part alone")
+    parser.add_argument("--only", choices=("mnist", "cifar10", "gap"), help="run only this part")
     arguments = parser.parse_args()
     runs: list[dict[str, Any]] = []
     result: dict[str, Any] = {"runs": runs}
@@ -258,27 +263,27 @@ def main() -> int:
             for m in ("dppf", "local-sgd", "synchronous")
         }
         widths = [statistics.fmean(r["valley"] for r in chosen[method]) for method in ("dppf", "local-sgd")]
-        targets.append(_bench.Target(f"wider, {name}", widths[0] / widths[1], "at least", WIDER))
-        for method, mine in chosen.items():
-            width = f"{mine[0]['width']:g}" if method == "dppf" else ""
-            valleys = [r["valley"] for r in mine if r["valley"]]
+        targets.append(_bench.Target(f"wider, {name}", widths[0] / widths[1], "at least", MIN_WIDTH_RATIO))
+        for method, method_runs in chosen.items():
+            width = f"{method_runs[0]['width']:g}" if method == "dppf" else ""
+            valleys = [r["valley"] for r in method_runs if r["valley"]]
             rows.append(
                 (
                     name,
                     method,
-                    mine[0]["lr"],
+                    method_runs[0]["lr"],
                     width,
-                    _bench.spread([100 * r["accuracy"] for r in mine], 2),
-                    _bench.spread([100 * r["training_accuracy"] for r in mine], 2),
+                    _bench.spread([100 * r["accuracy"] for r in method_runs], 2),
+                    _bench.spread([100 * r["training_accuracy"] for r in method_runs], 2),
                     _bench.spread(valleys, 2) if valleys else "",
                 )
             )
     if arguments.only in (None, "gap"):
-        more, rank, p = correlation(arguments)
-        runs += more
-        result["rank_correlation"] = {"runs": len(more), "statistic": rank, "p": p}
-        print(f"rank correlation of sharpness and gap over {len(more)} runs: {rank:.2f} (p = {p:.1g})")
-    headings = ("data", "method", "lr", "λ/α", "test accuracy, %", "training accuracy, %", "valley's width")
+        gap_runs, rank, p = correlation(arguments)
+        runs += gap_runs
+        result["rank_correlation"] = {"runs": len(gap_runs), "statistic": rank, "p": p}
+        print(f"rank correlation of sharpness and gap over {len(gap_runs)} runs: {rank:.2f} (p = {p:.1g})")
+    headings = ("data", "method", "lr", "λ/α", "test accuracy, %", "training accuracy, %", "valley width")
     return _bench.finish("claim_valley", arguments, result, headings, rows, targets)
 
 

@@ -1,15 +1,15 @@
-"""The a9a figures of the LOSCAR-SGD paper (arXiv 2605.20866), drawn again under its logical clock.
+"""Reproduce the a9a figures of the LOSCAR-SGD paper (arXiv 2605.20866) under its logical clock.
 
-Four workers need τ = 1, 2, 3 and 6 units of time for a step, T is their least common multiple. In a round each takes
-N = M·T/τ steps, sends K = ⌈p·d⌉ coordinates, and takes Q = ζ/τ more until the average is there; a blocking worker waits
-instead. So the rounds of all merges last equally long. Selection and merges are those of the runs. Measured is the
-average of the live models on the training data. The paper has no tables: its values were read off its figures, to about
-0.003, by https://github.com/nnvt/asynchronous-training. There is no target.
+Four workers need τ = 1, 2, 3 and 6 time units per step, and T is the least common multiple. In a round, each worker
+takes N = M·T/τ steps, sends K = ⌈p·d⌉ coordinates, and takes Q = ζ/τ more steps until the average arrives. A
+blocking worker waits instead, so rounds are equally long for all merges. Selection and merges use LOSCAR's code. The
+average of the local models is evaluated on the training data. The paper has no tables; its values were read from its
+figures, to about 0.003, by https://github.com/nnvt/asynchronous-training. There is no target.
 
-Overwriting loses most in the rounds that carry the bias.
+Overwriting loses most in the rounds that select the bias.
 
-    python benchmarks/papers/paper.py --data-dir DIR      twenty seeds, a quarter of an hour
-    … --seeds 0 --output FILE                         one, half a minute
+    python benchmarks/papers/paper.py --data-dir DIR               twenty seeds, 15 minutes
+    python benchmarks/papers/paper.py --seeds 0 --output FILE      one seed, half a minute
 """
 
 from __future__ import annotations
@@ -36,26 +36,26 @@ from loscar_core.selection.selectors import SelectionKind, select
 
 BATCH = 256
 MERGES = ("blocking", "overwrite", "delay-corrected")
-Shown = tuple[float | None, float | None, float | None]
-"""What the paper shows for each of `MERGES`, as far as it is known."""
+PaperValues = tuple[float | None, float | None, float | None]
+"""The paper's value for each of `MERGES`, or None where it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One experiment.
+    """Parameters of one experiment.
 
     Attributes:
-        budget: M.
-        delay: ζ, in units of time.
-        paper: by (measure, round).
-        density: p.
-        step_times: τ.
-        data: how the workers share the training data.
+        budget: Local computation budget M.
+        delay: Communication delay ζ, in time units.
+        paper: The paper's values by (metric, round).
+        density: Density p.
+        step_times: Time units τ per step of each worker.
+        data: Partition of the training data among the workers.
     """
 
     budget: int
     delay: int
-    paper: Mapping[tuple[str, int], Shown]
+    paper: Mapping[tuple[str, int], PaperValues]
     density: float = 0.3
     step_times: tuple[int, ...] = (1, 2, 3, 6)
     rounds: int = 20
@@ -74,14 +74,14 @@ MAIN = {
 }
 LONG_COMPUTE = {("loss", 1): (None, 0.453, 0.450), ("loss", 20): (None, 0.324, 0.324)}
 LONG_DELAY = {("loss", 1): (None, 0.510, 0.487), ("loss", 20): (None, 0.330, 0.327)}
-UNEQUAL = {("loss", 1): (None, 0.485, 0.476), ("loss", 20): (None, 0.326, 0.326)}
+HETEROGENEOUS = {("loss", 1): (None, 0.485, 0.476), ("loss", 20): (None, 0.326, 0.326)}
 STRESS = {("accuracy", 1): (0.665, 0.776, 0.760), ("accuracy", 40): (0.791, 0.778, 0.742)}
 FIGURES = {
     "main": [Setting(3, 6, MAIN)],
     "merge": [
         Setting(8, 6, LONG_COMPUTE),
         Setting(2, 24, LONG_DELAY),
-        Setting(2, 20, UNEQUAL, step_times=(1, 2, 10, 20)),
+        Setting(2, 20, HETEROGENEOUS, step_times=(1, 2, 10, 20)),
     ],
     "sparsity": [
         Setting(4, 6, {("loss", 20): (0.333, None, 0.330)}, density=0.001),
@@ -104,29 +104,31 @@ FIGURES = {
 
 
 class Problem(Protocol):
-    """What the workers train."""
+    """A model and the data that the workers train it on."""
 
     start: Tensor
-    """Everybody's first model, (d,)."""
+    """Initial parameters of all workers, shape (d,)."""
 
     def train(self, model: Tensor, worker: int, steps: int) -> None:
-        """Take steps with the worker's next batches, in place."""
+        """Update `model` in place with the worker's next `steps` batches."""
 
     def measure(self, model: Tensor) -> dict[str, float]: ...
 
 
 class Adult:
-    """Logistic regression on `standardised` a9a.
+    """Logistic regression on standardized a9a.
 
     Args:
-        first: the model before training, (d,).
+        initial: Initial parameters, shape (d,).
     """
 
-    def __init__(self, data: ArrayDataset, first: Tensor, setting: Setting, seed: int) -> None:
-        self.data, self.start, self.lr = data, first, setting.lr
+    def __init__(self, data: ArrayDataset, initial: Tensor, setting: Setting, seed: int) -> None:
+        self.data, self.start, self.lr = data, initial, setting.lr
         workers = len(setting.step_times)
-        shares = [partition(data.targets.numpy(), setting.data, workers, slot, seed) for slot in range(workers)]
-        self.batches = [BatchIterator(data, share, BATCH, seed=seed, slot=slot) for slot, share in enumerate(shares)]
+        partitions = [partition(data.targets.numpy(), setting.data, workers, slot, seed) for slot in range(workers)]
+        self.batches = [
+            BatchIterator(data, indices, BATCH, seed=seed, slot=slot) for slot, indices in enumerate(partitions)
+        ]
 
     def train(self, model: Tensor, worker: int, steps: int) -> None:
         for inputs, targets in islice(self.batches[worker], steps):
@@ -142,8 +144,8 @@ class Adult:
         }
 
 
-def standardised(data: ArrayDataset) -> ArrayDataset:
-    """Nine tenths of the rows (the paper keeps the others for validation), with a last column of ones for the bias."""
+def standardized(data: ArrayDataset) -> ArrayDataset:
+    """Return 90 % of the rows, standardized and with a bias column. The paper holds out the rest for validation."""
     rows = np.random.default_rng(0).permutation(len(data))[len(data) // 10 :]
     inputs, targets = data.take(torch.from_numpy(rows))
     spread = inputs.std(0)
@@ -152,78 +154,80 @@ def standardised(data: ArrayDataset) -> ArrayDataset:
 
 
 def gradient(model: Tensor, inputs: Tensor, targets: Tensor) -> Tensor:
-    """Of the mean logistic loss."""
+    """Return the gradient of the mean logistic loss."""
     return (torch.sigmoid(inputs @ model) - targets) @ inputs / len(targets)
 
 
-def run(problem: Problem, setting: Setting, way: str, seed: int) -> Iterator[dict[str, float]]:
-    """What is measured at the start and after each round; `way` is one of `MERGES`."""
-    kind = MergeKind.DELAY_CORRECTED if way == "blocking" else MergeKind(way)
+def run(problem: Problem, setting: Setting, variant: str, seed: int) -> Iterator[dict[str, float]]:
+    """Yield the metrics at the start and after each round. `variant` is one of `MERGES`."""
+    kind = MergeKind.DELAY_CORRECTED if variant == "blocking" else MergeKind(variant)
     period = math.lcm(*setting.step_times)
-    live = problem.start.repeat(len(setting.step_times), 1)
+    local_models = problem.start.repeat(len(setting.step_times), 1)
     anchor = problem.start.clone()
     count = math.ceil(setting.density * len(anchor))
-    yield problem.measure(live.mean(0))
+    yield problem.measure(local_models.mean(0))
     for number in range(1, setting.rounds + 1):
         for worker, step_time in enumerate(setting.step_times):
-            problem.train(live[worker], worker, setting.budget * period // step_time)
+            problem.train(local_models[worker], worker, setting.budget * period // step_time)
         chosen = torch.from_numpy(select(SelectionKind.RANDOM, seed, number, len(anchor), count))
         before = anchor[chosen]
-        sent = live[:, chosen] - before
-        if way != "blocking":
+        sent = local_models[:, chosen] - before
+        if variant != "blocking":
             for worker, step_time in enumerate(setting.step_times):
-                problem.train(live[worker], worker, setting.delay // step_time)
+                problem.train(local_models[worker], worker, setting.delay // step_time)
         anchor[chosen] = before + sent.mean(0)
-        for mine, own in zip(live, sent, strict=True):
-            merged = merge(kind, before.numpy(), anchor[chosen].numpy(), own.numpy())
-            mine[chosen] = torch.from_numpy(merged(mine[chosen].numpy()))
-        yield problem.measure(live.mean(0))
+        for local, update in zip(local_models, sent, strict=True):
+            merged = merge(kind, before.numpy(), anchor[chosen].numpy(), update.numpy())
+            local[chosen] = torch.from_numpy(merged(local[chosen].numpy()))
+        yield problem.measure(local_models.mean(0))
 
 
-def rows_of(setting: Setting, runs: Mapping[str, Sequence[Sequence[Mapping[str, float]]]]) -> list[list[str]]:
-    """The table's rows of a setting; `runs` has, by merge and seed, what was measured after each round."""
+def table_rows(setting: Setting, runs: Mapping[str, Sequence[Sequence[Mapping[str, float]]]]) -> list[list[str]]:
+    """Return the table rows of a setting. `runs` holds the metrics by merge, seed and round."""
     rows = []
     for (measure, number), shown in setting.paper.items():
-        found = {way: [run[number][measure] for run in runs[way]] for way in MERGES}
+        values = {variant: [run[number][measure] for run in runs[variant]] for variant in MERGES}
         cells = [
-            _bench.spread(found[way]) + ("" if value is None else f" ({value:.3f})")
-            for way, value in zip(MERGES, shown, strict=True)
+            _bench.spread(values[variant]) + ("" if value is None else f" ({value:.3f})")
+            for variant, value in zip(MERGES, shown, strict=True)
         ]
         sign = -1 if measure == "accuracy" else 1
-        ahead = sum(sign * a < sign * b for a, b in zip(found["delay-corrected"], found["overwrite"], strict=True))
-        rows.append([str(setting), f"{measure}, round {number}", *cells, f"{ahead} of {len(runs[MERGES[0]])}"])
+        wins = sum(sign * a < sign * b for a, b in zip(values["delay-corrected"], values["overwrite"], strict=True))
+        rows.append([str(setting), f"{measure}, round {number}", *cells, f"{wins} of {len(runs[MERGES[0]])}"])
     return rows
 
 
-HEADINGS = ["setting", "measured", "blocking", "overwriting", "corrected", "corrected ahead"]
+HEADINGS = ["setting", "measured", "blocking", "overwriting", "corrected", "corrected wins"]
 
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds=",".join(map(str, range(20))))
-    parser.add_argument("--only", choices=FIGURES, help="only this part")
+    parser.add_argument("--only", choices=FIGURES, help="reproduce only this figure")
     arguments = parser.parse_args()
-    seeds = _bench.seeds_of(arguments)
-    task = _simulated.task_of("a9a", arguments)
-    data = standardised(task.train)
-    first = {seed: parameters_to_vector(task.make_model(seed).parameters()).detach() for seed in seeds}
+    seeds = _bench.parse_seeds(arguments)
+    task = _simulated.make_task("a9a", arguments)
+    data = standardized(task.train)
+    initial = {seed: parameters_to_vector(task.make_model(seed).parameters()).detach() for seed in seeds}
     tables, curves = {}, {}
     for name in [arguments.only] if arguments.only else FIGURES:
         rows = []
         for setting in FIGURES[name]:
             runs = {
-                way: [list(run(Adult(data, first[seed], setting, seed), setting, way, seed)) for seed in seeds]
-                for way in MERGES
+                variant: [
+                    list(run(Adult(data, initial[seed], setting, seed), setting, variant, seed)) for seed in seeds
+                ]
+                for variant in MERGES
             }
-            rows += rows_of(setting, runs)
+            rows += table_rows(setting, runs)
             curves[str(setting)] = {
-                way: [round(fmean(at["loss"] for at in after), 4) for after in zip(*mine, strict=True)]
-                for way, mine in runs.items()
+                variant: [round(fmean(at["loss"] for at in after), 4) for after in zip(*seed_runs, strict=True)]
+                for variant, seed_runs in runs.items()
             }
         tables[name] = {"headings": HEADINGS, "rows": rows}
         print(f"{name}\n{_bench.table(HEADINGS, rows)}\n", file=sys.stderr, flush=True)
     result = {"seeds": seeds, "tables": tables, "mean_loss": curves}
-    every = [row for shown in tables.values() for row in shown["rows"]]
-    return _bench.finish("paper", arguments, result, HEADINGS, every)
+    all_rows = [row for shown in tables.values() for row in shown["rows"]]
+    return _bench.finish("paper", arguments, result, HEADINGS, all_rows)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""The CIFAR-10 experiments of the LOSCAR-SGD paper, much smaller: a network in the paper's two regimes.
+"""Reproduce the two CIFAR-10 regimes of the LOSCAR-SGD paper at a much smaller scale.
 
-As in `paper.py`, with the paper's batches of 256, learning rate 0.05, weight decay 0.0005, and workers that all draw
-from all training images. The network has two convolutions (the paper's is not described), and a run lasts 720 units of
-time instead of some 35,000. Measured is the test data's accuracy. There is no target.
+The setup is that of `paper.py`, with the paper's batch size 256, learning rate 0.05 and weight decay 0.0005. All
+workers sample from the whole training set. The network has two convolutions (the paper does not describe its own),
+and a run lasts 720 time units instead of about 35,000. The metric is test accuracy. There is no target.
 
-    python benchmarks/papers/paper_cifar10.py --data-dir DIR      one seed, some five minutes
+    python benchmarks/papers/paper_cifar10.py --data-dir DIR      one seed, about five minutes
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import _bench, _simulated
-from benchmarks.papers.paper import BATCH, HEADINGS, MERGES, Setting, rows_of, run
+from benchmarks.papers.paper import BATCH, HEADINGS, MERGES, Setting, run, table_rows
 from loscar.tasks.cifar10 import Cifar10
 from loscar.tasks.partition import BatchIterator
 
@@ -27,7 +27,7 @@ SETTINGS = [
 ]
 
 
-class Small(Cifar10):
+class SmallCifar10(Cifar10):
     momentum = 0.0
 
     def build_model(self) -> nn.Module:
@@ -38,17 +38,17 @@ class Small(Cifar10):
         )
 
 
-class Images:
-    """A `paper.Problem`."""
+class Cifar10Problem:
+    """CIFAR-10 as a `paper.Problem`."""
 
-    def __init__(self, task: Small, workers: int, seed: int) -> None:
+    def __init__(self, task: SmallCifar10, workers: int, seed: int) -> None:
         self.task, self.model = task, task.make_model(seed)
         self.start = parameters_to_vector(self.model.parameters()).detach()
         everything = np.arange(len(task.train))
         self.batches = [BatchIterator(task.train, everything, BATCH, seed=seed, slot=slot) for slot in range(workers)]
 
     def train(self, model: Tensor, worker: int, steps: int) -> None:
-        vector_to_parameters(model, self.model.parameters())  # as views, so that the optimizer changes `model` itself
+        vector_to_parameters(model, self.model.parameters())  # Views, so that the optimizer updates `model` in place.
         optimizer = self.task.make_optimizer(self.model)
         for batch in islice(self.batches[worker], steps):
             optimizer.zero_grad()
@@ -62,16 +62,18 @@ class Images:
 
 def main() -> int:
     arguments = _simulated.parser(__doc__, seeds="0").parse_args()
-    seeds = _bench.seeds_of(arguments)
-    task = Small(arguments.data_dir)
+    seeds = _bench.parse_seeds(arguments)
+    task = SmallCifar10(arguments.data_dir)
     task.configure(lr=0.05)
     rows = []
     for setting in SETTINGS:
         runs = {}
-        for way in MERGES:
-            runs[way] = [list(run(Images(task, len(setting.step_times), s), setting, way, s)) for s in seeds]
-            print(setting, way, runs[way][0][-1], file=sys.stderr, flush=True)
-        rows += [row[:-1] for row in rows_of(setting, runs)]
+        for variant in MERGES:
+            runs[variant] = [
+                list(run(Cifar10Problem(task, len(setting.step_times), s), setting, variant, s)) for s in seeds
+            ]
+            print(setting, variant, runs[variant][0][-1], file=sys.stderr, flush=True)
+        rows += [row[:-1] for row in table_rows(setting, runs)]
     return _bench.finish("paper_cifar10", arguments, {"seeds": seeds}, HEADINGS[:-1], rows)
 
 

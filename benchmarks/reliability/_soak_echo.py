@@ -1,4 +1,4 @@
-"""Streams to a bare gRPC echo: what messages cost on this machine in this minute, without a protocol."""
+"""Clients of a plain gRPC echo server, which measure the current message latency of this machine."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from loscar_lab.loadtest.echo_baseline import METHOD
 from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 MESSAGE = bytes(850)
-"""About what a contribution of the soak takes."""
+"""A message of about the size of a contribution in the soak test."""
 
 
 class Echo:
-    """Streams to an echo process.
+    """An echo server process and streams to it.
 
     Args:
-        streams: how many, each with a connection of its own.
+        streams: Number of streams, each with its own connection.
     """
 
     def __init__(self, streams: int) -> None:
@@ -39,26 +39,26 @@ class Echo:
         assert self._process.stdout is not None
         port = int(self._process.stdout.readline())
         for _ in range(self._streams):
-            opened = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS)
-            self._channels.append(opened)
-            self._calls.append(opened.stream_stream(METHOD)())
+            channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS)
+            self._channels.append(channel)
+            self._calls.append(channel.stream_stream(METHOD)())
         await self.round_trips()
 
     async def round_trips(self) -> list[float]:
-        """Seconds for one message there and back on each stream, all at the same time."""
+        """Send one message on all streams concurrently, and return the round-trip times in seconds."""
 
-        async def one(call: Any) -> float:
+        async def round_trip(call: Any) -> float:
             started = time.perf_counter()
             await call.write(MESSAGE)
             await call.read()
             return time.perf_counter() - started
 
-        return list(await asyncio.gather(*map(one, self._calls)))
+        return list(await asyncio.gather(*map(round_trip, self._calls)))
 
     async def close(self) -> None:
         for call in self._calls:
             call.cancel()
-        for opened in self._channels:
-            await opened.close()
+        for channel in self._channels:
+            await channel.close()
         self._process.kill()
         self._process.communicate()

@@ -1,15 +1,15 @@
-"""What becomes of a run whose processes and links fail all the time: `tests/harness/chaos_run`, seed after seed.
+"""Run `tests/harness/chaos_run`, which injects process and link failures into a run, with several seeds.
 
-Target: no contribution lost or counted twice, all that each worker has learned in the final model, all models equal to
-the bit, nothing left behind, and an accuracy within one point of a run of equal duration in peace; for every seed.
-About three minutes a seed.
+Targets for every seed: no contribution is lost or counted twice, the final model contains every worker's progress,
+all models are bitwise identical, nothing is left behind, and the accuracy is within one point of a fault-free run of
+the same duration. Each seed takes about three minutes.
 
     python benchmarks/reliability/chaos.py
     python benchmarks/reliability/chaos.py --seeds 1
     python benchmarks/reliability/chaos.py --deaths 500 --seconds 110 --faults 1 --workers 3 --parallel 4
 
-With `--deaths` servers and workers die, and nothing else happens. A server's death counts if it had the run, and the
-next one went on with it. Most of the time all wait for each other, so several runs at a time take hardly longer.
+With `--deaths`, the only faults are server and worker crashes. A server crash counts if the server held the run and
+its successor resumed it. The processes mostly wait for each other, so parallel runs take hardly longer than one.
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ HEADINGS = (
     "servers died",
     "workers died",
     "rounds closed",
-    "abandoned, undone",
-    "contributions in",
-    "made aside",
+    "rounds rolled back",
+    "contributions included",
+    "asynchronous",
     "lost",
     "counted twice",
-    "books off by",
+    "audit error",
     "accuracy",
-    "in peace",
+    "without faults",
 )
 
 
-DEADLY = ["--no-baseline", "--patience=1m", "--kinds"]
-DEADLY += ["server killed,server killed with one worker ahead,server and worker killed"]
-"""For many deaths in little time: a worker's start takes seconds of computing time, a server's takes little."""
+CRASH_OPTIONS = ["--no-baseline", "--patience=1m", "--kinds"]
+CRASH_OPTIONS += ["server killed,server killed with one worker ahead,server and worker killed"]
+"""Options for many crashes in little time. They favor servers, which restart much faster than workers."""
 
 
 def run(seed: int, options: list[str]) -> dict[str, Any]:
-    """One chaos run; its verdict."""
+    """Execute one chaos run and return its verdict."""
     command = [sys.executable, "-m", "chaos_run", "--json", "--log-level", "warning", "--seed", str(seed), *options]
     paths = [str(_bench.ROOT / "tests" / "harness"), *filter(None, [os.environ.get("PYTHONPATH")])]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment, check=False)
-    if not done.stdout:
-        sys.exit(f"the chaos run with seed {seed} ended with status {done.returncode}")
-    verdict: dict[str, Any] = json.loads(done.stdout)
+    process = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment, check=False)
+    if not process.stdout:
+        sys.exit(f"the chaos run with seed {seed} ended with status {process.returncode}")
+    verdict: dict[str, Any] = json.loads(process.stdout)
     print(
         f"seed {seed}: {verdict['faults_total']} faults, {deaths([verdict])} deaths, {verdict['rounds']} rounds, "
         f"{verdict['contributions_lost']} contributions lost, {verdict['contributions_doubled']} counted twice",
@@ -89,31 +89,33 @@ def row(verdict: dict[str, Any]) -> list[str]:
 
 
 def deaths(verdicts: list[dict[str, Any]]) -> int:
-    """How many processes have died in these runs."""
+    """Return the number of processes that crashed in these runs."""
     return sum(sum(verdict["deaths"].values()) for verdict in verdicts)
 
 
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--seeds", metavar="N", type=int, default=5, help="seeds 0 to N-1 (default 5)")
-    parser.add_argument("--deaths", metavar="N", type=int, help="instead, go on until so many processes have died")
-    parser.add_argument("--seconds", metavar="S", type=float, default=60.0, help="of faults, each (default 60)")
-    parser.add_argument("--faults", metavar="F", type=float, default=0.8, help="a second (default 0.8)")
-    parser.add_argument("--workers", metavar="N", type=int, default=8, help="in each run (default 8)")
+    parser.add_argument("--deaths", metavar="N", type=int, help="run seeds until N processes have crashed")
+    parser.add_argument(
+        "--seconds", metavar="S", type=float, default=60.0, help="fault injection time per run (default 60)"
+    )
+    parser.add_argument("--faults", metavar="F", type=float, default=0.8, help="faults per second (default 0.8)")
+    parser.add_argument("--workers", metavar="N", type=int, default=8, help="workers per run (default 8)")
     parser.add_argument("--parallel", metavar="N", type=int, default=1, help="runs at a time (default 1)")
     arguments = parser.parse_args()
     options = [f"--{name}={getattr(arguments, name)}" for name in ("seconds", "faults", "workers")]
-    name, wanted = ("chaos", None) if arguments.deaths is None else ("chaos_deaths", arguments.deaths)
-    options += [] if wanted is None else DEADLY
+    name, min_deaths = ("chaos", None) if arguments.deaths is None else ("chaos_deaths", arguments.deaths)
+    options += [] if min_deaths is None else CRASH_OPTIONS
     verdicts: list[dict[str, Any]] = []
     started = time.monotonic()
     with ThreadPoolExecutor(arguments.parallel) as pool:
-        while len(verdicts) < arguments.seeds if wanted is None else deaths(verdicts) < wanted:
+        while len(verdicts) < arguments.seeds if min_deaths is None else deaths(verdicts) < min_deaths:
             seeds = range(len(verdicts), len(verdicts) + arguments.parallel)
-            found = list(pool.map(partial(run, options=options), seeds))
-            verdicts += found
-            if wanted is not None and not deaths(found):
-                break  # it would go on for ever
+            batch = list(pool.map(partial(run, options=options), seeds))
+            verdicts += batch
+            if min_deaths is not None and not deaths(batch):
+                break  # Without crashes, the loop would never end.
     rows = [row(verdict) for verdict in verdicts]
     result = {
         "seconds": arguments.seconds,

@@ -1,12 +1,12 @@
-"""Random schedules of the two state machines, far more of them than the test suite runs: does everything add up?
+"""Test the server and worker state machines with far more random schedules than the test suite runs.
 
-Each schedule drives a server and some workers through lost, late and repeated messages, broken streams, crashes,
-servers that die, stale servers and clock jumps, as its kind says; a book that has seen everything checks the invariants
-after every event (see `tests/harness/invariants.py`). Size and pace of the rounds are drawn, the automatic ones most often; one
-kind has nothing but default settings. Target: no violation in 1,000 schedules with at least three faults each: streams
-that break, servers and workers that die. (`make test-all` shows that schedules notice each rule that is switched off.)
+Each schedule drives a server and several workers through the faults of its kind: lost, delayed and duplicated
+messages, broken streams, worker and server crashes, stale servers and clock jumps. The invariants in
+`tests/harness/invariants.py` are checked after every event. Round size and sync schedule are random, most often
+auto-tuned, and one kind uses only default settings. Target: no violation in 1,000 schedules that each have at least
+three broken streams or crashes. `make test-all` verifies that the schedules detect every disabled protocol rule.
 
-    make schedules                              ten minutes of computing time, on all cores
+    make schedules                              ten minutes of CPU time, on all cores
     make schedules ARGS="--schedules 10000"
 """
 
@@ -25,55 +25,57 @@ from benchmarks import _bench
 from loscar_core.errors import LoscarError
 
 FIRST_SEED = 10_000
-"""Not those of the suite."""
+"""The seeds differ from those of the test suite."""
 
-FAULTS = 3
-"""Only schedules with so many count."""
+MIN_FAULTS = 3
+"""Only schedules with at least this many faults count toward the target."""
 
 KINDS: dict[str, Chaos] = {
     **{name: chaos for name, chaos in SCHEDULES.items() if chaos.cut},
     **{f"{name}, servers die" if name in SCHEDULES else name: chaos for name, chaos in DEATHS.items()},
 }
 
-HEADINGS = ("schedules with", "run", f"with {FAULTS} faults or more", "faults", "violations", "rounds committed")
+HEADINGS = ("schedules with", "run", f"with {MIN_FAULTS} faults or more", "faults", "violations", "rounds committed")
 
 
 def run(name: str, seed: int) -> tuple[int, int, str]:
-    """One schedule: its faults, its rounds, and what went wrong."""
+    """Run one schedule, and return its fault count, its round count, and an error message or ""."""
     try:
-        found = KINDS[name].run(seed)
-        assert found.machine.replica is not None
-        return found.faults, found.machine.replica.position.round, ""
+        cluster = KINDS[name].run(seed)
+        assert cluster.machine.replica is not None
+        return cluster.faults, cluster.machine.replica.position.round, ""
     except (AssertionError, LoscarError) as error:
         return 0, 0, f"{name}, seed {seed}: {type(error).__name__}: {error!s:.200}"
 
 
-def row(name: str, found: list[tuple[int, int, str]]) -> list[str]:
-    faults, rounds, failures = zip(*found, strict=True)
-    many = sum(n >= FAULTS for n in faults)
-    return [name, *map(str, (len(found), many, sum(faults), sum(map(bool, failures)), sum(rounds)))]
+def row(name: str, results: list[tuple[int, int, str]]) -> list[str]:
+    faults, rounds, failures = zip(*results, strict=True)
+    num_counted = sum(n >= MIN_FAULTS for n in faults)
+    return [name, *map(str, (len(results), num_counted, sum(faults), sum(map(bool, failures)), sum(rounds)))]
 
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--schedules", metavar="N", type=int, default=1000, help="with three faults (default 1000)")
-    parser.add_argument("--minutes", metavar="M", type=float, default=120.0, help="begin none after so long")
-    parser.add_argument("--seed", metavar="N", type=int, default=FIRST_SEED, help=f"the first (default {FIRST_SEED})")
+    parser.add_argument(
+        "--schedules", metavar="N", type=int, default=1000, help="schedules with 3+ faults (default 1000)"
+    )
+    parser.add_argument("--minutes", metavar="M", type=float, default=120.0, help="start no schedule after this time")
+    parser.add_argument("--seed", metavar="N", type=int, default=FIRST_SEED, help=f"first seed (default {FIRST_SEED})")
     arguments = parser.parse_args()
-    started, seed, many = time.monotonic(), arguments.seed, 0
-    found: dict[str, list[tuple[int, int, str]]] = {name: [] for name in KINDS}
+    started, seed, num_counted = time.monotonic(), arguments.seed, 0
+    results: dict[str, list[tuple[int, int, str]]] = {name: [] for name in KINDS}
     with ProcessPoolExecutor() as pool:
-        while many < arguments.schedules and time.monotonic() < started + 60 * arguments.minutes:
+        while num_counted < arguments.schedules and time.monotonic() < started + 60 * arguments.minutes:
             for name, result in zip(KINDS, pool.map(partial(run, seed=seed), KINDS), strict=True):
-                found[name].append(result)
-                many += result[0] >= FAULTS
+                results[name].append(result)
+                num_counted += result[0] >= MIN_FAULTS
                 if result[2]:
                     print(result[2], file=sys.stderr, flush=True)
             seed += 1
-            print(f"seed {seed}: {many} schedules with {FAULTS} faults or more", file=sys.stderr, flush=True)
-    everything = [result for each in found.values() for result in each]
-    failures = [text for _, _, text in everything if text]
-    rows = [*(row(name, each) for name, each in found.items()), row("all", everything)]
+            print(f"seed {seed}: {num_counted} schedules with {MIN_FAULTS} faults or more", file=sys.stderr, flush=True)
+    all_results = [result for kind_results in results.values() for result in kind_results]
+    failures = [text for _, _, text in all_results if text]
+    rows = [*(row(name, kind_results) for name, kind_results in results.items()), row("all", all_results)]
     result = {
         "minutes": round((time.monotonic() - started) / 60, 1),
         "seeds": [arguments.seed, seed - 1],
@@ -81,7 +83,7 @@ def main() -> int:
     }
     targets = [
         _bench.Target("violations", len(failures), "exactly", 0),
-        _bench.Target(f"schedules with {FAULTS} faults", many, "at least", arguments.schedules),
+        _bench.Target(f"schedules with {MIN_FAULTS} faults", num_counted, "at least", arguments.schedules),
     ]
     return _bench.finish("schedules", arguments, result, HEADINGS, rows, targets)
 

@@ -1,22 +1,22 @@
-"""An hour with workers that come and go: does the server stay as small and as quick as it was?
+"""Soak test: check that the server's memory and latency stay constant for an hour while workers join and leave.
 
-One `loscar server` process on the loopback with its default settings, and 32 synthetic workers in this process: the
-worker's engine and its connection on the real wire, without a model. A worker contributes when the pause that the
-server asks for is over, and its heartbeats tell of steps, so that the server chooses size, type and pace of the rounds
-as in any run. After some hundred rounds it goes: a third say goodbye, a third are cut off and come back as they were, a
-third are cut off and forgotten; the next one has the old name or a new one. d = 32,768.
+One `loscar server` process runs on the loopback interface with default settings. This process runs 32 synthetic
+workers with the real engine and connection, 32,768 coordinates and no model. A worker contributes after the sync
+interval and reports steps in its heartbeats, so the server auto-tunes as in a real run. After a few hundred rounds,
+a worker departs in one of three equally likely ways: it leaves gracefully, it is disconnected and resumes with its
+state, or it is disconnected and loses its state. Its replacement has the same name or a new one.
 
-Targets: the server's resident memory never exceeds its most in the first tenth of the time by more than 5 %, and the
-median, 95th and 99th percentile of the time from a contribution to its round's commit are in the last tenth within 20 %
-of the first.
+Targets: the server's resident memory never exceeds its peak in the first tenth of the run by more than 5 %. The
+median, 95th and 99th percentile of the latency from contribution to commit change by at most 20 % from the first
+tenth to the last.
 
-Other processes on the machine change latencies by far more than that. So every 40 rounds, while no round is under way,
-each worker also sends a small message through a bare gRPC echo (32 streams, one process, no protocol): the *reference*.
-Where the plain percentiles are off, the target counts as met when those divided by the reference's of the same tenth
-are within 20 %; the result says which. The server's CPU time for each round is shown beside.
+Other processes on the machine can change latencies by far more than that. Therefore, every 40 rounds, the workers
+hold their contributions while 32 streams measure a plain gRPC echo as a reference. If the raw percentiles miss the
+target, it still counts as met when their ratios to the reference are within 20 %. The result records which test
+passed, and the server's CPU time per round.
 
-    python benchmarks/reliability/soak.py                     an hour
-    python benchmarks/reliability/soak.py --seconds 60        a look
+    python benchmarks/reliability/soak.py                   an hour
+    python benchmarks/reliability/soak.py --seconds 60      a quick check
 """
 
 from __future__ import annotations
@@ -46,24 +46,24 @@ from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.machine import WorkerEngine
 
-MEMORY = 0.05
-LATENCY = 0.20
+MAX_MEMORY_GROWTH = 0.05
+MAX_LATENCY_CHANGE = 0.20
 WORKERS = 32
 DIMENSION = 1 << 15
 STEP_S = 0.02
-"""What a worker says that its steps take."""
+"""Step time that the workers report."""
 
 LIFE_ROUNDS = 400
-AWAY_S = 1.0
+MEAN_DOWNTIME_S = 1.0
 REFERENCE_EVERY = 40
 TENTHS = 10
 PERCENTILES = (50, 95, 99)
 LAYOUT = Layout((TensorSpec("w", (DIMENSION,), "float32"),))
-NOTHING = np.empty(0, np.float32)
+NO_BUFFERS = np.empty(0, np.float32)
 
 
 class Worker:
-    """One of the synthetic workers: many lives, one after the other."""
+    """A synthetic worker that repeatedly joins and departs."""
 
     def __init__(self, soak: Soak, number: int) -> None:
         self._soak = soak
@@ -74,9 +74,9 @@ class Worker:
         self._engine: WorkerEngine | None = None
         self._connection: Connection | None = None
         self._rounds_left = 0
-        self._going = asyncio.Event()
+        self._departing = asyncio.Event()
         self._sent: tuple[int, float] = (0, 0.0)
-        self._pausing: asyncio.TimerHandle | None = None
+        self._contribution_timer: asyncio.TimerHandle | None = None
         self._began = 0.0
 
     def _new_engine(self) -> WorkerEngine:
@@ -84,53 +84,53 @@ class Worker:
             self._names += 1
         name = f"w{self._number}.{self._names}"
         self._began = time.perf_counter()
-        return WorkerEngine(name, os.urandom(16), LAYOUT, np.zeros(DIMENSION, np.float32), NOTHING)
+        return WorkerEngine(name, os.urandom(16), LAYOUT, np.zeros(DIMENSION, np.float32), NO_BUFFERS)
 
-    async def live(self, address: str) -> None:
-        """Come and go until the run is over."""
+    async def run(self, address: str) -> None:
+        """Join and depart until the run finishes."""
         options = ConnectionOptions((address,), connect_timeout_s=600.0)
-        while not self._soak.over:
+        while not self._soak.finished:
             if self._engine is None:
                 self._engine = self._new_engine()
             self._connection = Connection(self._engine, options, self._report)
             self._rounds_left = 1 + int(self._rng.expovariate(1 / LIFE_ROUNDS))
-            self._going.clear()
+            self._departing.clear()
             self._soak.present += 1
             running = asyncio.create_task(self._connection.run(self._deliver))
-            leaving = asyncio.create_task(self._going.wait())
+            leaving = asyncio.create_task(self._departing.wait())
             await asyncio.wait({running, leaving}, return_when=asyncio.FIRST_COMPLETED)
             leaving.cancel()
             self._soak.present -= 1
-            await self._go(running)
-            if not self._soak.over:
-                await asyncio.sleep(self._rng.uniform(0.0, 2 * AWAY_S))
+            await self._depart(running)
+            if not self._soak.finished:
+                await asyncio.sleep(self._rng.uniform(0.0, 2 * MEAN_DOWNTIME_S))
 
     def _report(self) -> WorkerReport:
-        """The figures of a worker that takes steps all the time."""
+        """Return the report of a worker that trains continuously."""
         assert self._engine is not None
-        seconds, ledger = time.perf_counter() - self._began, self._engine.contribution_log
-        return WorkerReport(int(seconds / STEP_S), None, 0.0, seconds, ledger.sent, ledger.included, ledger.deferred)
+        seconds, log = time.perf_counter() - self._began, self._engine.contribution_log
+        return WorkerReport(int(seconds / STEP_S), None, 0.0, seconds, log.sent, log.included, log.deferred)
 
-    async def _go(self, running: asyncio.Task[None]) -> None:
+    async def _depart(self, running: asyncio.Task[None]) -> None:
         assert self._connection is not None
-        if self._pausing is not None:
-            self._pausing.cancel()
-        how = self._rng.choice(("leaves", "is cut off", "is lost"))
-        if self._soak.over or how == "leaves":
-            self._connection.leave(Reason.FINISHED if self._soak.over else Reason.LEFT)
+        if self._contribution_timer is not None:
+            self._contribution_timer.cancel()
+        departure = self._rng.choice(("leaves", "is cut off", "is lost"))
+        if self._soak.finished or departure == "leaves":
+            self._connection.leave(Reason.FINISHED if self._soak.finished else Reason.LEFT)
         else:
             running.cancel()
         if not running.done():
-            self._soak.departures[how] += 1
+            self._soak.departures[departure] += 1
         try:
             await running
         except asyncio.CancelledError:
             pass
         except LoscarError as error:
-            if not self._soak.over:  # else it came too late
+            if not self._soak.finished:  # After the run has finished, a failure to join is expected.
                 self._soak.errors.append(f"{type(error).__name__}: {error}")
-            how = "is lost"
-        if how != "is cut off":
+            departure = "is lost"
+        if departure != "is cut off":
             self._engine = None
 
     def _deliver(self, effects: Sequence[WorkerEffect]) -> None:
@@ -144,60 +144,62 @@ class Worker:
             case RoundOpened():
                 if not effect.contributed:
                     pause_s = effect.pause_s if effect.plan.kind.is_regular else 0.0
-                    self._pausing = asyncio.get_running_loop().call_later(pause_s, self._answer, effect)
+                    self._contribution_timer = asyncio.get_running_loop().call_later(
+                        pause_s, self._on_sync_interval, effect
+                    )
             case AggregateUpdate(plan=plan):
                 if plan.kind.is_async:
-                    self._soak.aside += 1
+                    self._soak.async_rounds += 1
                 elif plan.round == self._sent[0]:
-                    self._soak.note(plan.round, time.perf_counter() - self._sent[1])
+                    self._soak.record_latency(plan.round, time.perf_counter() - self._sent[1])
                 self._rounds_left -= 1
                 if self._rounds_left == 0:
-                    self._going.set()
+                    self._departing.set()
             case RunEnded():
-                self._soak.over = True
-                self._going.set()
+                self._soak.finished = True
+                self._departing.set()
             case _:
                 pass
 
-    def _answer(self, opened: RoundOpened) -> None:
-        if not self._soak.held(self, opened):
+    def _on_sync_interval(self, opened: RoundOpened) -> None:
+        if not self._soak.hold_for_reference(self, opened):
             self.contribute(opened)
 
     def contribute(self, opened: RoundOpened) -> None:
-        """A small step on the open round's coordinates, if it is still open."""
+        """Contribute a small update to the round, if it is still open."""
         engine, plan = self._engine, opened.plan
         if engine is None or self._connection is None:
             return
         size = opened.indices.size
         values = engine.anchor.gather(plan, opened.indices, 0, size) + self._noise[:size]
-        messages = engine.make_contribution(opened, values, NOTHING, 1, 0)
+        messages = engine.make_contribution(opened, values, NO_BUFFERS, 1, 0)
         if messages:
             self._sent = plan.round, time.perf_counter()
             self._connection.send(messages)
 
 
 class Soak:
-    """The whole measurement."""
+    """The server, the workers and the measurements of a soak test."""
 
     def __init__(self, seconds: float, seed: int) -> None:
         self.seconds = seconds
         self.seed = seed
-        self.over = False
+        self.finished = False
         self.present = 0
         self.round = 0
-        self.aside = 0
+        self.async_rounds = 0
         self.departures = {"leaves": 0, "is cut off": 0, "is lost": 0}
         self.errors: list[str] = []
         self.latencies: list[list[float]] = [[] for _ in range(TENTHS)]
         self.references: list[list[float]] = [[] for _ in range(TENTHS)]
-        self.samples: list[tuple[int, float, int, float, int]] = []  # round, time, resident bytes, CPU s, present
+        self.samples: list[tuple[int, float, int, float, int]] = []  # round, time, RSS, CPU seconds, workers
         self._echo = Echo(WORKERS)
         self._began = 0.0
         self._held: list[tuple[Worker, RoundOpened]] = []
         self._held_round = 0
         self._releasing: asyncio.Task[None] | None = None
 
-    def note(self, round_: int, seconds: float) -> None:
+    def record_latency(self, round_: int, seconds: float) -> None:
         self.round = max(self.round, round_)
         self._began = self._began or time.perf_counter()
         self.latencies[self._tenth(time.perf_counter())].append(seconds)
@@ -205,8 +207,10 @@ class Soak:
     def _tenth(self, now: float) -> int:
         return min(TENTHS - 1, int((now - self._began) * TENTHS / self.seconds))
 
-    def held(self, worker: Worker, opened: RoundOpened) -> bool:
-        """Whether a contribution has to wait: every so many rounds the reference is measured before anybody sends."""
+    def hold_for_reference(self, worker: Worker, opened: RoundOpened) -> bool:
+        """Hold back a contribution if the reference is being measured before this round, and return whether it is
+        held.
+        """
         round_ = opened.plan.round
         if opened.plan.kind is not RoundKind.TRAIN or round_ % REFERENCE_EVERY or round_ < self._held_round:
             return False
@@ -240,7 +244,7 @@ class Soak:
             address = json.loads(server.stdout.readline())["listening"]
             await self._echo.open()
             sampling = asyncio.create_task(self._sample(psutil.Process(server.pid)))
-            await asyncio.gather(*(Worker(self, i).live(address) for i in range(WORKERS)))
+            await asyncio.gather(*(Worker(self, i).run(address) for i in range(WORKERS)))
             sampling.cancel()
             await asyncio.to_thread(server.wait, 60)
         finally:
@@ -250,30 +254,30 @@ class Soak:
                 server.wait()
 
     async def _sample(self, server: psutil.Process) -> None:
-        said = 0
+        reported_tenths = 0
         while True:
             with server.oneshot():
                 times = server.cpu_times()
                 sample = (server.memory_info().rss, times.user + times.system)
             self.samples.append((self.round, time.perf_counter(), *sample, self.present))
-            if self.round and self._tenth(time.perf_counter()) > said:
-                said += 1
+            if self.round and self._tenth(time.perf_counter()) > reported_tenths:
+                reported_tenths += 1
                 print(f"{self.round} rounds, {sample[0] / 1e6:.1f} MB", file=sys.stderr, flush=True)
             await asyncio.sleep(0.25)
 
-    # --- what came of it ------------------------------------------------------------------------------------
+    # --- Results ---
 
     def tenths(self) -> list[dict[str, Any]]:
-        found, until = [], self._began + self.seconds
+        tenths, until = [], self._began + self.seconds
         for i in range(TENTHS):
             inside = [s for s in self.samples if s[0] > 0 and self._tenth(s[1]) == i and s[1] < until]
             if len(inside) < 2 or not self.latencies[i] or not self.references[i]:
-                raise SystemExit(f"tenth {i + 1} was too short to measure: ask for more time")
+                raise SystemExit(f"tenth {i + 1} was too short to measure: increase --seconds")
             first, last = inside[0], inside[-1]
             rounds = max(1, last[0] - first[0])
             plain = np.percentile(self.latencies[i], PERCENTILES) * 1e3
             reference = np.percentile(self.references[i], PERCENTILES) * 1e3
-            found.append(
+            tenths.append(
                 {
                     "rounds_per_s": round(rounds / (last[1] - first[1]), 2),
                     "members": round(sum(s[4] for s in inside) / len(inside), 1),
@@ -285,7 +289,7 @@ class Soak:
                     "server_rss_bytes_end": last[2],
                 }
             )
-        return found
+        return tenths
 
     def result(self) -> tuple[dict[str, Any], list[_bench.Target]]:
         tenths = self.tenths()
@@ -297,10 +301,10 @@ class Soak:
             - 1
             for p in map(str, PERCENTILES)
         }
-        by = "plain" if _within(plain) else "reference" if _within(relative) else None
+        met_by = "plain" if _within(plain) else "reference" if _within(relative) else None
         targets = [
-            _bench.Target("memory_growth", round(memory, 4), "at most", MEMORY),
-            _bench.Target(f"latencies within {LATENCY:.0%}", by is not None, "exactly", True),
+            _bench.Target("memory_growth", round(memory, 4), "at most", MAX_MEMORY_GROWTH),
+            _bench.Target(f"latencies within {MAX_LATENCY_CHANGE:.0%}", met_by is not None, "exactly", True),
             _bench.Target("no errors", not self.errors, "exactly", True),
         ]
         result = {
@@ -308,11 +312,11 @@ class Soak:
             "dimension": DIMENSION,
             "seconds": round(self.samples[-1][1] - self._began),
             "rounds": self.round,
-            "async_rounds": self.aside,
+            "async_rounds": self.async_rounds,
             "departures": self.departures,
             "latency_change": {p: round(v, 4) for p, v in plain.items()},
             "latency_change_by_reference": {p: round(v, 4) for p, v in relative.items()},
-            "latency_met_by": by,
+            "latency_met_by": met_by,
             "server_cpu_change": round(last["server_cpu_ms_a_round"] / first["server_cpu_ms_a_round"] - 1, 4),
             "errors": self.errors[:20],
             "tenths": tenths,
@@ -321,13 +325,13 @@ class Soak:
 
 
 def _within(changes: dict[str, float]) -> bool:
-    return all(1 / (1 + LATENCY) - 1 <= change <= LATENCY for change in changes.values())
+    return all(1 / (1 + MAX_LATENCY_CHANGE) - 1 <= change <= MAX_LATENCY_CHANGE for change in changes.values())
 
 
 HEADINGS = ("tenth", "rounds/s", "workers", "ms p50/p95/p99", "echo p50/p95/p99", "server CPU ms", "max RSS MB")
 
 
-def rows_of(tenths: list[dict[str, Any]]) -> list[list[str]]:
+def table_rows(tenths: list[dict[str, Any]]) -> list[list[str]]:
     rows = []
     for i, t in enumerate(tenths):
         plain, reference = t["latency_ms"].values(), t["reference_ms"].values()
@@ -345,14 +349,14 @@ def rows_of(tenths: list[dict[str, Any]]) -> list[list[str]]:
     return rows
 
 
-def text_of(result: dict[str, Any]) -> str:
+def summary_text(result: dict[str, Any]) -> str:
     def changes(values: dict[str, float]) -> str:
         return ", ".join(f"p{p} {v:+.1%}" for p, v in values.items())
 
     return (
         f"latency, last tenth to first: {changes(result['latency_change'])}; "
         f"relative to the echo {changes(result['latency_change_by_reference'])}; "
-        f"server CPU a round {result['server_cpu_change']:+.1%}\n"
+        f"server CPU per round {result['server_cpu_change']:+.1%}\n"
         f"{result['rounds']} rounds in {result['seconds']} s, {sum(result['departures'].values())} departures, "
         f"{len(result['errors'])} errors" + "".join(f"\n  {e}" for e in result["errors"])
     )
@@ -360,14 +364,16 @@ def text_of(result: dict[str, Any]) -> str:
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--seconds", type=float, default=3600.0, help="how long (default an hour)")
+    parser.add_argument("--seconds", type=float, default=3600.0, help="duration (default an hour)")
     parser.add_argument("--seed", type=int, default=0)
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.WARNING)
     soak = Soak(arguments.seconds, arguments.seed)
     uvloop.run(soak.run())
     result, targets = soak.result()
-    return _bench.finish("soak", arguments, result, HEADINGS, rows_of(result["tenths"]), targets, text_of(result))
+    return _bench.finish(
+        "soak", arguments, result, HEADINGS, table_rows(result["tenths"]), targets, summary_text(result)
+    )
 
 
 if __name__ == "__main__":

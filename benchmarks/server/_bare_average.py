@@ -1,10 +1,10 @@
-"""The least that an average over gRPC needs: parts of 1 MiB are added up and sent back, each while it is in the cache.
+"""A minimal average over gRPC: 1 MiB chunks are summed and sent back while they are still in the CPU cache.
 
-With checks it also does the arithmetic of a round: workers send x − a, all sides refuse what is not finite, the server
-notes a checksum of each contribution, and all add the mean to their copy of the consensus and continue its digest. It
-has no protocol: nothing waits for a commit, and nothing can be sent again.
+With checks, it also does the arithmetic of a round. Clients send x − a, both sides reject non-finite values, the
+server computes a checksum of each contribution, and both sides add the mean to their global model and update its
+digest. There is no protocol, so there are no commits and no retransmissions.
 
-`goodput.py` starts this server, which says its port and ends with its standard input, and is its clients.
+`goodput.py` runs the clients and starts this server, which prints its port and exits when its standard input closes.
 """
 
 from __future__ import annotations
@@ -25,43 +25,43 @@ from loscar_lab.loadtest.echo_baseline import serve_streams
 from loscar_proto.system.memory import tune_malloc_for_training
 
 CLIENTS = 4
-PART = 1 << 18
+CHUNK_SIZE = 1 << 18
 
 
-class Side:
-    """What the server and a client have in common: the consensus, in parts."""
+class Peer:
+    """State that the server and the clients share: a copy of the global model, in chunks."""
 
     def __init__(self, coordinates: int, checks: bool) -> None:
         tune_malloc_for_training()
         self._checks, self._digest = checks, 0
-        self._consensus = np.split(np.ones(coordinates, np.float32), range(PART, coordinates, PART))
+        self._global_model = np.split(np.ones(coordinates, np.float32), range(CHUNK_SIZE, coordinates, CHUNK_SIZE))
 
     def _checked(self, values: Floats) -> Floats:
         if self._checks:
-            require_finite(values, "a part")
+            require_finite(values, "a chunk")
         return values
 
-    def _commit(self, part: Floats, mean: Floats) -> None:
-        self._digest = crc32(as_bytes(np.add(part, mean, out=part)), self._digest)
+    def _commit(self, chunk: Floats, mean: Floats) -> None:
+        self._digest = crc32(as_bytes(np.add(chunk, mean, out=chunk)), self._digest)
 
 
-class Server(Side):
-    """Answers the n-th messages of all clients with their mean."""
+class Server(Peer):
+    """Replies to the n-th messages of all clients with their mean."""
 
     def __init__(self, coordinates: int, checks: bool) -> None:
         super().__init__(coordinates, checks)
-        self._sums: dict[int, tuple[Floats, int]] = {}  # with the number of their terms
+        self._sums: dict[int, tuple[Floats, int]] = {}  # Partial sum and its number of terms, by message index.
         self._outboxes: list[asyncio.Queue[bytes]] = []
 
     async def serve(self, _: Any, context: Any) -> None:
         outbox: asyncio.Queue[bytes] = asyncio.Queue()
         self._outboxes.append(outbox)
 
-        async def format_capacity() -> None:
+        async def send_replies() -> None:
             while True:
                 await context.write(await outbox.get())
 
-        answering = asyncio.create_task(format_capacity())
+        sender = asyncio.create_task(send_replies())
         try:
             for number in count():
                 if (data := await context.read()) is grpc.aio.EOF:
@@ -70,7 +70,7 @@ class Server(Side):
                     crc32(data)
                 self._add(number, self._checked(np.frombuffer(data, np.float32)))
         finally:
-            answering.cancel()
+            sender.cancel()
 
     def _add(self, number: int, values: Floats) -> None:
         total, terms = self._sums.pop(number, (None, 0))
@@ -78,29 +78,29 @@ class Server(Side):
         if terms + 1 < CLIENTS:
             self._sums[number] = total, terms + 1
             return
-        answer = np.divide(total, CLIENTS, out=total).tobytes()
+        reply = np.divide(total, CLIENTS, out=total).tobytes()
         if self._checks:
-            self._commit(self._consensus[number % len(self._consensus)], total)
+            self._commit(self._global_model[number % len(self._global_model)], total)
         for outbox in self._outboxes:
-            outbox.put_nowait(answer)
+            outbox.put_nowait(reply)
 
 
-class Client(Side):
-    """One of the four."""
+class Client(Peer):
+    """A client, which sends its model and receives the mean."""
 
     def __init__(self, coordinates: int, checks: bool) -> None:
         super().__init__(coordinates, checks)
-        self._model = [part.copy() for part in self._consensus]
+        self._model = [chunk.copy() for chunk in self._global_model]
 
     async def one_round(self, call: Any) -> None:
         async def send() -> None:
-            for own, part in zip(self._model, self._consensus, strict=True):
-                await call.write(self._checked(own - part if self._checks else own).tobytes())
+            for local, chunk in zip(self._model, self._global_model, strict=True):
+                await call.write(self._checked(local - chunk if self._checks else local).tobytes())
 
         sending = asyncio.create_task(send())
-        for part in self._consensus:
+        for chunk in self._global_model:
             mean = self._checked(np.frombuffer(await call.read(), np.float32))
-            (self._commit if self._checks else np.copyto)(part, mean)
+            (self._commit if self._checks else np.copyto)(chunk, mean)
         await sending
 
 

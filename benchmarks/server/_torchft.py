@@ -1,8 +1,8 @@
-"""One averaging of a vector by torchft's LocalSGD and DiLoCo: as many processes over gloo, each a replica of its own.
+"""Time one averaging of a vector with torchft's LocalSGD and DiLoCo over gloo, with one replica per process.
 
     python benchmarks/server/_torchft.py --lighthouse URL --kind localsgd --rank 0 --params 25000000 --rounds 10
 
-is one of them; `benchmarks/server/averaging.py` starts the lighthouse and all of them.
+This command runs one replica. `benchmarks/server/averaging.py` starts the lighthouse and all replicas.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ def installed() -> bool:
 
 
 def averaging_ms(kind: str, processes: int, coordinates: int, rounds: int) -> float | None:
-    """Milliseconds from a process's call to its model's being averaged; median over rounds and processes.
+    """Return the milliseconds per averaging, as the median over rounds and processes.
 
-    None when it fails: with many short rounds one of its processes now and then waits in vain for the others.
+    Return None if torchft fails. With many short rounds, a process occasionally times out waiting for the others.
     """
     lighthouse = subprocess.Popen(
         [sys.executable, __file__, "--lead", str(processes)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -46,34 +46,34 @@ def averaging_ms(kind: str, processes: int, coordinates: int, rounds: int) -> fl
             )
             for rank in range(processes)
         ]
-        said = [process.communicate() for process in started]
+        outputs = [process.communicate() for process in started]
     finally:
         lighthouse.kill()
         lighthouse.communicate()
-    for process, (_, error) in zip(started, said, strict=True):
+    for process, (_, error) in zip(started, outputs, strict=True):
         if process.returncode:
             print(f"torchft ended with status {process.returncode}:\n{error.strip()[-500:]}", file=sys.stderr)
             return None
-    return statistics.median(json.loads(out.splitlines()[-1]) for out, _ in said)
+    return statistics.median(json.loads(out.splitlines()[-1]) for out, _ in outputs)
 
 
-def lead(processes: int) -> None:
-    """Be the lighthouse until the standard input is closed; says where it is, and nothing of what it would log."""
-    said = os.fdopen(os.dup(1), "w")
+def run_lighthouse(processes: int) -> None:
+    """Run the lighthouse until standard input closes. Print its address and suppress its log."""
+    stdout = os.fdopen(os.dup(1), "w")
     silence = os.open(os.devnull, os.O_WRONLY)
     os.dup2(silence, 1)
     os.dup2(silence, 2)
     from torchft.coordination import LighthouseServer
 
     lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=processes, join_timeout_ms=1000, quorum_tick_ms=1)
-    said.write(f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}\n")
-    said.flush()
+    stdout.write(f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}\n")
+    stdout.flush()
     sys.stdin.read()
     lighthouse.shutdown()
 
 
 def replica(lighthouse: str, kind: str, processes: int, rank: int, coordinates: int, rounds: int) -> None:
-    """One of the processes; prints the median of its milliseconds."""
+    """Run one replica and print its median milliseconds per averaging."""
     import torch
     from torch.distributed import TCPStore
     from torchft.local_sgd import DiLoCo, LocalSGD
@@ -111,29 +111,29 @@ def replica(lighthouse: str, kind: str, processes: int, rank: int, coordinates: 
     with method:
         for number in range(rounds + WARM_UP):
             started = time.perf_counter()
-            inner.step()  # no gradients: nothing but the averaging, which follows each step
+            inner.step()  # Without gradients, a step only triggers the averaging.
             if number >= WARM_UP:
                 times.append(1e3 * (time.perf_counter() - started))
     print(json.dumps(statistics.median(times)), flush=True)
     manager.shutdown(wait=False)
     sys.stdout.flush()
-    os._exit(0)  # its threads may outlive the lighthouse, and then wait for it
+    os._exit(0)  # torchft's threads may outlive the lighthouse and wait for it.
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--lead", type=int, metavar="N", help="be the lighthouse of so many")
+    parser.add_argument("--lead", type=int, metavar="N", help="run the lighthouse for N replicas")
     parser.add_argument("--lighthouse", default="")
     parser.add_argument("--kind", choices=KINDS, default=KINDS[0])
     parser.add_argument("--processes", type=int, default=4)
     parser.add_argument("--rank", type=int, default=0)
     parser.add_argument("--params", type=int, default=250_000)
     parser.add_argument("--rounds", type=int, default=10)
-    given = parser.parse_args()
-    if given.lead:
-        lead(given.lead)
+    args = parser.parse_args()
+    if args.lead:
+        run_lighthouse(args.lead)
         return
-    replica(given.lighthouse, given.kind, given.processes, given.rank, given.params, given.rounds)
+    replica(args.lighthouse, args.kind, args.processes, args.rank, args.params, args.rounds)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
-"""The compose stack over slow and lossy links: what rounds cost, and what a training reaches.
+"""Measure round times and training accuracy of the Compose stack over slow and lossy links.
 
-For links of 0, 50 and 200 ms round trip, and of 50 ms where one packet in a hundred is lost, each worker behind an
-emulated link of its own (`deploy/compose.links.yaml`): `loscar loadtest` with eight synthetic workers against the
-server's container, and then a real training, the task `digits` on three workers with 0.6, 0.3 and 0.15 of a core. Lost
-packets are dropped by netfilter between the containers, below TCP; delays are the emulator's, above it. Where no
-packets can be dropped, all connections of a worker are reset every ten seconds instead. Targets: a consensus accuracy
-of 0.9, and no worker that waits for more than 5 % of its time.
+Each worker has its own emulated link (`deploy/compose.links.yaml`) with a round trip of 0, 50 or 200 ms, or 50 ms
+with 1 % packet loss. For each link, `loscar loadtest` runs eight synthetic workers against the server container.
+Then three workers with 0.6, 0.3 and 0.15 cores train `digits`. netfilter drops packets between the containers, below
+TCP, and the emulator adds delays above TCP. If packets cannot be dropped, each worker's connections are reset every
+ten seconds instead. Targets: the global model has an accuracy of at least 0.9, and no worker is idle for more than 5
+% of its time.
 
-    make loadtest                       about five minutes, and the images; needs root and a container engine
-    make loadtest ARGS="--resets"       resets in place of loss
+    make loadtest                       about five minutes plus image builds; needs root and a container engine
+    make loadtest ARGS="--resets"       connection resets instead of packet loss
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from stack import Stack, packet_rules
 
 from benchmarks import _bench
 
-ACCURACY, IDLE = 0.9, 0.05
-SYNTHETIC, DIMENSION, DENSITY = 8, 1_000_000, 0.01
+MIN_ACCURACY, MAX_IDLE_FRACTION = 0.9, 0.05
+SYNTHETIC_WORKERS, DIMENSION, DENSITY = 8, 1_000_000, 0.01
 WORKERS = 3
 LIMIT_S = 900.0
-"""For all cases; the images are built before."""
+"""Time limit for all cases, excluding the image builds."""
 TRAINING_S = 300.0
 EVENTS = "/var/lib/loscar/checkpoints/events.jsonl"
 PERCENTILES = (50, 95, 99)
-AWAY = ("stream-closed", "lease-expired")
+DISCONNECT_REASONS = ("stream-closed", "lease-expired")
 EVALUATE = (
     "loscar fetch --server server:50051 --output /tmp/model.safetensors >&2 && "
     "loscar evaluate /tmp/model.safetensors --task digits --json"
@@ -44,12 +44,12 @@ EVALUATE = (
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One kind of link.
+    """A network condition.
 
     Attributes:
-        label: for people.
-        link: for the emulator.
-        loss: share of the packets between containers that are dropped.
+        label: Name in the result table.
+        link: Link specification for the emulator.
+        loss: Fraction of the packets between containers that are dropped.
     """
 
     label: str
@@ -64,7 +64,7 @@ RESET = Case("50 ms, reset every 10 s", ",".join(["rtt=50ms", *(f"reset@{t}s" fo
 
 @contextlib.contextmanager
 def lossy(stack: Stack, case: Case) -> Iterator[None]:
-    """While this is open, packets between the stack's containers are lost as the case says."""
+    """Drop packets between the stack's containers at the rate `case.loss` within the block."""
     if not case.loss:
         yield
         return
@@ -76,7 +76,7 @@ def lossy(stack: Stack, case: Case) -> Iterator[None]:
 
 
 def can_lose_packets() -> bool:
-    """Whether netfilter on this machine drops packets by chance; tried with a rule that no packet meets."""
+    """Return whether netfilter supports random drops here, by adding a rule that matches no packet."""
     rule = ("-s", "127.0.0.2", "-d", "127.0.0.3", "-m", "statistic", "--mode", "random", "--probability", "0.01")
     try:
         with packet_rules((*rule, "-j", "DROP")):
@@ -95,23 +95,23 @@ def stack_with(engine: Engine, **settings: str) -> Iterator[Stack]:
 
 
 def load(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
-    """`loscar loadtest` in a worker's container, against the server's."""
-    flags = f"--min-workers {SYNTHETIC} --density {DENSITY} --final-round none"
+    """Run `loscar loadtest` in a worker container against the server container."""
+    flags = f"--min-workers {SYNTHETIC_WORKERS} --density {DENSITY} --final-round none"
     with stack_with(engine, LOSCAR_ROUNDS="1000000", LOSCAR_SERVER_ARGS=flags) as stack:
         stack.up("server")
-        stack.wait_for_status(lambda s: True, "the server answers")
+        stack.wait_for_status(lambda s: True, "the server replies")
         with lossy(stack, case):
             done = stack.compose(
                 "run", "--rm", "-T", "--no-deps", "worker", "loadtest", "--server", "server:50051", "--json",
-                "--workers", str(SYNTHETIC), "--params", str(DIMENSION), "--density", str(DENSITY),
+                "--workers", str(SYNTHETIC_WORKERS), "--params", str(DIMENSION), "--density", str(DENSITY),
                 "--rounds", str(rounds), "--link", case.link, "--no-reference",
             )  # fmt: skip
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return {key: found[key] for key in ("rounds", "seconds", "round_ms", "payload_bytes_per_s")}
+    result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    return {key: result[key] for key in ("rounds", "seconds", "round_ms", "payload_bytes_per_s")}
 
 
 def train(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
-    """A real training; its workers are told apart by their limits."""
+    """Train digits on three workers with different CPU limits, and return the metrics."""
     links = dict.fromkeys(("LOSCAR_LINK", "LOSCAR_LINK_SLOW", "LOSCAR_LINK_SLOWER"), case.link)
     cpus = {"LOSCAR_CPUS": "0.6", "LOSCAR_CPUS_SLOW": "0.3", "LOSCAR_CPUS_SLOWER": "0.15"}
     flags = f"--min-workers {WORKERS} --event-log {EVENTS}"
@@ -121,7 +121,7 @@ def train(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
         stack.up()
         last: dict[str, Any] = {}
 
-        def over() -> dict[str, Any] | None:
+        def finished_status() -> dict[str, Any] | None:
             status = stack.status()
             if status is None:
                 return None
@@ -130,7 +130,7 @@ def train(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
             return status if status["phase"] == "finished" else None
 
         with lossy(stack, case):
-            end = wait_until(over, f"{rounds} rounds over {case.label}", TRAINING_S)
+            end = wait_until(finished_status, f"{rounds} rounds over {case.label}", TRAINING_S)
         written = stack.execute(stack.container("server"), "cat", EVENTS).stdout
         tested = stack.compose("run", "--rm", "-T", "--no-deps", "--entrypoint", "sh", "worker", "-c", EVALUATE)
     events = [json.loads(line) for line in written.splitlines()]
@@ -143,14 +143,14 @@ def train(engine: Engine, case: Case, rounds: int) -> dict[str, Any]:
         "payload_bytes_per_s": round((end["bytes_in"] + end["bytes_out"]) / end["elapsed_s"]),
         "idle_fractions": [round(r["idle_s"] / max(r["elapsed_s"], 1e-9), 4) for r in reports],
         "steps": [r["steps"] for r in reports],
-        "lost_connections": sum(e["event"] == "gone" and e["reason"] in AWAY for e in events),
+        "lost_connections": sum(e["event"] == "gone" and e["reason"] in DISCONNECT_REASONS for e in events),
         "accuracy": json.loads(tested.stdout.splitlines()[-1])["accuracy"],
     }
 
 
 def row(case: Case, loaded: dict[str, Any], trained: dict[str, Any]) -> list[str]:
-    def times(found: dict[str, float]) -> str:
-        return " / ".join(f"{value:.0f}" for value in found.values())
+    def times(percentiles: dict[str, float]) -> str:
+        return " / ".join(f"{value:.0f}" for value in percentiles.values())
 
     return [
         case.label,
@@ -165,7 +165,7 @@ def row(case: Case, loaded: dict[str, Any], trained: dict[str, Any]) -> list[str
 
 HEADINGS = [
     "link",
-    f"load test, {SYNTHETIC} workers: round ms p50/p95/p99",
+    f"load test, {SYNTHETIC_WORKERS} workers: round ms p50/p95/p99",
     "goodput, MB/s",
     f"training, {WORKERS} workers: round ms p50/p95/p99",
     "goodput, kB/s",
@@ -185,7 +185,7 @@ def main() -> int:
         remove_orphans()
         engine.build()
     except EngineUnavailableError as missing:
-        sys.exit(f"no load test of containers here: {missing}")
+        sys.exit(f"cannot run the container load test: {missing}")
     resets = arguments.resets or not can_lose_packets()
     started = time.monotonic()
     runs, rows = [], []
@@ -198,11 +198,13 @@ def main() -> int:
         runs.append({**asdict(case), "load": loaded, "training": trained})
         rows.append(row(case, loaded, trained))
     targets = [
-        _bench.Target("accuracy", min(run["training"]["accuracy"] for run in runs), "at least", ACCURACY),
-        _bench.Target("idle", max(max(run["training"]["idle_fractions"]) for run in runs), "at most", IDLE),
+        _bench.Target("accuracy", min(run["training"]["accuracy"] for run in runs), "at least", MIN_ACCURACY),
+        _bench.Target(
+            "idle", max(max(run["training"]["idle_fractions"]) for run in runs), "at most", MAX_IDLE_FRACTION
+        ),
     ]
     result = {
-        "synthetic": {"workers": SYNTHETIC, "coordinates": DIMENSION, "density": DENSITY},
+        "synthetic": {"workers": SYNTHETIC_WORKERS, "coordinates": DIMENSION, "density": DENSITY},
         "wall_seconds": round(time.monotonic() - started, 1),
         "runs": runs,
     }

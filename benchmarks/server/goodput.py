@@ -1,12 +1,12 @@
-"""How much payload the server carries, against a bare gRPC echo with the same number of clients in the same minute.
+"""Compare the server's goodput with a plain gRPC echo that has the same number of clients.
 
-Four workers, each in a process of its own, average 25 M coordinates at density 1 as float32: 100 MB from and 100 MB to
-each of them in every round. They are the load test's synthetic workers: the real protocol with its checks, sums and
-digests, but no model. The echo is asyncio gRPC with messages of 1 MiB, and four client processes. Two averages without
-a protocol show what is possible between them, see `_bare_average.py`. All take turns, since a shared machine is not
-equally fast at all times; the figures are medians of the turns' ratios (target: at least 0.85).
+Four synthetic workers in separate processes average 25 M float32 coordinates densely, so each sends and receives 100
+MB per round. They use the real protocol with its checks and digests, but no model. The echo uses asyncio gRPC with 1
+MiB messages. Two averages without a protocol (`_bare_average.py`) show what is achievable between the two. The
+measurements are interleaved, because the speed of a shared machine varies. Target: the median ratio to the echo is
+at least 0.85.
 
-    python benchmarks/server/goodput.py                            about eight minutes
+    python benchmarks/server/goodput.py      about eight minutes
     python benchmarks/server/goodput.py --params 250e3 --rounds 200
 """
 
@@ -42,16 +42,18 @@ DENSE = ("--density", "1", "--selection", "all", "--wire-dtype", "float32")
 
 
 def ours(
-    coordinates: int, rounds: int, more: Sequence[str] = DENSE, selection: str = "all", density: float = 1.0
+    coordinates: int, rounds: int, server_options: Sequence[str] = DENSE, selection: str = "all", density: float = 1.0
 ) -> dict[str, float]:
-    """Payload bytes a second in and out, and the server's processor seconds a round.
+    """Measure LOSCAR's payload bytes per second in both directions, its round time, and its server CPU time per
+    round.
 
     Args:
-        more: options of the server.
-        selection, density: the same for the clients.
+        server_options: Additional options of the server.
+        selection: Selection of the clients, which must match the server's.
+        density: Density of the clients, which must match the server's.
     """
     flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", str(CLIENTS)]
-    flags += [*more, "--final-round", "none", "--linger", "0s"]
+    flags += [*server_options, "--final-round", "none", "--linger", "0s"]
     server = subprocess.Popen(_bench.loscar(flags), stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None
     try:
@@ -71,26 +73,26 @@ def ours(
             subprocess.Popen(_bench.loscar(client), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
             for _ in range(CLIENTS)
         ]
-        said = [process.communicate() for process in started]
-        for process, (_, error) in zip(started, said, strict=True):
+        outputs = [process.communicate() for process in started]
+        for process, (_, error) in zip(started, outputs, strict=True):
             if process.returncode:
                 sys.exit(f"a client ended with status {process.returncode}:\n{error.strip()}")
-        found = [json.loads(out) for out, _ in said]
+        results = [json.loads(out) for out, _ in outputs]
         times = psutil.Process(server.pid).cpu_times()
         spent = times.user + times.system
     finally:
         server.kill()
         server.communicate()
     return {
-        "bytes_per_s": sum(f["payload_bytes_per_s"] for f in found),
-        "round_ms": statistics.median(f["round_ms"]["p50"] for f in found),
-        # With those that only warm up, and the start.
+        "bytes_per_s": sum(f["payload_bytes_per_s"] for f in results),
+        "round_ms": statistics.median(f["round_ms"]["p50"] for f in results),
+        # The CPU time includes startup and the warmup rounds.
         "cpu_s": spent / (rounds + max(1, rounds // 10)),
     }
 
 
 def echo(coordinates: int, rounds: int, average: str = "") -> dict[str, float]:
-    """The same of the echo, from which what is sent comes back; or of one of the `AVERAGES`."""
+    """Measure the same metrics as `ours` for the echo, or for one of `AVERAGES`."""
     program = [_bare_average.__file__, str(coordinates), average] if average else ["-m", echo_baseline.__name__]
     server = subprocess.Popen(
         [sys.executable, *program],
@@ -108,18 +110,18 @@ def echo(coordinates: int, rounds: int, average: str = "") -> dict[str, float]:
         ]
         for process in started:
             assert process.stdout is not None
-            process.stdout.readline()  # connected, and buffers have grown
+            process.stdout.readline()  # The client has connected and warmed up its buffers.
         before = psutil.Process(server.pid).cpu_times()
         for process in started:
             assert process.stdin is not None
             process.stdin.write("go\n")
             process.stdin.flush()
-        found = [json.loads(process.communicate()[0]) for process in started]
+        results = [json.loads(process.communicate()[0]) for process in started]
         after = psutil.Process(server.pid).cpu_times()
     finally:
         server.kill()
         server.communicate()
-    seconds = max(f["ended"] for f in found) - min(f["began"] for f in found)
+    seconds = max(f["ended"] for f in results) - min(f["began"] for f in results)
     return {
         "bytes_per_s": 2 * CLIENTS * rounds * 4 * coordinates / seconds,
         "round_ms": 1e3 * seconds / rounds,
@@ -128,9 +130,9 @@ def echo(coordinates: int, rounds: int, average: str = "") -> dict[str, float]:
 
 
 async def echo_client(port: str, coordinates: int, rounds: int, average: str | None) -> None:
-    """One client of the echo, or of an average: connects, waits for a word, and says when it began and ended."""
-    whole, rest = divmod(4 * coordinates, MESSAGE_BYTES)
-    payloads = [bytes(MESSAGE_BYTES)] * whole + ([bytes(rest)] if rest else [])
+    """Run one baseline client: connect, wait for a line on standard input, and print the start and end times."""
+    num_full, rest = divmod(4 * coordinates, MESSAGE_BYTES)
+    payloads = [bytes(MESSAGE_BYTES)] * num_full + ([bytes(rest)] if rest else [])
     channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=CLIENT_OPTIONS)
     call: Any = channel.stream_stream(METHOD)()
     one_round = partial(round_trip, call, payloads)
@@ -151,10 +153,10 @@ async def echo_client(port: str, coordinates: int, rounds: int, average: str | N
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--params", type=float, default=25e6, help="coordinates (default 25e6)")
-    parser.add_argument("--rounds", type=int, default=10, help="rounds of each turn (default 10)")
-    parser.add_argument("--pairs", type=int, default=5, help="turns of each (default 5)")
-    parser.add_argument("--client", metavar="PORT", help="be a client of the echo there")
-    parser.add_argument("--average", choices=AVERAGES, help="with --client: of this average instead")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds per repetition (default 10)")
+    parser.add_argument("--pairs", type=int, default=5, help="number of repetitions (default 5)")
+    parser.add_argument("--client", metavar="PORT", help="internal: run as a client of this echo server")
+    parser.add_argument("--average", choices=AVERAGES, help="internal: with --client, the kind of average")
     arguments = parser.parse_args()
     coordinates, rounds = int(arguments.params), arguments.rounds
     if arguments.client is not None:
@@ -165,23 +167,27 @@ def main() -> int:
         pair = {"ours": ours(coordinates, rounds), "echo": echo(coordinates, rounds)}
         pair |= {f"{average} average": echo(coordinates, rounds, average) for average in AVERAGES}
         pairs.append(pair)
-        print({who: {k: round(v, 3) for k, v in f.items()} for who, f in pair.items()}, file=sys.stderr, flush=True)
-    ratios = {who: [pair[who]["bytes_per_s"] / pair["echo"]["bytes_per_s"] for pair in pairs] for who in pairs[0]}
+        print(
+            {system: {k: round(v, 3) for k, v in f.items()} for system, f in pair.items()}, file=sys.stderr, flush=True
+        )
+    ratios = {
+        system: [pair[system]["bytes_per_s"] / pair["echo"]["bytes_per_s"] for pair in pairs] for system in pairs[0]
+    }
 
-    def median(who: str, what: str) -> float:
-        return statistics.median(pair[who][what] for pair in pairs)
+    def median(system: str, key: str) -> float:
+        return statistics.median(pair[system][key] for pair in pairs)
 
     rows = [
         [
-            who,
-            f"{median(who, 'bytes_per_s') / 1e6:.0f}",
-            f"{statistics.median(ratios[who]):.2f}",
-            f"{median(who, 'round_ms'):.0f}",
-            f"{median(who, 'cpu_s'):.2f}",
+            system,
+            f"{median(system, 'bytes_per_s') / 1e6:.0f}",
+            f"{statistics.median(ratios[system]):.2f}",
+            f"{median(system, 'round_ms'):.0f}",
+            f"{median(system, 'cpu_s'):.2f}",
         ]
-        for who in pairs[0]
+        for system in pairs[0]
     ]
-    headings = ["", "MB/s in and out", "× the echo", "ms a round", "server CPU s a round"]
+    headings = ["", "MB/s in and out", "× the echo", "ms per round", "server CPU s per round"]
     target = _bench.Target("ratio", round(statistics.median(ratios["ours"]), 3), "at least", TARGET)
     result = {"coordinates": coordinates, "ratios": [round(r, 3) for r in ratios["ours"]], "pairs": pairs}
     return _bench.finish("goodput", arguments, result, headings, rows, [target])

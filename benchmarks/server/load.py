@@ -1,14 +1,16 @@
-"""Many workers on one server: what a round costs with 4, 16, 64 and 256 of them, and with 64 behind slow links.
+"""Measure the cost of a round on one server with 4, 16, 64 and 256 workers, and behind slow links.
 
-`loscar loadtest` for a model of 25 M coordinates at density 0.001: the server's processor time for each contribution
-against that of a bare gRPC echo of the same messages at the same pace (target: at most 1.5 times with 64 workers), its
-memory (at most four times the model, and what each member needs), and how both grow with the number of workers. Then 4
-and 64 workers behind 200 ms, ± 50 ms each way, and 50 Mbit/s: the 99th percentile of a round against the slowest round
-trip and the time of its transfers. Server, workers and links share this machine's processors. So 64 workers are
-measured behind links four times as slow too, as if the machine had four times as many: there it may be 1.25 times that.
+`loscar loadtest` uses 25 M coordinates at density 0.001. With 64 workers, the server's CPU time per contribution may
+be 1.5 times that of a plain gRPC echo of the same messages at the same rate. Its memory may be four times the model,
+plus an allowance per worker.
 
-    python benchmarks/server/load.py                   about a quarter of an hour
-    python benchmarks/server/load.py --rounds 50       a look
+Then 4 and 64 workers use links of 200 ms ± 50 ms per direction and 50 Mbit/s. The 99th percentile of the round time
+is compared with the slowest round trip plus the transfer time. Server, workers and links share this machine's CPUs,
+so 64 workers are also measured on four times slower links, which emulates four times as many CPUs. In that case, the
+ratio may be at most 1.25.
+
+    python benchmarks/server/load.py                  about 15 minutes
+    python benchmarks/server/load.py --rounds 50      a quick check
 """
 
 from __future__ import annotations
@@ -26,20 +28,20 @@ WORKERS = (4, 16, 64, 256)
 DIMENSION, DENSITY = 25_000_000, 0.001
 LINK, RTT_S, RATE_BYTES = "rtt=200ms,jitter=50ms,rate=50mbit", 0.3, 50e6 / 8
 SLOWER, SLOWER_LINK = 4, "rtt=800ms,jitter=200ms,rate=12.5mbit"
-CPU, MEMORY, WAIT = 1.5, 4.0, 1.25
+MAX_CPU_RATIO, MAX_MEMORY_RATIO, MAX_P99_RATIO = 1.5, 4.0, 1.25
 MEMBER_BYTES = 16 * 4 * int(DENSITY * DIMENSION)
-"""What a member may need beside the model: some buffers of a contribution's size."""
+"""Memory allowance per worker: a few buffers of the size of a contribution."""
 
 
-def measure(workers: int, rounds: int, *more: str) -> dict[str, Any]:
+def measure(workers: int, rounds: int, *extra_flags: str) -> dict[str, Any]:
     flags = ["loadtest", "--workers", str(workers), "--params", str(DIMENSION), "--density", str(DENSITY)]
-    command = _bench.loscar([*flags, "--rounds", str(rounds), "--json", *more])
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        sys.exit(f"{' '.join(command)} ended with status {done.returncode}:\n{done.stderr.strip()}")
-    found: dict[str, Any] = json.loads(done.stdout)
-    print(found, file=sys.stderr, flush=True)
-    return found
+    command = _bench.loscar([*flags, "--rounds", str(rounds), "--json", *extra_flags])
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    if process.returncode:
+        sys.exit(f"{' '.join(command)} ended with status {process.returncode}:\n{process.stderr.strip()}")
+    result: dict[str, Any] = json.loads(process.stdout)
+    print(result, file=sys.stderr, flush=True)
+    return result
 
 
 def main() -> int:
@@ -47,14 +49,14 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=200, help="rounds of each case (default 200)")
     arguments = parser.parse_args()
     cases = [measure(workers, arguments.rounds) for workers in WORKERS]
-    behind = (4, LINK), (64, LINK), (64, SLOWER_LINK)
-    few, far, slower = (measure(n, arguments.rounds, "--link", link, "--no-reference") for n, link in behind)
-    # Server CPU a round = fixed + slope · workers.
+    link_cases = (4, LINK), (64, LINK), (64, SLOWER_LINK)
+    few, far, slower = (measure(n, arguments.rounds, "--link", link, "--no-reference") for n, link in link_cases)
+    # Fit: server CPU time per round = fixed + slope · workers.
     cpu = [c["server_cpu_ms_per_contribution"] * c["workers"] for c in cases]
     slope, fixed = np.polyfit(WORKERS, cpu, 1)
     residual = max(abs(slope * n + fixed - c) / c for n, c in zip(WORKERS, cpu, strict=True))
-    least_s = RTT_S + 2 * 4 * far["coordinates"] / RATE_BYTES
-    wait_of_few, wait, wait_if_slower = (case["round_ms"]["p99"] / 1e3 / least_s for case in (few, far, slower))
+    min_round_s = RTT_S + 2 * 4 * far["coordinates"] / RATE_BYTES
+    wait_of_few, wait, wait_if_slower = (case["round_ms"]["p99"] / 1e3 / min_round_s for case in (few, far, slower))
     ratio = cases[WORKERS.index(64)]["cpu_ratio"]
     memory = [(c["server_peak_bytes"] - MEMBER_BYTES * c["workers"]) / c["model_bytes"] for c in cases]
     rows = []
@@ -77,8 +79,8 @@ def main() -> int:
         "link",
         "round ms p50/p95/p99",
         "rounds/s",
-        "server CPU ms a contribution",
-        "echo's",
+        "server CPU ms per contribution",
+        "echo CPU ms",
         "ratio",
     ]
     headings.append("server MB")
@@ -92,11 +94,11 @@ def main() -> int:
         "runs": [*cases, few, far, slower],
     }
     targets = [
-        _bench.Target("cpu_ratio", ratio, "at most", CPU),
-        _bench.Target("memory", round(max(memory), 2), "at most", MEMORY),
-        _bench.Target("p99", round(wait_if_slower / SLOWER, 3), "at most", WAIT),
+        _bench.Target("cpu_ratio", ratio, "at most", MAX_CPU_RATIO),
+        _bench.Target("memory", round(max(memory), 2), "at most", MAX_MEMORY_RATIO),
+        _bench.Target("p99", round(wait_if_slower / SLOWER, 3), "at most", MAX_P99_RATIO),
     ]
-    text = f"server CPU a round: {fixed:.1f} ms and {slope:.2f} ms for each worker (within {residual:.0%})"
+    text = f"server CPU per round: {fixed:.1f} ms and {slope:.2f} ms for each worker (within {residual:.0%})"
     return _bench.finish("load", arguments, result, headings, rows, targets, text)
 
 

@@ -1,12 +1,12 @@
-"""One server against two shards on the machine's cores: rounds a second, and whose processor time they are.
+"""Compare one server with two shards by rounds per second and CPU time.
 
-Four client processes, each with a synthetic worker for every shard, average 25 M coordinates densely and a hundredth of
-them, with one server and with two shards that have half of the coordinates each. With two cores, servers and clients
-share them, so that rounds a second alone would say little: processor seconds of the servers and of the clients for a
-round of the whole model are counted apart, and from them what two shards could gain at most where every server has a
-core of its own and clients are elsewhere. There is no target. One and two servers take turns; medians.
+Four client processes, each with one synthetic worker per shard, average 25 M coordinates at densities 1 and 0.01. On
+two cores, servers and clients compete for the CPU, so rounds per second alone say little. The CPU time per round is
+therefore reported separately for servers and clients. It gives an upper bound on the speedup of two shards when each
+server has its own core and the clients run elsewhere. The measurements are interleaved, and the results are medians.
+There is no target.
 
-    python benchmarks/server/shards.py                          two to three minutes
+    python benchmarks/server/shards.py      two to three minutes
     python benchmarks/server/shards.py --params 2.5e6 --turns 1 --rounds 5
 """
 
@@ -36,7 +36,7 @@ from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import NO_BUFFERS, LoadTest, SyntheticWorker
 
 CLIENTS = 4
-# selection, density, rounds of a turn
+# selection, density, rounds per repetition
 CASES = {"dense": ("all", 1.0, 6), "0.01 sweep": ("sweep", 0.01, 60)}
 
 
@@ -46,10 +46,11 @@ def cpu_s(process: psutil.Process) -> float:
 
 
 class ShardTest(LoadTest):
-    """A load test's rounds with one shard, driven by one worker of this process.
+    """A load test of one shard with a single worker.
 
     Attributes:
-        samples: seconds of the clock, of this process and of each server when the measured rounds began and ended.
+        samples: Wall-clock time, CPU time of this process and CPU time of each server, at the start and the end of
+            the measured rounds.
     """
 
     def __init__(self, plan: LoadTestOptions, servers: list[psutil.Process]) -> None:
@@ -64,19 +65,19 @@ class ShardTest(LoadTest):
 
 
 class ShardWorker(SyntheticWorker):
-    """A synthetic worker's half for one shard of a model."""
+    """A synthetic worker for one shard of a model."""
 
-    def __init__(self, test: ShardTest, name: str, whole: Layout, shard: Shard) -> None:
+    def __init__(self, test: ShardTest, name: str, full_layout: Layout, shard: Shard) -> None:
         super().__init__(test, 0)
-        layout = shard.slice_layout(whole)
+        layout = shard.slice_layout(full_layout)
         self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS, shard=shard)
         self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
 
 
 async def client(number: int, addresses: list[str], pids: list[int], dimension: int, case: str, rounds: int) -> None:
-    """One client; prints when its measured rounds began and ended, and what they took of the processors."""
+    """Run one client, and print its time samples from the start and the end of the measured rounds."""
     selection, density, _ = CASES[case]
-    whole = Layout((TensorSpec("w", (dimension,), "float32"),), ())
+    full_layout = Layout((TensorSpec("w", (dimension,), "float32"),), ())
     servers = [psutil.Process(pid) for pid in pids]
     tests, running = [], []
     for index, address in enumerate(addresses):
@@ -86,7 +87,7 @@ async def client(number: int, addresses: list[str], pids: list[int], dimension: 
             1, end - first, density, SelectionKind(selection), rounds, server=address, no_reference=True
         )
         tests.append(ShardTest(plan, servers))
-        running.append(ShardWorker(tests[-1], f"client-{number}", whole, shard).run(address))
+        running.append(ShardWorker(tests[-1], f"client-{number}", full_layout, shard).run(address))
     await asyncio.gather(*running)
     began = min(test.samples[0] for test in tests)
     ended = max(test.samples[1] for test in tests)
@@ -94,7 +95,7 @@ async def client(number: int, addresses: list[str], pids: list[int], dimension: 
 
 
 def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, Any]:
-    """A turn: rounds a second, and processor seconds a round of the clients and of each server."""
+    """Measure the rounds per second, and the CPU seconds per round of the clients and the servers."""
     selection, density, _ = CASES[case]
     flags = ["server", "--listen", "127.0.0.1:0", "--json", "--log-level", "warning", "--min-workers", str(CLIENTS)]
     flags += ["--density", str(density), "--selection", selection, "--final-round", "none", "--linger", "0s"]
@@ -103,8 +104,8 @@ def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, An
     try:
         addresses = []
         for index in range(shards):
-            own = ["--shard", f"{index}/{shards}", "--run-name", "bench"] if shards > 1 else []
-            servers.append(subprocess.Popen(_bench.loscar([*flags, *own]), stdout=subprocess.PIPE, text=True))
+            shard_flags = ["--shard", f"{index}/{shards}", "--run-name", "bench"] if shards > 1 else []
+            servers.append(subprocess.Popen(_bench.loscar([*flags, *shard_flags]), stdout=subprocess.PIPE, text=True))
             out = servers[-1].stdout
             assert out is not None
             addresses.append(json.loads(out.readline())["listening"])
@@ -114,7 +115,7 @@ def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, An
         started = [
             subprocess.Popen([*command, str(number)], stdout=subprocess.PIPE, text=True) for number in range(CLIENTS)
         ]
-        said = [process.communicate()[0] for process in started]
+        outputs = [process.communicate()[0] for process in started]
         if any(process.returncode for process in started):
             sys.exit("a client failed")
     finally:
@@ -122,31 +123,31 @@ def measure(case: str, shards: int, dimension: int, rounds: int) -> dict[str, An
             server.kill()
         for server in servers:
             server.communicate()
-    found = [json.loads(text) for text in said]
-    began, ended = min(f["began"] for f in found), max(f["ended"] for f in found)
+    results = [json.loads(text) for text in outputs]
+    began, ended = min(f["began"] for f in results), max(f["ended"] for f in results)
     per_server = [(after - before) / rounds for before, after in zip(began[2:], ended[2:], strict=True)]
     return {
         "rounds_per_s": rounds / (ended[0] - began[0]),
-        "clients_cpu_s": sum(f["ended"][1] - f["began"][1] for f in found) / rounds,
+        "clients_cpu_s": sum(f["ended"][1] - f["began"][1] for f in results) / rounds,
         "servers_cpu_s": sum(per_server),
         "busiest_cpu_s": max(per_server),
     }
 
 
-def arguments_of() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = _bench.parser(__doc__)
     parser.add_argument("--params", type=float, default=25e6, help="coordinates (default 25e6)")
-    parser.add_argument("--turns", type=int, default=3, help="turns of each (default 3)")
-    parser.add_argument("--rounds", type=int, help="of each turn (default 6 dense ones, 60 sparse ones)")
-    parser.add_argument("--client", metavar="ADDRESSES", help="be a client of the servers there")
-    parser.add_argument("--case", choices=CASES, default="dense", help="what its rounds carry")
-    parser.add_argument("--pids", type=int, nargs="+", default=[], help="the servers' processes")
-    parser.add_argument("--number", type=int, default=0, help="which client")
+    parser.add_argument("--turns", type=int, default=3, help="number of repetitions (default 3)")
+    parser.add_argument("--rounds", type=int, help="rounds per repetition (default 6 dense, 60 sparse)")
+    parser.add_argument("--client", metavar="ADDRESSES", help="internal: run as a client of these servers")
+    parser.add_argument("--case", choices=CASES, default="dense", help="internal: the client's case")
+    parser.add_argument("--pids", type=int, nargs="+", default=[], help="internal: process IDs of the servers")
+    parser.add_argument("--number", type=int, default=0, help="internal: index of the client")
     return parser.parse_args()
 
 
 def main() -> int:
-    arguments = arguments_of()
+    arguments = parse_arguments()
     dimension = int(arguments.params)
     if arguments.client:
         addresses = arguments.client.split(";")
@@ -163,17 +164,17 @@ def main() -> int:
                         **measure(case, shards, dimension, arguments.rounds or CASES[case][2]),
                     }
                 )
-                told = {k: round(v, 4) if isinstance(v, float) else v for k, v in runs[-1].items()}
-                print(told, file=sys.stderr, flush=True)
+                rounded = {k: round(v, 4) if isinstance(v, float) else v for k, v in runs[-1].items()}
+                print(rounded, file=sys.stderr, flush=True)
 
-    def median(case: str, shards: int, what: str) -> float:
-        return statistics.median(r[what] for r in runs if (r["case"], r["servers"]) == (case, shards))
+    def median(case: str, shards: int, key: str) -> float:
+        return statistics.median(r[key] for r in runs if (r["case"], r["servers"]) == (case, shards))
 
     rows, gains = [], {}
     for case in CASES:
         gain = median(case, 2, "rounds_per_s") / median(case, 1, "rounds_per_s")
-        most = median(case, 1, "busiest_cpu_s") / median(case, 2, "busiest_cpu_s")
-        gains[case] = {"here": round(gain, 3), "at_most": round(most, 3)}
+        max_gain = median(case, 1, "busiest_cpu_s") / median(case, 2, "busiest_cpu_s")
+        gains[case] = {"here": round(gain, 3), "at_most": round(max_gain, 3)}
         for shards in (1, 2):
             rate, servers = median(case, shards, "rounds_per_s"), median(case, shards, "servers_cpu_s")
             clients = median(case, shards, "clients_cpu_s")
@@ -186,11 +187,11 @@ def main() -> int:
                     f"{1e3 * clients:.1f}",
                     f"{rate * (servers + clients):.2f}",
                     "" if shards == 1 else f"{gain:.2f}",
-                    "" if shards == 1 else f"{most:.2f}",
+                    "" if shards == 1 else f"{max_gain:.2f}",
                 ]
             )
-    headings = ["", "servers", "rounds/s", "servers' CPU ms a round", "clients' CPU ms a round", "cores busy"]
-    headings += ["× rounds/s of one server", "× at most, a core each"]
+    headings = ["", "servers", "rounds/s", "server CPU ms per round", "client CPU ms per round", "cores busy"]
+    headings += ["× rounds/s of one server", "upper bound, one core each"]
     result = {
         "coordinates": dimension,
         "clients": CLIENTS,

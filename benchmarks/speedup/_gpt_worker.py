@@ -1,9 +1,9 @@
-"""One machine of `benchmarks/speedup/loss_gain.py`: a small GPT learns characters, with steps as long as it is told.
+"""One worker process of `loss_gain.py`, which trains a small character-level GPT with a given step time.
 
-    python benchmarks/speedup/_gpt_worker.py LANE        LANE: the fields of `Lane` as JSON
+    python benchmarks/speedup/_gpt_worker.py SPEC      SPEC: the fields of `WorkerSpec` as JSON
 
-It prints a line when its clock starts, and its figures as JSON at the end. Without a server it trains alone, from the
-first line of its standard input on.
+The process prints a line when its clock starts, and its metrics as JSON at the end. Without a server, it trains
+alone, starting when it reads a line from standard input.
 """
 
 from __future__ import annotations
@@ -24,27 +24,29 @@ import loscar
 from loscar.tasks.models import Gpt
 
 SYMBOLS = 96
-"""The printable characters of ASCII, and the end of a line."""
+"""Vocabulary size: the printable ASCII characters and the newline."""
 CONTEXT, BATCH = 64, 2
 WARM_UP = 1 / 30
-"""Share of the race in which the learning rate rises."""
-LEAST_RATE = 0.1
-"""Share of the learning rate that is left at the end."""
+"""Fraction of the run that is used for learning rate warmup."""
+MIN_LR_RATIO = 0.1
+"""Final learning rate, relative to the peak."""
 MARKS = 10
-"""How many times in a race the model is kept, at equal distances, the last time at its end."""
+"""Number of evenly spaced model snapshots. The last one is taken at the end."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
-    """What a machine is told.
+class WorkerSpec:
+    """Configuration of a worker process.
 
     Attributes:
-        server: HOST:PORT; None to train alone.
-        seed: of the first model, which is the same for all, and together with `number` of the samples.
-        seconds: length of the race.
-        step_s: duration of a step, unless computing it takes longer.
-        text: file of symbols, uint8.
-        out: file for the models at the marks and, as last row, at the end of the run: float32, one model a row.
+        server: HOST:PORT, or None to train alone.
+        number: Index of the worker.
+        seed: Seed of the shared initial model. Together with `number`, it also seeds the sampling.
+        seconds: Duration of the measurement.
+        step_s: Minimum duration of a step.
+        lr: Peak learning rate.
+        text: File of uint8 symbols.
+        out: Output file with one float32 row per snapshot, and a last row for the final model.
     """
 
     server: str | None
@@ -58,83 +60,83 @@ class Lane:
 
 
 def new_model() -> Gpt:
-    """A transformer of 939,264 parameters. Few wide layers, since small operations would take most of the time."""
+    """Return a GPT of 939,264 parameters. It has few, wide layers, because small operations are inefficient."""
     return Gpt(SYMBOLS, context=CONTEXT, width=192, layers=2, heads=4)
 
 
-def loss_of(model: nn.Module, windows: Tensor) -> Tensor:
-    """Mean cross-entropy of all symbols but the first of each window; int64 (batch, length + 1)."""
+def next_token_loss(model: nn.Module, windows: Tensor) -> Tensor:
+    """Return the mean next-symbol cross-entropy of int64 windows of shape (batch, length + 1)."""
     return nn.functional.cross_entropy(model(windows[:, :-1]).flatten(0, 1), windows[:, 1:].flatten())
 
 
-def windows_of(text: Tensor, count: int, draw: torch.Generator) -> Tensor:
-    """Random pieces of a text, int64 (count, CONTEXT + 1)."""
-    starts = torch.randint(0, len(text) - CONTEXT, (count, 1), generator=draw)
+def sample_windows(text: Tensor, count: int, generator: torch.Generator) -> Tensor:
+    """Return random windows of `text` as int64, with shape (count, CONTEXT + 1)."""
+    starts = torch.randint(0, len(text) - CONTEXT, (count, 1), generator=generator)
     return text[starts + torch.arange(CONTEXT + 1)].long()
 
 
 def split(text: Tensor) -> tuple[Tensor, Tensor]:
-    """The text to learn, and the last tenth, to test with."""
+    """Split a text into training data and the last 10 % for testing."""
     return text[: len(text) * 9 // 10], text[len(text) * 9 // 10 :]
 
 
-def rate_at(done: float, lr: float) -> float:
-    """The learning rate when this share of the race is over: a warm-up, and a cosine from `lr` down."""
-    cosine = LEAST_RATE + (1 - LEAST_RATE) * (1 + math.cos(math.pi * done)) / 2
-    return lr * cosine * min(1.0, (done + 0.001) / WARM_UP)
+def lr_at(progress: float, lr: float) -> float:
+    """Return the learning rate at a fraction of the run, with linear warmup and cosine decay from `lr`."""
+    cosine = MIN_LR_RATIO + (1 - MIN_LR_RATIO) * (1 + math.cos(math.pi * progress)) / 2
+    return lr * cosine * min(1.0, (progress + 0.001) / WARM_UP)
 
 
 def flat(model: nn.Module) -> np.ndarray:
-    """A copy of all parameters, float32."""
+    """Return a flat float32 copy of all parameters."""
     return nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
 
 
-def race(lane: Lane) -> dict[str, Any]:
-    """Train until the end of the race or, with a server, of the run; returns the figures at the end of the race."""
+def train(spec: WorkerSpec) -> dict[str, Any]:
+    """Train for `spec.seconds` or, with a server, until the run finishes. Return the metrics at the last snapshot."""
     torch.set_num_threads(1)
-    torch.manual_seed(lane.seed)
+    torch.manual_seed(spec.seed)
     model = new_model()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=lane.lr, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
-    text, _ = split(torch.from_numpy(np.load(lane.text)))
-    draw = torch.Generator().manual_seed(1000 * lane.seed + lane.number)
-    kept: list[np.ndarray] = []
-    figures: dict[str, Any] = {}
-    steps = over = 0
-    service_s = 0.0  # processor time of this thread in session.step()
-    session = None if lane.server is None else loscar.join(lane.server, model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=spec.lr, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
+    text, _ = split(torch.from_numpy(np.load(spec.text)))
+    generator = torch.Generator().manual_seed(1000 * spec.seed + spec.number)
+    snapshots: list[np.ndarray] = []
+    metrics: dict[str, Any] = {}
+    steps = overruns = 0
+    overhead_s = 0.0  # CPU time of this thread in session.step().
+    session = None if spec.server is None else loscar.join(spec.server, model)
     with session or contextlib.nullcontext():
         if session is None:
             sys.stdin.readline()
         print(json.dumps("started"), flush=True)
         started = time.monotonic()
         others_s = time.process_time() - time.thread_time()
-        while len(kept) < MARKS if session is None else not session.finished:
+        while len(snapshots) < MARKS if session is None else not session.finished:
             now = time.monotonic() - started
-            while len(kept) < MARKS and (len(kept) + 1) * lane.seconds / MARKS < now + lane.step_s:
-                kept.append(flat(model))  # what the machine has at a mark is the result of its last whole step
-                figures = {"steps": steps, "over": over / max(1, steps)}
+            while len(snapshots) < MARKS and (len(snapshots) + 1) * spec.seconds / MARKS < now + spec.step_s:
+                snapshots.append(flat(model))  # A snapshot holds the result of the last step that ends before its mark.
+                metrics = {"steps": steps, "over": overruns / max(1, steps)}
                 if session is not None:
-                    figures["idle"] = session.idle_s / now if now else 0.0
-                    figures["round"], figures["contributions"] = session.round, session.contributions["included"]
-                    figures["rounds_cpu_s"] = service_s + time.process_time() - time.thread_time() - others_s
-            done = min(1.0, now / lane.seconds)  # by the clock, so that a slow machine's rate falls as the others' do
-            optimizer.param_groups[0]["lr"] = rate_at(done, lane.lr)
-            loss = loss_of(model, windows_of(text, BATCH, draw))
+                    metrics["idle"] = session.idle_s / now if now else 0.0
+                    metrics["round"], metrics["contributions"] = session.round, session.contributions["included"]
+                    metrics["rounds_cpu_s"] = overhead_s + time.process_time() - time.thread_time() - others_s
+            progress = min(1.0, now / spec.seconds)  # Use wall-clock progress, so that all workers follow one schedule.
+            optimizer.param_groups[0]["lr"] = lr_at(progress, spec.lr)
+            loss = next_token_loss(model, sample_windows(text, BATCH, generator))
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
             steps += 1
-            left_s = started + now + lane.step_s - time.monotonic()
-            over += left_s < 0
-            time.sleep(max(0.0, left_s))
+            remaining_s = started + now + spec.step_s - time.monotonic()
+            overruns += remaining_s < 0
+            time.sleep(max(0.0, remaining_s))
             if session is not None:
                 entered_s = time.thread_time()
                 session.step(loss=loss)
-                service_s += time.thread_time() - entered_s
-    np.save(lane.out, np.stack([*kept, flat(model)]))
-    return figures
+                overhead_s += time.thread_time() - entered_s
+    np.save(spec.out, np.stack([*snapshots, flat(model)]))
+    return metrics
 
 
 if __name__ == "__main__":
-    print(json.dumps(race(Lane(**json.loads(sys.argv[1])))), flush=True)
+    print(json.dumps(train(WorkerSpec(**json.loads(sys.argv[1])))), flush=True)

@@ -1,9 +1,9 @@
-"""One machine of the race: trains a small GPT with one of the systems, at the speed that it is told.
+"""One worker process of `compare_systems.py`, which trains a small GPT with one system at a given speed.
 
-    python benchmarks/speedup/_system_worker.py LANE        LANE: the fields of `Lane` as JSON
+    python benchmarks/speedup/_system_worker.py SPEC      SPEC: the fields of `WorkerSpec` as JSON
 
-It says when it has joined, and starts when it is told the time. At the end it writes the models that it had at the
-marks. In a race that loses a machine, one that fails without it stands still with the model that it has.
+The process prints a line after joining, and then reads its start time from standard input. At the end, it writes the
+model snapshots. If the benchmark kills a machine and this worker fails as a result, it keeps its last model.
 """
 
 from __future__ import annotations
@@ -20,30 +20,31 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.speedup._gpt_worker import flat, loss_of, new_model, rate_at, split, windows_of
-from benchmarks.speedup._systems import SYSTEMS, Alone, Seat
+from benchmarks.speedup._gpt_worker import flat, lr_at, new_model, next_token_loss, sample_windows, split
+from benchmarks.speedup._systems import SYSTEMS, Alone, NodeInfo
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
-    """What a machine is told, besides its seat.
+class WorkerSpec:
+    """Configuration of a worker process.
 
     Attributes:
-        system: a key of `SYSTEMS`.
-        seat: the fields of `Seat`.
-        seed: of the first model, which is the same for all, and together with the machine's number of the samples.
-        seconds: length of the race.
-        step_s: duration of a step, unless computing it takes longer.
-        lr: the highest learning rate.
-        batch: samples a step.
-        marks: how many times the model is kept, at equal distances, the last time at the end.
-        text: file of symbols, uint8.
-        out: file for these models.
-        started: when the race began, on the monotonic clock, for a machine that comes later; 0 for one that is told.
+        system: A key of `SYSTEMS`.
+        node: The fields of `NodeInfo`.
+        seed: Seed of the shared initial model. Together with the machine's number, it also seeds the sampling.
+        seconds: Duration of the run.
+        step_s: Minimum duration of a step.
+        lr: Peak learning rate.
+        batch: Batch size.
+        marks: Number of evenly spaced model snapshots. The last one is taken at the end.
+        text: File of uint8 symbols.
+        out: Output file for the snapshots.
+        started: Monotonic start time of the run, for a worker that joins late. With 0, it is read from standard
+            input.
     """
 
     system: str
-    seat: dict[str, Any]
+    node: dict[str, Any]
     seed: int
     seconds: float
     step_s: float
@@ -55,57 +56,57 @@ class Lane:
     started: float = 0.0
 
 
-def race(lane: Lane) -> None:
+def train(spec: WorkerSpec) -> None:
     torch.set_num_threads(1)
-    torch.manual_seed(lane.seed)
-    seat, model = Seat(**lane.seat), new_model()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=lane.lr, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
-    system = SYSTEMS[lane.system]
-    more = {"batch": lane.batch} if "samples" in system.settings else {}
-    text, _ = split(torch.from_numpy(np.load(lane.text)))
-    draw = torch.Generator().manual_seed(1000 * lane.seed + seat.number)
-    trained: Alone | None = None
-    latest = None if lane.started else flat(model)
-    late, started = 0, lane.started
+    torch.manual_seed(spec.seed)
+    node, model = NodeInfo(**spec.node), new_model()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=spec.lr, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
+    system = SYSTEMS[spec.system]
+    extra = {"batch": spec.batch} if "samples" in system.settings else {}
+    text, _ = split(torch.from_numpy(np.load(spec.text)))
+    generator = torch.Generator().manual_seed(1000 * spec.seed + node.number)
+    trainer: Alone | None = None
+    latest = None if spec.started else flat(model)
+    late, started = 0, spec.started
 
-    def keep() -> None:
-        """Keep the result of the last whole step at each mark, also while a step waits for others; then end."""
-        kept = {}
-        for mark in range(1, lane.marks + 1):
-            left_s = started + mark * lane.seconds / lane.marks - time.monotonic()
-            if left_s > 0:
-                time.sleep(left_s)
+    def take_snapshots() -> None:
+        """Snapshot the last completed step at each mark, even while training is blocked, and then exit the process."""
+        snapshots = {}
+        for mark in range(1, spec.marks + 1):
+            remaining_s = started + mark * spec.seconds / spec.marks - time.monotonic()
+            if remaining_s > 0:
+                time.sleep(remaining_s)
                 if latest is not None:
-                    kept[str(mark)] = latest
-        np.savez(lane.out, **kept)
-        steps = 0 if trained is None else trained.steps
+                    snapshots[str(mark)] = latest
+        np.savez(spec.out, **snapshots)
+        steps = 0 if trainer is None else trainer.steps
         print(json.dumps({"steps": steps, "late": late / max(1, steps)}), flush=True)
-        os._exit(0)  # other threads may wait for machines that have ended
+        os._exit(0)  # Other threads may be waiting for workers that have exited.
 
-    keeper = threading.Thread(target=keep, daemon=seat.least == seat.machines)
+    snapshot_thread = threading.Thread(target=take_snapshots, daemon=node.min_machines == node.machines)
     if started:
-        keeper.start()  # joining may take until the end
-    trained = system.make(seat, model, optimizer, **system.settings, **more)
+        snapshot_thread.start()  # Joining may take until the end of the run.
+    trainer = system.make(node, model, optimizer, **system.settings, **extra)
     if not started:
         print(json.dumps("joined"), flush=True)
         started = float(sys.stdin.readline())
-        keeper.start()
+        snapshot_thread.start()
     time.sleep(max(0.0, started - time.monotonic()))
     while True:
         begun = time.monotonic()
-        done = min(1.0, (begun - started) / lane.seconds)  # by the clock, so that a slow machine's rate falls as well
-        for group in trained.optimizer.param_groups:
-            group["lr"] = rate_at(done, lane.lr)
-        loss = loss_of(model, windows_of(text, lane.batch, draw))
+        progress = min(1.0, (begun - started) / spec.seconds)  # Wall-clock progress, so slow workers decay too.
+        for group in trainer.optimizer.param_groups:
+            group["lr"] = lr_at(progress, spec.lr)
+        loss = next_token_loss(model, sample_windows(text, spec.batch, generator))
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        left_s = begun + lane.step_s - time.monotonic()
-        late += left_s < 0
-        time.sleep(max(0.0, left_s))
-        trained.update(loss.detach())
-        trained.optimizer.zero_grad()
+        remaining_s = begun + spec.step_s - time.monotonic()
+        late += remaining_s < 0
+        time.sleep(max(0.0, remaining_s))
+        trainer.update(loss.detach())
+        trainer.optimizer.zero_grad()
         latest = flat(model)
 
 
 if __name__ == "__main__":
-    race(Lane(**json.loads(sys.argv[1])))
+    train(WorkerSpec(**json.loads(sys.argv[1])))

@@ -1,6 +1,6 @@
-"""The systems of the race: what each adds to the same training loop, and with which settings it runs.
+"""The systems that `compare_systems.py` compares, as adapters for one shared training loop.
 
-Each is used as its own documentation shows. `SYSTEMS` has the settings that they recommend, and the best that were
+Each system is used as its documentation shows. `SYSTEMS` lists the recommended settings and the best ones that we
 found.
 """
 
@@ -26,23 +26,23 @@ TIMEOUT = timedelta(minutes=5)
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
-    """What a machine knows of the race.
+class NodeInfo:
+    """A machine's position in the cluster.
 
     Attributes:
-        number: 0 is the fastest, the last one the slowest.
-        machines: how many train.
-        least: how many have to be there, for systems that can lose some.
-        slowness: how many times as long as the fastest it takes for a step.
-        address: its own.
-        server: the address of the host for servers, with a port that is free for this run.
-        first: the same of machine 0.
-        run: a file for what machines have to tell each other beforehand.
+        number: Index of the machine. 0 is the fastest, and the last is the slowest.
+        machines: Number of training machines.
+        min_machines: Number of machines that must be present, for fault-tolerant systems.
+        slowness: Step time relative to the fastest machine.
+        address: IP address of this machine.
+        server: HOST:PORT of the server host, with a port that is free for this run.
+        first: HOST:PORT of machine 0, with a port that is free for this run.
+        run: File through which the machines exchange addresses before training.
     """
 
     number: int
     machines: int
-    least: int
+    min_machines: int
     slowness: float
     address: str
     server: str
@@ -51,41 +51,42 @@ class Seat:
 
 
 class Alone:
-    """One machine by itself; the others derive from it.
+    """Training on a single machine, and the base class of all other systems.
 
     Args:
-        seat: of this machine.
-        model, optimizer: to train.
-        settings: the system's.
+        node: This machine's position in the cluster.
+        model: Model to train.
+        optimizer: Optimizer of the model.
+        settings: System-specific settings.
     """
 
-    def __init__(self, seat: Seat, model: nn.Module, optimizer: torch.optim.Optimizer, **settings: Any) -> None:
-        self.seat, self.model, self.optimizer = seat, model, optimizer
+    def __init__(self, node: NodeInfo, model: nn.Module, optimizer: torch.optim.Optimizer, **settings: Any) -> None:
+        self.node, self.model, self.optimizer = node, model, optimizer
         self.parameters = list(model.parameters())
         self.steps = 0
 
     def update(self, loss: Tensor) -> None:
-        """The gradients are there: take the step."""
+        """Take an optimizer step after the backward pass."""
         self.optimizer.step()
         self.steps += 1
 
 
 class EveryStep(Alone):
-    """Gradients are averaged at every step, by gloo, as DistributedDataParallel does."""
+    """Averages gradients with gloo at every step, like DistributedDataParallel."""
 
-    def __init__(self, seat: Seat, *of: Any) -> None:
-        super().__init__(seat, *of)
+    def __init__(self, node: NodeInfo, *args: Any) -> None:
+        super().__init__(node, *args)
         torch.distributed.init_process_group(
-            "gloo", init_method=f"tcp://{seat.first}", rank=seat.number, world_size=seat.machines, timeout=TIMEOUT
+            "gloo", init_method=f"tcp://{node.first}", rank=node.number, world_size=node.machines, timeout=TIMEOUT
         )
 
     def average(self, tensors: list[Tensor]) -> None:
-        """Replace the tensors by their means over the machines, with one message."""
+        """Replace the tensors with their means over all machines, in one all-reduce."""
         with torch.no_grad():
-            joined = torch.cat([tensor.reshape(-1) for tensor in tensors])
-            torch.distributed.all_reduce(joined)
-            joined /= self.seat.machines
-            for tensor, mean in zip(tensors, joined.split([t.numel() for t in tensors]), strict=True):
+            flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
+            torch.distributed.all_reduce(flat)
+            flat /= self.node.machines
+            for tensor, mean in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
                 tensor.copy_(mean.view_as(tensor))
 
     def update(self, loss: Tensor) -> None:
@@ -94,11 +95,11 @@ class EveryStep(Alone):
 
 
 class LocalSgd(EveryStep):
-    """Parameters are averaged after so many steps of the fastest machine; slower ones take fewer, so nobody waits."""
+    """Averages parameters after `every` steps of the fastest machine. Slower machines take fewer steps."""
 
-    def __init__(self, seat: Seat, *of: Any, every: int) -> None:
-        super().__init__(seat, *of)
-        self._every = max(1, round(every / seat.slowness))
+    def __init__(self, node: NodeInfo, *args: Any, every: int) -> None:
+        super().__init__(node, *args)
+        self._every = max(1, round(every / node.slowness))
 
     def update(self, loss: Tensor) -> None:
         Alone.update(self, loss)
@@ -107,98 +108,101 @@ class LocalSgd(EveryStep):
 
 
 class DiLoCo(Alone):
-    """torchft's DiLoCo: outer SGD with a rate of 0.7 and a Nesterov momentum of 0.9, as in its example.
+    """torchft's DiLoCo, with the outer SGD of its example: learning rate 0.7 and Nesterov momentum 0.9.
 
     Args:
-        every: steps of the fastest machine from one average to the next; slower ones take fewer.
-        fragments: that are averaged in turn.
-        delay: steps that a fragment is in flight for.
-        share: of the local values that a late average leaves.
+        every: Steps of the fastest machine between averages. Slower machines take fewer steps.
+        fragments: Number of model fragments, which are averaged in turn.
+        delay: Steps for which a fragment is in flight.
+        share: Weight of the local values when a delayed average is merged.
     """
 
     def __init__(
-        self, seat: Seat, *of: Any, every: int, fragments: int = 1, delay: int = 0, share: float = 0.0
+        self, node: NodeInfo, *args: Any, every: int, fragments: int = 1, delay: int = 0, share: float = 0.0
     ) -> None:
         from torch.distributed import TCPStore
         from torchft.local_sgd import DiLoCo as Averaging
         from torchft.manager import Manager
         from torchft.process_group import ProcessGroupGloo
 
-        super().__init__(seat, *of)
-        parts = [self.model] if fragments == 1 else self._cut(fragments)
-        outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
-        self._store = TCPStore(seat.address, 0, is_master=True, wait_for_workers=False)  # ends when nobody refers to it
+        super().__init__(node, *args)
+        modules = [self.model] if fragments == 1 else self._split_parameters(fragments)
+        outer = [torch.optim.SGD(module.parameters(), lr=0.7, momentum=0.9, nesterov=True) for module in modules]
+        self._store = TCPStore(node.address, 0, is_master=True, wait_for_workers=False)  # Keep the store alive.
         self._manager = Manager(
             pg=ProcessGroupGloo(timeout=TIMEOUT),
             load_state_dict=lambda state: self.model.load_state_dict(state["model"]),
             state_dict=lambda: {"model": self.model.state_dict()},
-            min_replica_size=seat.least,
+            min_replica_size=node.min_machines,
             use_async_quorum=False,
             timeout=TIMEOUT,
             quorum_timeout=TIMEOUT,
             rank=0,
             world_size=1,
-            store_addr=seat.address,
+            store_addr=node.address,
             store_port=self._store.port,
-            hostname=seat.address,
+            hostname=node.address,
             init_sync=False,
-            lighthouse_addr=f"http://{seat.server}",
-            replica_id=f"machine{seat.number}",
+            lighthouse_addr=f"http://{node.server}",
+            replica_id=f"machine{node.number}",
         )
         self._averaging = Averaging(
             self._manager,
-            parts,
+            modules,
             self.optimizer,
             outer,
-            sync_every=fragments * max(1, round(every / seat.slowness / fragments)),
+            sync_every=fragments * max(1, round(every / node.slowness / fragments)),
             use_bucketization=True,
-            fragment_sync_delay=round(delay / seat.slowness),
+            fragment_sync_delay=round(delay / node.slowness),
             fragment_update_alpha=share,
         )
         self._averaging.__enter__()
 
-    def _cut(self, count: int) -> list[nn.Module]:
-        """Fragments of about equal size, in the model's order."""
-        found, total, before = [nn.ParameterList() for _ in range(count)], sum(p.numel() for p in self.parameters), 0
+    def _split_parameters(self, count: int) -> list[nn.Module]:
+        """Split the parameters, in order, into `count` fragments of about equal size."""
+        fragments, total, before = (
+            [nn.ParameterList() for _ in range(count)],
+            sum(p.numel() for p in self.parameters),
+            0,
+        )
         for parameter in self.parameters:
-            found[min(count - 1, before * count // total)].append(parameter)
+            fragments[min(count - 1, before * count // total)].append(parameter)
             before += parameter.numel()
-        return list(found)
+        return list(fragments)
 
 
 class Hivemind(Alone):
-    """hivemind's optimizer with local updates: parameters are averaged whenever all have learned from `samples`.
+    """hivemind's optimizer with local updates.
 
     Args:
-        samples: all machines' together.
-        matchmaking_s: how long machines look for each other.
+        batch: Batch size of one step.
+        samples: Total number of samples, over all machines, between averages.
+        matchmaking_s: Seconds that the machines spend looking for peers.
     """
 
-    def __init__(self, seat: Seat, *of: Any, batch: int, samples: int, matchmaking_s: float) -> None:
+    def __init__(self, node: NodeInfo, *args: Any, batch: int, samples: int, matchmaking_s: float) -> None:
         hivemind = importlib.import_module("hivemind")
-        super().__init__(seat, *of)
-        known, peers = Path(seat.run), []
-        while seat.number and not peers:
+        super().__init__(node, *args)
+        peers_file, peers = Path(node.run), []
+        while node.number and not peers:
             time.sleep(0.1)
-            peers = known.read_text(encoding="utf-8").split() if known.exists() else []
-        table = hivemind.DHT(
-            initial_peers=peers, start=True, host_maddrs=[f"/ip4/{seat.address}/tcp/0"], use_relay=False
-        )
-        if seat.number == 0:
-            known.write_text(" ".join(map(str, table.get_visible_maddrs())), encoding="utf-8")
-        narrow = hivemind.compression.Float16Compression()
+            peers = peers_file.read_text(encoding="utf-8").split() if peers_file.exists() else []
+        dht = hivemind.DHT(initial_peers=peers, start=True, host_maddrs=[f"/ip4/{node.address}/tcp/0"], use_relay=False)
+        if node.number == 0:
+            peers_file.write_text(" ".join(map(str, dht.get_visible_maddrs())), encoding="utf-8")
+        compression = hivemind.compression.Float16Compression()
         self.optimizer = hivemind.Optimizer(
-            dht=table,
-            run_name="race",
+            dht=dht,
+            run_id="race",
             batch_size_per_step=batch,
             target_batch_size=samples,
             optimizer=self.optimizer,
             use_local_updates=True,
             matchmaking_time=matchmaking_s,
             averaging_timeout=20.0,
-            state_averaging_compression=narrow,
-            grad_compression=narrow,
-            averager_opts={"request_timeout": matchmaking_s / 2, "target_group_size": seat.machines},
+            state_averaging_compression=compression,
+            grad_compression=compression,
+            averager_opts={"request_timeout": matchmaking_s / 2, "target_group_size": node.machines},
             tracker_opts={"min_refresh_period": 0.5},
         )
 
@@ -206,25 +210,25 @@ class Hivemind(Alone):
 class GradientMail(Alone):
     """Decoupled DiLoCo over a storage bucket.
 
-    Args:
-        every: steps from one average to the next.
-        fragments: that are averaged in turn.
-        keep: whether late averages keep the steps that were taken meanwhile.
+    GradientMail's `run` owns the training loop. It therefore runs in its own thread, which alternates with the
+    training thread.
 
-    Its `run` owns the loop, so that has a thread of its own, which waits while a step is computed, and the other way
-    round.
+    Args:
+        every: Steps between averages.
+        fragments: Number of model fragments, which are averaged in turn.
+        keep: Whether a delayed average preserves the steps taken in the meantime.
     """
 
-    def __init__(self, seat: Seat, *of: Any, every: int, fragments: int, keep: bool = False) -> None:
+    def __init__(self, node: NodeInfo, *args: Any, every: int, fragments: int, keep: bool = False) -> None:
         gradientmail = importlib.import_module("gradientmail")
         alignment = gradientmail.Carry() if keep else gradientmail.Overwrite()
-        super().__init__(seat, *of)
+        super().__init__(node, *args)
         os.environ |= KEYS
         session = gradientmail.Session(
             self.model,
             algorithm=gradientmail.DiLoCo(sync_every=every, fragments=fragments, alignment=alignment),
-            mailbox=gradientmail.S3Mailbox("race", "run", endpoint_url=f"http://{seat.server}"),
-            node_id=f"machine{seat.number}",
+            mailbox=gradientmail.S3Mailbox("race", "run", endpoint_url=f"http://{node.server}"),
+            node_id=f"machine{node.number}",
         )
         session.join()
         self._turn, self._taken = threading.Semaphore(0), threading.Semaphore(0)
@@ -243,35 +247,35 @@ class GradientMail(Alone):
 
 
 class Forgather(Alone):
-    """forgather's worker for a loop of one's own, as its documentation on DiLoCo shows it.
+    """forgather's worker for custom training loops, as in its DiLoCo documentation.
 
     Args:
-        every: steps of the fastest machine from one average to the next; slower ones take fewer, so nobody waits.
-        fragments: that are averaged in turn, while training goes on.
+        every: Steps of the fastest machine between averages. Slower machines take fewer steps.
+        fragments: Number of model fragments, which are averaged in turn while training continues.
     """
 
-    def __init__(self, seat: Seat, *of: Any, every: int, fragments: int = 1) -> None:
+    def __init__(self, node: NodeInfo, *args: Any, every: int, fragments: int = 1) -> None:
         diloco = importlib.import_module("forgather.ml.diloco")
-        super().__init__(seat, *of)
+        super().__init__(node, *args)
         worker = diloco.DiLoCoWorker(
             self.model,
             self.optimizer,
-            seat.server,
-            sync_every=max(1, round(every / seat.slowness)),
-            worker_id=f"machine{seat.number}",
+            node.server,
+            sync_every=max(1, round(every / node.slowness)),
+            worker_id=f"machine{node.number}",
             num_fragments=fragments,
         )
         worker.__enter__()
 
 
 class Loscar(Alone):
-    """LOSCAR with the settings that its server chooses."""
+    """LOSCAR with auto-tuned settings."""
 
-    def __init__(self, seat: Seat, *of: Any) -> None:
+    def __init__(self, node: NodeInfo, *args: Any) -> None:
         import loscar
 
-        super().__init__(seat, *of)
-        self._session = loscar.join(seat.server, self.model, name=f"machine{seat.number}", insecure=True)
+        super().__init__(node, *args)
+        self._session = loscar.join(node.server, self.model, name=f"machine{node.number}", insecure=True)
 
     def update(self, loss: Tensor) -> None:
         super().update(loss)
@@ -280,27 +284,28 @@ class Loscar(Alone):
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """An entry in the race.
+    """A system and its settings.
 
     Attributes:
-        what: as the table calls it.
-        make: its class.
-        settings: arguments for that.
-        server: the command of its server, with `{listen}` for its address, the race's `{seed}`, a `{folder}`, and
-            `{machines}` and `{least}` as in `Seat`.
-        joint: whether one machine takes everybody's samples, as fast as the slowest could: what the links cost.
+        label: Name in the result table.
+        make: Adapter class.
+        settings: Keyword arguments of the adapter.
+        server: Server command, with the placeholders `{listen}`, `{seed}`, `{directory}`, `{machines}` and
+            `{min_machines}`.
+        joint: Whether one machine processes the batches of all machines at the speed of the slowest. This baseline
+            shows the cost of communication.
     """
 
-    what: str
+    label: str
     make: Callable[..., Alone]
     settings: dict[str, Any] = field(default_factory=dict)
     server: str = ""
     joint: bool = False
 
 
-LIGHTHOUSE = f"{__file__} lighthouse {{listen}} {{least}}"
-BUCKET = f"{__file__} bucket {{listen}} {{folder}}"
-FORGATHER = f"{__file__} forgather {{listen}} {{machines}} {{seed}} {{folder}}"
+LIGHTHOUSE = f"{__file__} lighthouse {{listen}} {{min_machines}}"
+BUCKET = f"{__file__} bucket {{listen}} {{directory}}"
+FORGATHER = f"{__file__} forgather {{listen}} {{machines}} {{seed}} {{directory}}"
 LOSCAR = "-m loscar_cli server --listen {listen} --insecure --min-workers {machines} --log-level warning --json"
 SYSTEMS = {
     "loscar": System("LOSCAR", Loscar, server=LOSCAR),
@@ -327,38 +332,38 @@ SYSTEMS = {
 KEYS = {"AWS_ACCESS_KEY_ID": "race", "AWS_SECRET_ACCESS_KEY": "race-race", "AWS_DEFAULT_REGION": "us-east-1"}
 
 
-def lighthouse(listen: str, least: str) -> None:
-    """torchft's server, until the process is killed."""
+def lighthouse(listen: str, min_machines: str) -> None:
+    """Run torchft's lighthouse until the process is killed."""
     from torchft.coordination import LighthouseServer
 
-    server = LighthouseServer(bind=listen, min_replicas=int(least), join_timeout_ms=60_000)
+    server = LighthouseServer(bind=listen, min_replicas=int(min_machines), join_timeout_ms=60_000)
     print(server.address(), flush=True)
     sys.stdin.read()
 
 
-def bucket(listen: str, folder: str) -> None:
-    """A storage bucket of MinIO, which takes this process's place."""
+def bucket(listen: str, directory: str) -> None:
+    """Replace this process with a MinIO server, and create the bucket from a forked child."""
     os.environ |= KEYS | {"MINIO_ROOT_USER": "race", "MINIO_ROOT_PASSWORD": "race-race"}
     if os.fork():
-        os.execvp("minio", ["minio", "server", f"{folder}/bucket", "--address", listen, "--quiet"])
+        os.execvp("minio", ["minio", "server", f"{directory}/bucket", "--address", listen, "--quiet"])
     client = importlib.import_module("boto3").client("s3", endpoint_url=f"http://{listen}")
     while True:
-        with contextlib.suppress(Exception):  # it is not there yet
+        with contextlib.suppress(Exception):  # MinIO is not ready yet.
             client.create_bucket(Bucket="race")
             print("ready", flush=True)
             return
 
 
-def forgather(listen: str, machines: str, seed: str, folder: str) -> None:
-    """forgather's server, which begins with the first model of the race."""
+def forgather(listen: str, machines: str, seed: str, directory: str) -> None:
+    """Run forgather's server, starting from the shared initial model."""
     from benchmarks.speedup._gpt_worker import new_model
 
     diloco, checkpoints = map(importlib.import_module, ("forgather.ml.diloco", "forgather.ml.sharded_checkpoint"))
     host, port = listen.split(":")
     torch.manual_seed(int(seed))
-    first = f"{folder}/first"
+    first = f"{directory}/first"
     checkpoints.save_checkpoint(first, new_model(), safetensors=True)
-    server = diloco.DiLoCoServer(f"{folder}/server", int(machines), from_checkpoint=first, host=host, port=int(port))
+    server = diloco.DiLoCoServer(f"{directory}/server", int(machines), from_checkpoint=first, host=host, port=int(port))
     print("ready", flush=True)
     server.run()
 

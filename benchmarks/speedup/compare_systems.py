@@ -1,20 +1,20 @@
-"""The same training with LOSCAR and with what people use otherwise, over the same links.
+"""Compare LOSCAR with other distributed training systems on the same task and links.
 
-Four machines train a GPT of a million parameters on characters, the last of them at half the others' speed. Each is a
-host of its own, behind a link with a rate and a delay, which carries whatever the system sends. Steps are stretched to
-200 ms by sleeping, so that two cores suffice. All have the same first model, samples, schedule and time. Every tenth of
-the race the machines' models are kept, and afterwards their average is tested. Idle is the share of the steps that a
-machine could have taken alone and did not. Steps that took too long say how busy this machine was.
+Four machines train a character-level GPT of a million parameters, the last at half speed. Each machine is a network
+namespace behind a rate-limited, delayed link. Steps are padded with sleep to 200 ms, so that two cores suffice. All
+systems have the same initial model, samples, schedule and duration. The models are saved at every tenth of the run,
+and their average is evaluated afterward. "Idle" is the fraction of steps that a machine lost compared with training
+alone. The fraction of steps that overran shows how busy this machine was.
 
     sudo python benchmarks/speedup/compare_systems.py                                half an hour; records the result
-    sudo python benchmarks/speedup/compare_systems.py --systems hivemind             the same for one system; the others' are kept
-    sudo python benchmarks/speedup/compare_systems.py --link rtt=100ms,rate=5mbit    another race, kept beside the first
-    sudo python benchmarks/speedup/compare_systems.py --lose 0.4,0.6                 machine 1 is gone for a fifth of the time
+    sudo python benchmarks/speedup/compare_systems.py --systems hivemind             the other results are kept
+    sudo python benchmarks/speedup/compare_systems.py --link rtt=100ms,rate=5mbit    recorded as another scenario
+    sudo python benchmarks/speedup/compare_systems.py --lose 0.4,0.6                 machine 1 fails and returns
     sudo python benchmarks/speedup/compare_systems.py --slowdown 1,4,10,10           a fleet with one fast machine
-    python benchmarks/speedup/loss_gain.py                                     without root: LOSCAR and one machine alone
 
-It needs Linux, and for the others `pip install 'loscar[race]'`. GradientMail and forgather need Python 3.12, a
-MinIO on the PATH with `pip install 'gradientmail[s3]'`, and forgather's src folder on the PYTHONPATH.
+Requires Linux and root; `loss_gain.py` compares LOSCAR with one machine without root. The other systems need `pip
+install 'loscar[race]'`. GradientMail and forgather also need Python 3.12, MinIO on the PATH, `pip install
+'gradientmail[s3]'`, and forgather's src directory on the PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -42,45 +42,46 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._netns import Network
-from benchmarks.speedup._gpt_worker import BATCH, loss_of, new_model, split, windows_of
-from benchmarks.speedup._system_worker import Lane
-from benchmarks.speedup._systems import SYSTEMS, Seat
-from benchmarks.speedup.loss_gain import WINDOWS, reached_s, symbols
+from benchmarks.speedup._gpt_worker import BATCH, new_model, next_token_loss, sample_windows, split
+from benchmarks.speedup._system_worker import WorkerSpec
+from benchmarks.speedup._systems import SYSTEMS, NodeInfo
+from benchmarks.speedup.loss_gain import TEST_WINDOWS, symbols, time_to_loss
 from loscar_cli.options import parse_slowdowns
 from loscar_netem.link_spec import LinkSpec, parse_links
 
 STEP_S, LR, MARKS = 0.2, 1e-3, 10
 SLOWDOWN = "1,1,1,2"
 PORT, START_S = 41000, 0.5
-PICTURE = _bench.PICTURES / "race.png"
+PLOT = _bench.PLOT_DIR / "race.png"
 HEADINGS = (
     "system",
     "test loss at the end",
-    "seconds to one machine's",
+    "seconds to baseline loss",
     "idle, worst, %",
     "sent by a machine, MB",
     "steps, fastest / slowest",
-    "steps that took too long, %",
+    "overrun steps, %",
 )
 
 
-class Race:
-    """One system's race with one seed.
+class Trial:
+    """One run of one system with one seed.
 
     Args:
-        name: a key of `SYSTEMS`.
-        links: the machines'.
-        options: of the command line.
-        scratch: a folder with `text.npy`, for the models.
+        name: A key of `SYSTEMS`.
+        seed: Seed of the model and the samples.
+        links: Link of each machine.
+        options: Parsed command line.
+        scratch: Directory that contains `text.npy` and receives the model snapshots.
     """
 
     def __init__(
         self, name: str, seed: int, links: Sequence[LinkSpec], options: argparse.Namespace, scratch: Path
     ) -> None:
         self._name, self._system, self._seed, self._options, self._scratch = name, SYSTEMS[name], seed, options, scratch
-        self._network, self._all = Network(links), len(links)
+        self._network, self._fleet_size = Network(links), len(links)
         self._machines = 1 if name == "alone" or self._system.joint else len(links)
-        self._least = self._machines - (options.lose is not None and self._machines > 1)
+        self._min_machines = self._machines - (options.lose is not None and self._machines > 1)
         self._processes = contextlib.ExitStack()
 
     def _start(self, host: int, command: Sequence[str]) -> subprocess.Popen[str]:
@@ -96,34 +97,34 @@ class Race:
         options, network, machines = self._options, self._network, self._machines
         joint = self._system.joint
         slowness = max(options.slowdown) if joint else options.slowdown[number]
-        seat = Seat(
+        node = NodeInfo(
             number,
             machines,
-            self._least,
+            self._min_machines,
             slowness,
             network.address(number + 1),
             f"{network.address(0)}:{PORT}",
             f"{network.address(1)}:{PORT}",
             str(self._scratch / "known"),
         )
-        lane = Lane(
+        spec = WorkerSpec(
             self._name,
-            asdict(seat),
+            asdict(node),
             self._seed,
             options.seconds,
             slowness * STEP_S,
-            LR * math.sqrt(self._all) if joint else LR,  # larger batches bear more
-            BATCH * (self._all if joint else 1),
+            LR * math.sqrt(self._fleet_size) if joint else LR,  # Larger batches tolerate a higher learning rate.
+            BATCH * (self._fleet_size if joint else 1),
             MARKS,
             str(self._scratch / "text.npy"),
             str(self._scratch / f"{number}.npz"),
             started,
         )
-        return self._start(number + 1, [str(Path(__file__).with_name("_system_worker.py")), json.dumps(asdict(lane))])
+        return self._start(number + 1, [str(Path(__file__).with_name("_system_worker.py")), json.dumps(asdict(spec))])
 
     @staticmethod
-    def _said(process: subprocess.Popen[str]) -> Any:
-        """The next line that a machine prints, from JSON. Raises RuntimeError if it has ended."""
+    def _read_json(process: subprocess.Popen[str]) -> Any:
+        """Return the next JSON line that `process` prints. Raise RuntimeError if it has exited."""
         assert process.stdout is not None
         line = process.stdout.readline()
         if not line:
@@ -131,171 +132,180 @@ class Race:
         return json.loads(line)
 
     def run(self) -> dict[str, Any]:
-        """The figures, without losses; the models are in the folder. Raises RuntimeError if a machine fails."""
+        """Run all processes and return their metrics, without losses. Raise RuntimeError if a machine fails."""
         network = self._network
         with network.running(), self._processes:
             if self._system.server:
-                told: dict[str, Any] = {"machines": self._machines, "least": self._least, "seed": self._seed}
-                told["folder"] = self._scratch
-                command = self._system.server.format(listen=f"{network.address(0)}:{PORT}", **told)
+                placeholders: dict[str, Any] = {
+                    "machines": self._machines,
+                    "min_machines": self._min_machines,
+                    "seed": self._seed,
+                }
+                placeholders["directory"] = self._scratch
+                command = self._system.server.format(listen=f"{network.address(0)}:{PORT}", **placeholders)
                 server = self._start(0, shlex.split(command))
                 assert server.stdout is not None
                 server.stdout.readline()
             machines = [self._machine(number) for number in range(self._machines)]
             for machine in machines:
-                self._said(machine)
+                self._read_json(machine)
             started = time.monotonic() + START_S
-            before = [way.bytes for way in network.up]
+            before = [direction.bytes for direction in network.up]
             for machine in machines:
                 assert machine.stdin is not None
                 machine.stdin.write(f"{started}\n")
             if self._options.lose and self._machines > 1:
-                self._lose(machines, started)
-            figures = [self._said(machine) for machine in machines]
-            sent = [way.bytes - b for way, b in zip(network.up, before, strict=True)]
-        return {"machines": figures, "sent": sent[1 : self._machines + 1]}
+                self._replace_machine(machines, started)
+            metrics = [self._read_json(machine) for machine in machines]
+            sent = [direction.bytes - b for direction, b in zip(network.up, before, strict=True)]
+        return {"machines": metrics, "sent": sent[1 : self._machines + 1]}
 
-    def _lose(self, machines: list[subprocess.Popen[str]], started: float) -> None:
-        """Machine 1 dies, and a new process takes its place some time later."""
-        gone, back = (started + share * self._options.seconds for share in self._options.lose)
-        time.sleep(max(0.0, gone - time.monotonic()))
-        self._network.kill(2)  # its host
-        time.sleep(max(0.0, back - time.monotonic()))
+    def _replace_machine(self, machines: list[subprocess.Popen[str]], started: float) -> None:
+        """Kill machine 1, and start a replacement some time later."""
+        down_s, up_s = (started + fraction * self._options.seconds for fraction in self._options.lose)
+        time.sleep(max(0.0, down_s - time.monotonic()))
+        self._network.kill(2)  # Machine 1 runs on host 2.
+        time.sleep(max(0.0, up_s - time.monotonic()))
         machines[1] = self._machine(1, started)
 
 
-def curve_of(scratch: Path, machines: int, windows: torch.Tensor) -> list[float]:
-    """The test loss of the average of all machines' models, at each mark."""
-    model, kept = new_model(), [np.load(scratch / f"{number}.npz") for number in range(machines)]
-    found = []
+def loss_curve(scratch: Path, machines: int, windows: torch.Tensor) -> list[float]:
+    """Return the test loss of the average of all machines' models at each snapshot."""
+    model, snapshots = new_model(), [np.load(scratch / f"{number}.npz") for number in range(machines)]
+    losses = []
     for mark in map(str, range(1, MARKS + 1)):
-        mean = np.mean([models[mark] for models in kept if mark in models], axis=0)
+        mean = np.mean([models[mark] for models in snapshots if mark in models], axis=0)
         nn.utils.vector_to_parameters(torch.from_numpy(mean), model.parameters())
         with torch.no_grad():
-            found.append(loss_of(model, windows).item())
-    return found
+            losses.append(next_token_loss(model, windows).item())
+    return losses
 
 
 def times(seconds: float) -> list[float]:
-    """When the marks are."""
+    """Return the times of the snapshots."""
     return [mark * seconds / MARKS for mark in range(1, MARKS + 1)]
 
 
-def ends(race: dict[str, Any]) -> dict[str, float]:
-    """The systems' test losses at the end, means over the seeds; without those that have failed."""
-    return {name: statistics.fmean(run["losses"][-1] for run in runs) for name, runs in race["runs"].items() if runs}
+def final_losses(scenario: dict[str, Any]) -> dict[str, float]:
+    """Return the mean final test loss of each system that has not failed."""
+    return {
+        name: statistics.fmean(run["losses"][-1] for run in runs) for name, runs in scenario["runs"].items() if runs
+    }
 
 
-def won(race: dict[str, Any]) -> bool:
-    """Whether LOSCAR ends best of all that have links."""
-    ended = {name: loss for name, loss in ends(race).items() if not SYSTEMS[name].joint}
+def loscar_is_best(scenario: dict[str, Any]) -> bool:
+    """Return whether LOSCAR has the lowest final loss, ignoring the baseline without links."""
+    ended = {name: loss for name, loss in final_losses(scenario).items() if not SYSTEMS[name].joint}
     return min(ended, key=ended.__getitem__, default="") == "loscar"
 
 
-def row(name: str, race: dict[str, Any]) -> list[str]:
-    """The line of one system in a race's table: means over the seeds."""
-    what, mean, settings = SYSTEMS[name].what, statistics.fmean, race["settings"]
-    runs, level, seconds = race["runs"][name], ends(race).get("alone"), settings["seconds"]
+def row(name: str, scenario: dict[str, Any]) -> list[str]:
+    """Return one system's row in a scenario's table, averaged over the seeds."""
+    label, mean, settings = SYSTEMS[name].label, statistics.fmean, scenario["settings"]
+    runs, level, seconds = scenario["runs"][name], final_losses(scenario).get("alone"), settings["seconds"]
     if not runs:
-        return [what, "failed", *[""] * (len(HEADINGS) - 2)]
+        return [label, "failed", *[""] * (len(HEADINGS) - 2)]
     curves = [list(zip(times(seconds), run["losses"], strict=True)) for run in runs]
-    reached = [None if level is None else reached_s(curve, level) for curve in curves]
+    reached = [None if level is None else time_to_loss(curve, level) for curve in curves]
     machines = [[m for i, m in enumerate(run["machines"]) if i != 1 or not settings["lose"]] for run in runs]
-    steps = [[machine["steps"] for machine in there] for there in machines]
+    steps = [[machine["steps"] for machine in present] for present in machines]
     factors = [factor for i, factor in enumerate(settings["slowdown"]) if i != 1 or not settings["lose"]]
     possible = [seconds / STEP_S / factor for factor in factors[: len(steps[0])]]
     return [
-        what,
+        label,
         _bench.spread([run["losses"][-1] for run in runs], 3),
         "not reached" if None in reached else f"{mean(t for t in reached if t is not None):.0f}",
-        f"{100 * max(0.0, *(1 - n / most for each in steps for n, most in zip(each, possible, strict=True))):.0f}",
+        f"{100 * max(0.0, *(1 - n / limit for each in steps for n, limit in zip(each, possible, strict=True))):.0f}",
         f"{mean(mean(run['sent']) for run in runs) / 1e6:.0f}",
         f"{mean(each[0] for each in steps):.0f} / {mean(each[-1] for each in steps):.0f}",
-        f"{100 * max(machine['late'] for there in machines for machine in there):.0f}",
+        f"{100 * max(machine['late'] for present in machines for machine in present):.0f}",
     ]
 
 
-def table(race: dict[str, Any]) -> list[list[str]]:
-    return [row(name, race) for name in SYSTEMS if name in race["runs"]]
+def table(scenario: dict[str, Any]) -> list[list[str]]:
+    return [row(name, scenario) for name in SYSTEMS if name in scenario["runs"]]
 
 
 def table_of_all(recorded: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """The test losses at the end of all races, one a column."""
-    headings, rows = ["system"], {name: [system.what] for name, system in SYSTEMS.items()}
-    for race in recorded:
-        links = " and ".join(dict.fromkeys(map(str, parse_links(race["settings"]["link"], 4))))
-        factors = ",".join(f"{factor:g}" for factor in race["settings"]["slowdown"])
+    """Return a table of the final test losses with one column per scenario."""
+    headings, rows = ["system"], {name: [system.label] for name, system in SYSTEMS.items()}
+    for scenario in recorded:
+        links = " and ".join(dict.fromkeys(map(str, parse_links(scenario["settings"]["link"], 4))))
+        factors = ",".join(f"{factor:g}" for factor in scenario["settings"]["slowdown"])
         fleet = "" if factors == SLOWDOWN else f", slowdowns {factors}"
-        headings.append(links + ", one machine lost" * bool(race["settings"]["lose"]) + fleet)
+        headings.append(links + ", one machine lost" * bool(scenario["settings"]["lose"]) + fleet)
         for name, cells in rows.items():
-            cells.append(row(name, race)[1] if name in race["runs"] else "")
+            cells.append(row(name, scenario)[1] if name in scenario["runs"] else "")
     return {"headings": headings, "rows": [cells for cells in rows.values() if any(cells[1:])]}
 
 
-def races(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, Any]]]:
-    """All systems in turn, with each seed."""
+def run_trials(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Run every system with every seed, and yield the system's name and the metrics."""
     links, text = parse_links(options.link, 4), symbols(None)
     _, test = split(torch.from_numpy(text))
-    windows = windows_of(test, WINDOWS, torch.Generator().manual_seed(0))
+    windows = sample_windows(test, TEST_WINDOWS, torch.Generator().manual_seed(0))
     for seed in map(int, options.seeds.split(",")):
         for name in options.systems:
-            with tempfile.TemporaryDirectory(prefix="loscar-race-") as folder:
-                scratch = Path(folder)
+            with tempfile.TemporaryDirectory(prefix="loscar-race-") as directory:
+                scratch = Path(directory)
                 np.save(scratch / "text.npy", text)
                 try:
-                    found = Race(name, seed, links, options, scratch).run()
+                    metrics = Trial(name, seed, links, options, scratch).run()
                 except RuntimeError as error:
-                    said = (scratch / "log").read_text(encoding="utf-8", errors="replace")[-2000:]
-                    print(f"{name}, seed {seed}: {error}\n{said}", file=sys.stderr, flush=True)
+                    log_tail = (scratch / "log").read_text(encoding="utf-8", errors="replace")[-2000:]
+                    print(f"{name}, seed {seed}: {error}\n{log_tail}", file=sys.stderr, flush=True)
                     continue
-                found |= {"seed": seed, "losses": curve_of(scratch, len(found["machines"]), windows)}
-            print(f"{name}, seed {seed}: {found['losses'][-1]:.3f}", file=sys.stderr, flush=True)
-            yield name, found
+                metrics |= {"seed": seed, "losses": loss_curve(scratch, len(metrics["machines"]), windows)}
+            print(f"{name}, seed {seed}: {metrics['losses'][-1]:.3f}", file=sys.stderr, flush=True)
+            yield name, metrics
 
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--systems", default=",".join(SYSTEMS), help="which (default: all)")
-    parser.add_argument("--seconds", type=float, default=150.0, help="length of each race (default 150)")
+    parser.add_argument("--systems", default=",".join(SYSTEMS), help="comma-separated systems (default: all)")
+    parser.add_argument("--seconds", type=float, default=150.0, help="duration of each run (default 150)")
     parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="as for loscar run (default %(default)s)")
-    parser.add_argument("--seeds", default="0", help="a race for each (default 0)")
-    parser.add_argument("--lose", metavar="FROM,TO", help="shares of the race between which machine 1 is gone")
+    parser.add_argument("--seeds", default="0", help="comma-separated seeds (default 0)")
+    parser.add_argument("--lose", metavar="FROM,TO", help="fractions of the run between which machine 1 is down")
     parser.add_argument(
-        "--slowdown", default=SLOWDOWN, help="of the four machines, fastest first (default %(default)s)"
+        "--slowdown", default=SLOWDOWN, help="slowdowns of the four machines, fastest first (default %(default)s)"
     )
     options = parser.parse_args()
     options.slowdown = parse_slowdowns(options.slowdown, 4)
     options.systems = [name for name in options.systems.split(",") if name]
-    options.lose = [float(share) for share in options.lose.split(",")] if options.lose else None
+    options.lose = [float(fraction) for fraction in options.lose.split(",")] if options.lose else None
     settings = {"link": options.link, "seconds": options.seconds, "lose": options.lose, "slowdown": options.slowdown}
-    raced: dict[str, list[dict[str, Any]]] = {name: [] for name in options.systems}
-    for name, run in races(options):
-        raced[name].append(run)
+    new_runs: dict[str, list[dict[str, Any]]] = {name: [] for name in options.systems}
+    for name, run in run_trials(options):
+        new_runs[name].append(run)
     path = options.output or _bench.RESULTS / "race.json"
-    fcntl.flock(os.open(_bench.RESULTS, os.O_RDONLY), fcntl.LOCK_EX)  # another race may end at the same time
+    fcntl.flock(os.open(_bench.RESULTS, os.O_RDONLY), fcntl.LOCK_EX)  # Another instance may finish at the same time.
     recorded = json.loads(path.read_text(encoding="utf-8"))["races"] if path.exists() else []
-    race = next((race for race in recorded if race["settings"] == settings), None)
-    if race is None:
-        recorded.append(race := {"settings": settings, "runs": {}})
-    race["runs"] |= raced
-    if race is recorded[0]:
-        ended = {name: loss for name, loss in ends(race).items() if not SYSTEMS[name].joint}
-        worst = ended.get("alone", math.inf) + 0.1  # beyond it a curve would press the others together
+    scenario = next((scenario for scenario in recorded if scenario["settings"] == settings), None)
+    if scenario is None:
+        recorded.append(scenario := {"settings": settings, "runs": {}})
+    scenario["runs"] |= new_runs
+    if scenario is recorded[0]:
+        ended = {name: loss for name, loss in final_losses(scenario).items() if not SYSTEMS[name].joint}
+        worst = ended.get("alone", math.inf) + 0.1  # Higher curves would compress the others.
         shown = [name for name in sorted(ended, key=ended.__getitem__) if ended[name] < worst]
-        best = {SYSTEMS[name].make: name for name in reversed(shown)}  # of each system's settings
+        best = {SYSTEMS[name].make: name for name in reversed(shown)}  # Best settings of each system.
         curves = {
-            SYSTEMS[name].what: (times(options.seconds), np.mean([run["losses"] for run in race["runs"][name]], axis=0))
+            SYSTEMS[name].label: (
+                times(options.seconds),
+                np.mean([run["losses"] for run in scenario["runs"][name]], axis=0),
+            )
             for name in shown
             if best[SYSTEMS[name].make] == name
         }
-        _bench.draw_losses(curves, "time / s", options.output.with_suffix(".png") if options.output else PICTURE)
+        _bench.draw_losses(curves, "time / s", options.output.with_suffix(".png") if options.output else PLOT)
     tables = {"links": table_of_all(recorded)}
     for other in recorded:
         if other["settings"]["slowdown"] != recorded[0]["settings"]["slowdown"]:
             tables["heterogeneous"] = {"headings": HEADINGS, "rows": table(other)}
     result = {"races": recorded, "tables": tables}
-    target = _bench.Target("LOSCAR ends best in all races", all(map(won, recorded)), "exactly", True)
-    text = "" if race is recorded[0] else _bench.table(HEADINGS, table(race))
+    target = _bench.Target("LOSCAR ends best in all races", all(map(loscar_is_best, recorded)), "exactly", True)
+    text = "" if scenario is recorded[0] else _bench.table(HEADINGS, table(scenario))
     return _bench.finish("race", options, result, HEADINGS, table(recorded[0]), [target], text)
 
 

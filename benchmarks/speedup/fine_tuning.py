@@ -1,15 +1,14 @@
-"""A pretrained language model learns from real text: on one machine, and on several behind home lines.
+"""Fine-tune a pretrained language model on one machine, and on several machines with home internet connections.
 
-Each machine is a host of its own whose link carries whatever is sent, and the last one is half as fast as the others.
-GPT-2 is fine-tuned with LoRA adapters, and then with all weights. Steps are stretched by sleeping, so that two cores
-suffice for four machines. The text is the code of the Python packages on this machine. All ways have the same learning
-rate, the best for one machine, and take the same time, with the server's own choice of all settings. The share of steps
-that took too long says how busy this machine was.
+Each machine is a network namespace behind an emulated link, and the last one runs at half speed. GPT-2 is fine-tuned
+on the source code of the installed Python packages, first with LoRA and then with all weights. Steps are padded with
+sleep, so that two cores suffice for four machines. All runs have the same duration, auto-tuned settings, and the
+learning rate that is best for one machine. The fraction of steps that overran shows how busy this machine was.
 
-    sudo python benchmarks/speedup/fine_tuning.py                       half an hour
-    sudo python benchmarks/speedup/fine_tuning.py --kinds lora          the other kind's recorded result is kept
+    sudo python benchmarks/speedup/fine_tuning.py                   half an hour
+    sudo python benchmarks/speedup/fine_tuning.py --kinds lora      keeps the recorded result of the other kind
 
-It needs Linux, `loscar[huggingface]`, and 20 GB of memory for all weights.
+Requires Linux and `loscar[huggingface]`. Training all weights needs 20 GB of memory.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from torch import nn
 import loscar
 from benchmarks import _bench
 from benchmarks._netns import Network
-from benchmarks.speedup._gpt_worker import loss_of, rate_at, split, windows_of
+from benchmarks.speedup._gpt_worker import lr_at, next_token_loss, sample_windows, split
 from benchmarks.speedup._systems import LOSCAR
 from benchmarks.speedup.language_model import pretrained, write_text
-from benchmarks.speedup.loss_gain import reached_s
+from benchmarks.speedup.loss_gain import time_to_loss
 from loscar_lab.report import plots
 from loscar_netem.link_spec import parse_links
 
@@ -44,36 +43,36 @@ KINDS = {
     "lora": {"what": "LoRA adapters", "lr": 4e-3, "step_s": 2.0, "seconds": 240},
     "all": {"what": "all weights", "lr": 5e-5, "step_s": 4.0, "seconds": 300},
 }
-"""What is trained."""
-SLOW, PORT, TESTED, MARKS = 2, 41000, 32, 5
-"""The last machine's slowness; the server's port; pieces of the text to test with; times at which that is done."""
-PICTURE = _bench.PICTURES / "fine-tuning.png"
-HEADINGS = ["trained", "machines", "steps, together", "test loss", "s to one machine's", "steps that took too long, %"]
+"""Settings for each kind of fine-tuning."""
+SLOWDOWN, PORT, TEST_WINDOWS, MARKS = 2, 41000, 32, 5
+"""Slowdown of the last machine, server port, number of test windows, and number of evaluations."""
+PLOT = _bench.PLOT_DIR / "fine-tuning.png"
+HEADINGS = ["trained", "machines", "total steps", "test loss", "s to baseline loss", "overrun steps, %"]
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
-    """What a machine is told.
+class WorkerSpec:
+    """Configuration of a worker process.
 
     Attributes:
-        server: HOST:PORT; None to train alone.
-        number: of the machine; 0 keeps the models.
-        kind: a key of `KINDS`.
-        step_s: duration of a step, unless computing it takes longer.
-        folder: has the model and the text, and gets the models.
-        out: name of the files for them.
+        server: HOST:PORT, or None to train alone.
+        number: Index of the worker. Worker 0 saves the snapshots.
+        kind: A key of `KINDS`.
+        step_s: Minimum duration of a step.
+        directory: Directory that contains the model and the text, and receives the snapshots.
+        out: Prefix of the snapshot files.
     """
 
     server: str | None
     number: int
     kind: str
     step_s: float
-    folder: str
+    directory: str
     out: str
 
 
-def new_model(folder: Path, kind: str) -> nn.Module:
-    model = pretrained(str(folder / "model"))
+def new_model(directory: Path, kind: str) -> nn.Module:
+    model = pretrained(str(directory / "model"))
     if kind == "lora":
         from peft import LoraConfig, get_peft_model
 
@@ -82,29 +81,31 @@ def new_model(folder: Path, kind: str) -> nn.Module:
     return model
 
 
-def trained(model: nn.Module) -> list[nn.Parameter]:
+def trainable(model: nn.Module) -> list[nn.Parameter]:
     return [p for p in model.parameters() if p.requires_grad]
 
 
-def tokens(folder: Path) -> torch.Tensor:
-    return torch.from_numpy(np.fromfile(folder / "text", np.uint16).astype(np.int32))
+def tokens(directory: Path) -> torch.Tensor:
+    return torch.from_numpy(np.fromfile(directory / "text", np.uint16).astype(np.int32))
 
 
-def train(lane: Lane) -> dict[str, Any]:
-    """One machine's training. Models are kept at the marks, and at the end."""
+def train(spec: WorkerSpec) -> dict[str, Any]:
+    """Train one worker, saving model snapshots at regular intervals and at the end."""
     torch.set_num_threads(1)
-    folder, seconds = Path(lane.folder), float(KINDS[lane.kind]["seconds"])
-    model, (text, _) = new_model(folder, lane.kind), split(tokens(folder))
-    highest = float(KINDS[lane.kind]["lr"])
-    optimizer = torch.optim.AdamW(trained(model), lr=highest, fused=True)
-    draw = torch.Generator().manual_seed(lane.number)
-    session = None if lane.server is None else loscar.join(lane.server, model, insecure=True)
+    directory, seconds = Path(spec.directory), float(KINDS[spec.kind]["seconds"])
+    model, (text, _) = new_model(directory, spec.kind), split(tokens(directory))
+    peak_lr = float(KINDS[spec.kind]["lr"])
+    optimizer = torch.optim.AdamW(trainable(model), lr=peak_lr, fused=True)
+    generator = torch.Generator().manual_seed(spec.number)
+    session = None if spec.server is None else loscar.join(spec.server, model, insecure=True)
     times: list[float] = []
 
-    def keep() -> None:
-        if lane.number == 0:
+    def save_snapshot() -> None:
+        if spec.number == 0:
             with session.global_model() if session else contextlib.nullcontext():
-                np.save(folder / f"{lane.out}-{len(times)}.npy", nn.utils.parameters_to_vector(trained(model)).detach())
+                np.save(
+                    directory / f"{spec.out}-{len(times)}.npy", nn.utils.parameters_to_vector(trainable(model)).detach()
+                )
             times.append(time.monotonic() - started)
 
     steps = late = 0
@@ -115,74 +116,74 @@ def train(lane: Lane) -> dict[str, Any]:
             if session is None and now - started >= seconds:
                 break
             if len(times) + 1 < MARKS and now - started >= (len(times) + 1) * seconds / MARKS:
-                keep()
-            optimizer.param_groups[0]["lr"] = rate_at(min(1.0, (now - started) / seconds), highest)
-            loss = loss_of(model, windows_of(text, 1, draw))
+                save_snapshot()
+            optimizer.param_groups[0]["lr"] = lr_at(min(1.0, (now - started) / seconds), peak_lr)
+            loss = next_token_loss(model, sample_windows(text, 1, generator))
             loss.backward()
-            nn.utils.clip_grad_norm_(trained(model), 1.0)
+            nn.utils.clip_grad_norm_(trainable(model), 1.0)
             optimizer.step()
             optimizer.zero_grad()
             steps += 1
-            left_s = now + lane.step_s - time.monotonic()
-            late += left_s < 0
-            time.sleep(max(0.0, left_s))
+            remaining_s = now + spec.step_s - time.monotonic()
+            late += remaining_s < 0
+            time.sleep(max(0.0, remaining_s))
             if session is not None:
                 session.step(loss=loss)
-    keep()
+    save_snapshot()
     return {"times": times, "steps": steps, "late": late / steps}
 
 
-def heat(network: Network, folder: Path, kind: str, teams: Sequence[int]) -> Iterator[dict[str, Any]]:
-    """Teams of so many machines train at the same time. Yields their figures and test losses."""
+def run_groups(network: Network, directory: Path, kind: str, group_sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
+    """Train groups of the given sizes concurrently, and yield each group's metrics and test losses."""
     with network.running(), contextlib.ExitStack() as processes:
-        free, running = 1, []
+        next_host, running = 1, []
 
         def start(host: int, *command: str) -> subprocess.Popen[str]:
-            whole = network.command(host, [sys.executable, *command])
-            process = subprocess.Popen(whole, text=True, stdout=subprocess.PIPE)
+            wrapped = network.command(host, [sys.executable, *command])
+            process = subprocess.Popen(wrapped, text=True, stdout=subprocess.PIPE)
             processes.callback(process.wait)
             processes.callback(process.kill)
             return process
 
-        for team in teams:
+        for size in group_sizes:
             server = None
-            if team > 1:
+            if size > 1:
                 server = f"{network.address(0)}:{PORT}"
-                command = LOSCAR.format(listen=server, machines=team)
+                command = LOSCAR.format(listen=server, machines=size)
                 ready = start(0, *command.split(), "--duration", f"{KINDS[kind]['seconds']}s").stdout
                 assert ready is not None
                 ready.readline()
-            for number in range(team):
-                step_s = float(KINDS[kind]["step_s"]) * (SLOW if number == team - 1 > 0 else 1)
-                lane = Lane(server, number, kind, step_s, str(folder), f"{kind}-{team}")
-                running.append((team, start(free, __file__, "--lane", json.dumps(asdict(lane)))))
-                free += 1
-        said = [(team, process.communicate()[0]) for team, process in running]
-    for team in teams:
-        machines = [json.loads(text.splitlines()[-1]) for of, text in said if of == team]
-        curve = list(zip(machines[0].pop("times"), losses(folder, kind, f"{kind}-{team}"), strict=True))
-        print(f"{kind}, {team} machines: {curve[-1][1]:.3f}", file=sys.stderr, flush=True)
-        yield {"kind": kind, "team": team, "curve": curve, "machines": machines}
+            for number in range(size):
+                step_s = float(KINDS[kind]["step_s"]) * (SLOWDOWN if number == size - 1 > 0 else 1)
+                spec = WorkerSpec(server, number, kind, step_s, str(directory), f"{kind}-{size}")
+                running.append((size, start(next_host, __file__, "--spec", json.dumps(asdict(spec)))))
+                next_host += 1
+        outputs = [(size, process.communicate()[0]) for size, process in running]
+    for size in group_sizes:
+        machines = [json.loads(text.splitlines()[-1]) for group_size, text in outputs if group_size == size]
+        curve = list(zip(machines[0].pop("times"), losses(directory, kind, f"{kind}-{size}"), strict=True))
+        print(f"{kind}, {size} machines: {curve[-1][1]:.3f}", file=sys.stderr, flush=True)
+        yield {"kind": kind, "team": size, "curve": curve, "machines": machines}
 
 
-def losses(folder: Path, kind: str, out: str) -> Iterator[float]:
-    """Test losses of the models that were kept."""
-    model, (_, text) = new_model(folder, kind), split(tokens(folder))
-    windows = windows_of(text, TESTED, torch.Generator().manual_seed(0))
+def losses(directory: Path, kind: str, out: str) -> Iterator[float]:
+    """Yield the test loss of each saved snapshot."""
+    model, (_, text) = new_model(directory, kind), split(tokens(directory))
+    windows = sample_windows(text, TEST_WINDOWS, torch.Generator().manual_seed(0))
     for number in range(MARKS):
-        path = folder / f"{out}-{number}.npy"
+        path = directory / f"{out}-{number}.npy"
         if path.exists():
-            nn.utils.vector_to_parameters(torch.from_numpy(np.load(path)), trained(model))
+            nn.utils.vector_to_parameters(torch.from_numpy(np.load(path)), trainable(model))
             path.unlink()
             with torch.no_grad():
-                yield loss_of(model, windows).item()
+                yield next_token_loss(model, windows).item()
 
 
-def rows_of(runs: Sequence[dict[str, Any]]) -> list[list[str]]:
+def table_rows(runs: Sequence[dict[str, Any]]) -> list[list[str]]:
     rows = []
     for run in runs:
         alone = next(each["curve"][-1][1] for each in runs if each["kind"] == run["kind"] and each["team"] == 1)
-        reached, late = reached_s(run["curve"], alone), max(machine["late"] for machine in run["machines"])
+        reached, late = time_to_loss(run["curve"], alone), max(machine["late"] for machine in run["machines"])
         rows.append(
             [
                 KINDS[run["kind"]]["what"],
@@ -199,32 +200,34 @@ def rows_of(runs: Sequence[dict[str, Any]]) -> list[list[str]]:
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--from", dest="pretrained", default="openai-community/gpt2", help="default %(default)s")
-    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="of each machine (default %(default)s)")
+    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
     parser.add_argument("--kinds", default=",".join(KINDS), help="default %(default)s")
-    parser.add_argument("--lane", help=argparse.SUPPRESS)
+    parser.add_argument("--spec", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.lane:
-        print(json.dumps(train(Lane(**json.loads(options.lane)))), flush=True)
+    if options.spec:
+        print(json.dumps(train(WorkerSpec(**json.loads(options.spec)))), flush=True)
         return 0
     settings = {"pretrained": options.pretrained, "link": options.link, "kinds": KINDS}
     path = options.output or _bench.RESULTS / "fine_tuning.json"
     status = 0
     with tempfile.TemporaryDirectory(prefix="loscar-fine-tuning-") as scratch:
-        folder = Path(scratch)
-        write_text(folder, argparse.Namespace(pretrained=options.pretrained, megabytes=4))
-        pretrained(options.pretrained).save_pretrained(folder / "model")  # the hosts reach nothing else
+        directory = Path(scratch)
+        write_text(directory, argparse.Namespace(pretrained=options.pretrained, megabytes=4))
+        pretrained(options.pretrained).save_pretrained(directory / "model")  # The emulated hosts have no internet.
         for kind in options.kinds.split(","):
-            for teams in ((1, 2), (4,)):
-                runs = list(heat(Network(parse_links(options.link, sum(teams))), folder, kind, teams))
+            for group_sizes in ((1, 2), (4,)):
+                runs = list(
+                    run_groups(Network(parse_links(options.link, sum(group_sizes))), directory, kind, group_sizes)
+                )
                 recorded = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
                 others = recorded["runs"] if recorded.get("settings") == settings else []
-                runs += [run for run in others if run["kind"] != kind or run["team"] not in teams]
+                runs += [run for run in others if run["kind"] != kind or run["team"] not in group_sizes]
                 status = record(runs, settings, options)
     return status
 
 
 def draw(runs: Sequence[dict[str, Any]], path: Path) -> None:
-    """Test loss against time, with a panel for each kind."""
+    """Plot the test loss over time, with one panel per kind."""
     figure, kinds = plots.new_figure(2.8), [kind for kind in KINDS if any(run["kind"] == kind for run in runs)]
     for axes, kind in zip(figure.subplots(1, len(kinds), sharey=True, squeeze=False)[0], kinds, strict=True):
         for number, run in enumerate(run for run in runs if run["kind"] == kind):
@@ -238,14 +241,14 @@ def draw(runs: Sequence[dict[str, Any]], path: Path) -> None:
 
 
 def record(runs: list[dict[str, Any]], settings: dict[str, Any], options: argparse.Namespace) -> int:
-    """Write and show what there is so far; returns the exit status."""
+    """Write and print the results so far, and return the exit status."""
     runs.sort(key=lambda run: (list(KINDS).index(run["kind"]), run["team"]))
-    draw(runs, options.output.with_suffix(".png") if options.output else PICTURE)
+    draw(runs, options.output.with_suffix(".png") if options.output else PLOT)
     ends = {(run["kind"], run["team"]): run["curve"][-1][1] for run in runs}
-    met = all(loss < ends[kind, 1] for (kind, team), loss in ends.items() if team > 1)
+    met = all(loss < ends[kind, 1] for (kind, size), loss in ends.items() if size > 1)
     target = _bench.Target("several machines are better than one", met, "exactly", True)
     result = {"settings": settings, "runs": runs}
-    return _bench.finish("fine_tuning", options, result, HEADINGS, rows_of(runs), [target])
+    return _bench.finish("fine_tuning", options, result, HEADINGS, table_rows(runs), [target])
 
 
 if __name__ == "__main__":

@@ -43,8 +43,8 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
-from benchmarks.speedup._gpt_worker import rate_at
-from benchmarks.speedup.large_models import sizes_of
+from benchmarks.speedup._gpt_worker import lr_at
+from benchmarks.speedup.large_models import scaled_sizes
 from benchmarks.speedup.loss_gain_simulated import Characters
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.cifar10 import Cifar10
@@ -56,7 +56,7 @@ from loscar_lab.report import plots
 
 STEP_S = 0.2
 LINK = "rtt=50ms,rate=100mbit"
-CHART = _bench.PICTURES / "speedup.png"
+CHART = _bench.PLOT_DIR / "speedup.png"
 
 FLEETS = {
     "1, 0.1": Fleet((1, 0.1)),
@@ -203,7 +203,7 @@ def train_synchronously(
         finishing = [i for i, speed in enumerate(fleet.speeds) if int((step + 1) * speed) > int(step * speed)]
         batches = [next(loaders[i]) for i in finishing if fleet.is_working(i, step / steps)]
         inputs, targets = map(torch.cat, zip(*batches, strict=True))
-        optimizer.param_groups[0]["lr"] = rate_at(step / steps, lr)
+        optimizer.param_groups[0]["lr"] = lr_at(step / steps, lr)
         task.loss(model, (inputs, targets)).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -224,14 +224,14 @@ def run_job(job: Job, data_dir: Path | None) -> float:
     if workload.traffic_parameters is not None:
         weight = workload.traffic_parameters / sum(parameter.numel() for parameter in task.make_model(0).parameters())
     config = RunConfig(seed=job.seed, duration_s=workload.steps * STEP_S)
-    limits = ServerLimits(len(fleet.speeds), sizes=sizes_of(weight))
+    limits = ServerLimits(len(fleet.speeds), sizes=scaled_sizes(weight))
     simulation = FleetSimulation(
         task,
         fleet,
         config,
         STEP_S,
         LINK,
-        lambda _, done: rate_at(done, task.lr),
+        lambda _, done: lr_at(done, task.lr),
         shared_data=workload.shared_data,
         limits=limits,
         payload_scale=weight,
@@ -245,7 +245,7 @@ def run_job(job: Job, data_dir: Path | None) -> float:
 def jobs_of(options: argparse.Namespace) -> Iterator[Job]:
     """Yield the runs that the command line asks for."""
     for task in options.tasks.split(","):
-        seeds = _bench.seeds_of(options) if options.seeds else WORKLOADS[task].seeds
+        seeds = _bench.parse_seeds(options) if options.seeds else WORKLOADS[task].seeds
         for seed in seeds:
             for system in filter(None, options.systems.split(",")):
                 if system != "alone":

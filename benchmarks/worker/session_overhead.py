@@ -1,18 +1,17 @@
-"""What `session.step()` costs the training thread with a large model.
+"""Measure the time that the training thread spends in `session.step()` with a large model.
 
-A real server process on the loopback, no link delay, two workers in processes of their own, d = 10^7 parameters (one
-linear layer), density 0.01, so K = 10^5. A training step is a sleep of 50 ms and a small change of the bias. Measured
-at two paces:
+A server and two worker processes run on the loopback interface. The model is one linear layer with 10⁷ parameters,
+and the density is 0.01. A training step sleeps for 50 ms and changes the bias slightly. There are two sync
+schedules:
 
-    default         a snapshot 250 ms after each merge, as `loscar run` and `loscar server` do without options
-    back-to-back    a snapshot at the first step boundary after each merge: a round every two steps, which is as often
-                    as a round can be had
+    default         a snapshot 250 ms after each merge
+    back-to-back    a snapshot at the first step after each merge, which gives a round every two steps
 
-Target, at the default pace: `session.step()`, waits included, takes at most 2 % of a 50 ms step on average, over all
-steps of each worker apart from the first ten. The other pace is shown because it bounds what any pace can cost. Also
-shown: what a call costs that takes a snapshot or merges, and the slowest call.
+Target with the default schedule: `session.step()`, including waits, takes on average at most 2 % of a 50 ms step,
+excluding each worker's first ten steps. The back-to-back schedule is the fastest possible and so bounds the cost of
+any schedule. The table also shows the median time of calls that take a snapshot or merge, and the slowest call.
 
-    python benchmarks/worker/session_overhead.py             about a minute
+    python benchmarks/worker/session_overhead.py      about a minute
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from typing import Any
 
 from benchmarks import _bench
 
-SHARE = 0.02
+MAX_OVERHEAD_FRACTION = 0.02
 STEP_S = 0.05
 WORKERS = 2
 DENSITY = 0.01
 WARM_UP = 10
-PACES = {
+SCHEDULES = {
     "default": ["--local-steps", "auto", "--sync-interval", "250ms"],
     "back-to-back": ["--local-steps", "1"],
 }
@@ -42,7 +41,7 @@ DIMENSION = OUT * (IN + 1)
 
 
 def work(address: str, name: str, steps: int) -> None:
-    """One worker: train for so many steps and print what its calls of `session.step()` took."""
+    """Run one worker for `steps` steps, and print the durations of its `session.step()` calls."""
     import torch
 
     import loscar
@@ -50,55 +49,55 @@ def work(address: str, name: str, steps: int) -> None:
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model = torch.nn.Linear(IN, OUT)
-    took: list[float] = []
+    durations: list[float] = []
     idle: list[float] = []
     merged = [0]
     with loscar.join(address, model, name=name, on_round=lambda _: merged.append(merged.pop() + 1)) as session:
-        while not session.finished and len(took) < steps:
+        while not session.finished and len(durations) < steps:
             time.sleep(STEP_S)
             with torch.no_grad():
                 model.bias.add_(1e-6)
             waited = session.idle_s
             started = time.perf_counter()
             session.step(loss=0.0)
-            took.append(time.perf_counter() - started)
+            durations.append(time.perf_counter() - started)
             idle.append(session.idle_s - waited)
-        figures = {
+        metrics = {
             "name": name,
             "dimension": session._engine.layout.num_parameters,
             "rounds_merged": merged[0],
             "contributions": session.contributions,
             "bytes_up": session._engine.bytes_up,
-            "step_seconds": took,
+            "step_seconds": durations,
             "idle_seconds": sum(idle[WARM_UP:]),
             "overhead_seconds": session.overhead_s,
         }
         session.close()
-    print(json.dumps(figures), flush=True)
+    print(json.dumps(metrics), flush=True)
 
 
-def evaluate(figures: dict[str, Any]) -> dict[str, Any]:
-    """The shares of one worker."""
-    took = figures.pop("step_seconds")
-    counted = took[WARM_UP:]
-    busy = [t for t in counted if t > 1e-4]  # calls that took a snapshot or merged; the others cost microseconds
+def evaluate(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Summarize the call durations of one worker."""
+    durations = metrics.pop("step_seconds")
+    counted = durations[WARM_UP:]
+    busy = [t for t in counted if t > 1e-4]  # Calls that took a snapshot or merged. The others take microseconds.
     mean = statistics.fmean(counted)
     return {
-        **figures,
-        "steps": len(took),
+        **metrics,
+        "steps": len(durations),
         "step_call_ms_mean": round(mean * 1e3, 4),
         "step_call_ms_max": round(max(counted) * 1e3, 3),
-        "step_call_ms_max_with_warm_up": round(max(took) * 1e3, 3),
+        "step_call_ms_max_with_warm_up": round(max(durations) * 1e3, 3),
         "working_calls": len(busy),
         "working_call_ms_median": round(statistics.median(busy) * 1e3, 3) if busy else None,
         "share": round(mean / STEP_S, 5),
     }
 
 
-def measure(pace: list[str], steps: int) -> list[dict[str, Any]]:
+def measure(schedule: list[str], steps: int) -> list[dict[str, Any]]:
     environment = dict(os.environ, OMP_NUM_THREADS="1")
     options = ["--listen", "127.0.0.1:0", "--min-workers", str(WORKERS), "--json", "--log-level", "warning"]
-    options += ["--density", str(DENSITY), *pace, "--overlap-steps", "auto"]
+    options += ["--density", str(DENSITY), *schedule, "--overlap-steps", "auto"]
     options += ["--final-round", "none", "--linger", "1s"]
     server = subprocess.Popen(_bench.loscar(["server", *options]), stdout=subprocess.PIPE, text=True, env=environment)
     workers: list[subprocess.Popen[str]] = []
@@ -126,24 +125,24 @@ def measure(pace: list[str], steps: int) -> list[dict[str, Any]]:
 def main() -> int:
     parser = _bench.parser(__doc__)
     parser.add_argument("--steps", type=int, default=400, help="steps of each worker (default 400)")
-    parser.add_argument("--worker", nargs=2, metavar=("ADDRESS", "NAME"), help="be one of the workers")
+    parser.add_argument("--worker", nargs=2, metavar=("ADDRESS", "NAME"), help="internal: run as a worker")
     arguments = parser.parse_args()
     if arguments.worker:
         work(*arguments.worker, arguments.steps)
         return 0
-    paces = {name: measure(options, arguments.steps) for name, options in PACES.items()}
-    worst = {name: max(w["share"] for w in workers) for name, workers in paces.items()}
+    schedules = {name: measure(options, arguments.steps) for name, options in SCHEDULES.items()}
+    worst = {name: max(w["share"] for w in workers) for name, workers in schedules.items()}
     result = {
         "dimension": DIMENSION,
         "density": DENSITY,
         "step_seconds": STEP_S,
         "share_max": worst,
-        "step_call_ms_max": {name: max(w["step_call_ms_max"] for w in workers) for name, workers in paces.items()},
-        "paces": paces,
+        "step_call_ms_max": {name: max(w["step_call_ms_max"] for w in workers) for name, workers in schedules.items()},
+        "paces": schedules,
     }
     rows = [
         (
-            pace,
+            schedule,
             w["name"],
             w["steps"],
             w["rounds_merged"],
@@ -152,13 +151,22 @@ def main() -> int:
             f"{w['step_call_ms_max']:.2f} ms",
             f"{w['share']:.2%}",
         )
-        for pace, workers in paces.items()
+        for schedule, workers in schedules.items()
         for w in workers
     ]
-    headings = ("pace", "worker", "steps", "rounds", "step() mean", "working call", "slowest call", "share of 50 ms")
+    headings = (
+        "schedule",
+        "worker",
+        "steps",
+        "rounds",
+        "step() mean",
+        "snapshot or merge call",
+        "slowest call",
+        "fraction of 50 ms",
+    )
     targets = [
-        _bench.Target("share", worst["default"], "at most", SHARE),
-        _bench.Target("rounds of each worker", min(w["rounds_merged"] for w in paces["default"]), "at least", 1),
+        _bench.Target("share", worst["default"], "at most", MAX_OVERHEAD_FRACTION),
+        _bench.Target("rounds of each worker", min(w["rounds_merged"] for w in schedules["default"]), "at least", 1),
     ]
     return _bench.finish("session_overhead", arguments, result, headings, rows, targets)
 

@@ -1,11 +1,10 @@
-"""What a merge costs the training thread, against the least that torch needs for it.
+"""Compare the training thread's cost of a merge with the minimal PyTorch operations.
 
-A merge (read K of d values, add what has arrived, write) for a model of 124 million coordinates in the host's memory,
-against one bare `index_select` and one bare `index_copy_` of the same K on the same vector; one thread. Both take turns
-and are measured in processor time; the figure is the median of their ratios (target: at most 1.3 for each density and
-selection).
+A merge gathers K of 124 million values in host memory, adds the update and scatters the result. The baseline is one
+`index_select` and one `index_copy_` of the same coordinates. Both run interleaved on one thread and are measured in
+CPU time. Target: the median ratio is at most 1.3 for every density and selection.
 
-    python benchmarks/worker/training_thread.py                    about two minutes, 2 GB of memory
+    python benchmarks/worker/training_thread.py      about two minutes, 2 GB of memory
     python benchmarks/worker/training_thread.py --params 1e7
 """
 
@@ -31,12 +30,12 @@ from loscar_core.worker.effects import RoundResolved
 DENSITIES = (0.001, 0.01, 0.05, 0.1)
 KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM)
 TARGET = 1.3
-TURNS = 31
+REPETITIONS = 31
 
 
-def seconds(what: Callable[[], None]) -> float:
+def seconds(function: Callable[[], None]) -> float:
     started = time.thread_time()
-    what()
+    function()
     return time.thread_time() - started
 
 
@@ -44,27 +43,27 @@ def measure(view: FlatModel, kind: SelectionKind, density: float) -> dict[str, A
     dimension = view.layout.num_parameters
     plan = RoundPlan(3, RoundKind.TRAIN, kind, round(dimension * density), WireDtype.FLOAT32)
     indices = plan.indices(1, dimension)
-    selected, where = view.select(indices), torch.from_numpy(indices)
+    selected, index_tensor = view.select(indices), torch.from_numpy(indices)
     storage, change = view.storages[0], torch.randn(indices.size)
     update = PreparedUpdate(RoundResolved(0), 0.0, selected, (change,))
 
     def bare() -> None:
-        values = storage.index_select(0, where)
-        storage.index_copy_(0, where, values)
+        values = storage.index_select(0, index_tensor)
+        storage.index_copy_(0, index_tensor, values)
 
-    def ours() -> None:  # what `ModelSync` does, if it does not pause
+    def ours() -> None:  # The same call that `ModelSync` makes for an uninterrupted merge.
         view.update_values(selected, update.apply_to)
 
     bare(), ours()
-    pairs = [(seconds(bare), seconds(ours)) for _ in range(TURNS)]
-    least, own = (statistics.median(times) for times in zip(*pairs, strict=True))
+    pairs = [(seconds(bare), seconds(ours)) for _ in range(REPETITIONS)]
+    bare_s, ours_s = (statistics.median(times) for times in zip(*pairs, strict=True))
     return {
         "selection": kind.value,
         "density": density,
         "coordinates": indices.size,
-        "bare_ms": round(1e3 * least, 3),
-        "ours_ms": round(1e3 * own, 3),
-        "ratio": round(statistics.median(merge / least for least, merge in pairs), 3),
+        "bare_ms": round(1e3 * bare_s, 3),
+        "ours_ms": round(1e3 * ours_s, 3),
+        "ratio": round(statistics.median(merge / bare_s for bare_s, merge in pairs), 3),
     }
 
 

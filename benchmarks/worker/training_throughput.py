@@ -1,14 +1,14 @@
-"""Training throughput while rounds run without a pause, against the same training without any synchronisation.
+"""Compare training throughput during back-to-back rounds with training without synchronization.
 
-One worker trains a stack of feed-forward layers with 12.6 M parameters in one thread. Segments with a session and
-segments without one take turns in the same process, with the same steps; those with one join a run at density 0.01,
-every round of which begins at the first step after the last one's merge (N = 1, automatic overlap), over an emulated
-link of 50 Mbit/s and 100 ms. Server, links and a second worker, which takes part and trains nothing, share the other
-core. The figure is the median, over the pairs, of the steps a second with a session over those before and after it
-without: at least 0.98 where the worker's background thread may use the other core, and 0.95 where both threads share
-one. The same of segments that all have no session says how uneven the machine is.
+One worker trains a feed-forward network of 12.6 M parameters on one thread. Timed segments with and without a
+session alternate in the same process. The session uses density 0.01, N = 1 and automatic overlap, over an emulated
+link of 50 Mbit/s and 100 ms. The server, the links and an idle second worker share the other core.
 
-    python benchmarks/worker/training_throughput.py                       about five minutes; two cores
+The result is the median ratio of steps per second with a session to those of the adjacent segments without one.
+Targets: at least 0.98 if the worker's background thread may use the other core, and 0.95 if both threads share one
+core. The same ratio between segments without a session shows the measurement noise.
+
+    python benchmarks/worker/training_throughput.py      about five minutes; needs two cores
     python benchmarks/worker/training_throughput.py --pairs 2 --seconds 3
 """
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 CASES = {"with a core beside": 0.98, "on one core": 0.95}
-"""What the worker may use, and the least throughput."""
+"""Minimum relative throughput for each CPU allocation."""
 LINK = "rtt=100ms,rate=50mbit"
 DENSITY = 0.01
 WIDTH, LAYERS, BATCH = 512, 6, 32
@@ -41,8 +41,8 @@ DIMENSION = LAYERS * (2 * WIDTH * 4 * WIDTH + 5 * WIDTH)
 TRAINING_CORE, OTHER_CORE = 0, 1
 
 
-def on_cores(*cores: int) -> None:
-    """Keep this thread, and what it starts, on these cores, where the system can do that and has them."""
+def pin_to_cores(*cores: int) -> None:
+    """Pin this thread, and the threads and processes that it starts, to `cores` if the system supports it."""
     if hasattr(os, "sched_setaffinity"):
         with contextlib.suppress(OSError):
             os.sched_setaffinity(0, cores)
@@ -50,12 +50,12 @@ def on_cores(*cores: int) -> None:
 
 @contextlib.contextmanager
 def run_with_a_second_worker() -> Iterator[str]:
-    """A server, two links and an idle worker on the other core; yields the address at the first worker's link."""
+    """Start a server, two links and an idle worker on the other core, and yield the address of the free link."""
     started: list[subprocess.Popen[str]] = []
 
     def start(command: list[str]) -> subprocess.Popen[str]:
         started.append(
-            subprocess.Popen(command, stdout=subprocess.PIPE, text=True, preexec_fn=lambda: on_cores(OTHER_CORE))
+            subprocess.Popen(command, stdout=subprocess.PIPE, text=True, preexec_fn=lambda: pin_to_cores(OTHER_CORE))
         )
         return started[-1]
 
@@ -70,8 +70,8 @@ def run_with_a_second_worker() -> Iterator[str]:
         server = json.loads(first_line([*flags, "--final-round", "none", "--linger", "0s"]))["listening"]
         addresses = []
         for _ in range(2):
-            said = first_line(["link", "--listen", "127.0.0.1:0", "--to", server, LINK])
-            addresses.append(said.split("listening on ")[1].split(",")[0])
+            line = first_line(["link", "--listen", "127.0.0.1:0", "--to", server, LINK])
+            addresses.append(line.split("listening on ")[1].split(",")[0])
         start([sys.executable, str(Path(__file__)), "--second", addresses[1]])
         yield addresses[0]
     finally:
@@ -90,8 +90,8 @@ def make_model() -> nn.Module:
     return nn.Sequential(*(block() for _ in range(LAYERS)))
 
 
-def second(address: str) -> None:
-    """The second worker: takes part in every round, and trains nothing."""
+def run_idle_worker(address: str) -> None:
+    """Run the second worker, which takes part in every round without training."""
     import loscar
 
     with loscar.join(address, make_model()) as session:
@@ -101,8 +101,8 @@ def second(address: str) -> None:
 
 
 def train(case: str, pairs: int, seconds: float) -> None:
-    """The measured process: prints the pairs' steps a second, and what the rounds did."""
-    beside = [OTHER_CORE] if case == "with a core beside" else []
+    """Run the measured worker, and print the throughput and round metrics of each pair of segments."""
+    extra_cores = [OTHER_CORE] if case == "with a core beside" else []
     import torch
     from torch import nn
 
@@ -110,12 +110,12 @@ def train(case: str, pairs: int, seconds: float) -> None:
     from loscar._sync.event_loop import get_shared_loop
     from loscar_proto.system.memory import tune_malloc_for_training
 
-    tune_malloc_for_training()  # as with join(tune_allocator=True); the first segments are to be as quick as the later ones
+    tune_malloc_for_training()  # Like join(tune_allocator=True), but early enough for the first segments.
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    on_cores(TRAINING_CORE, *beside)
-    get_shared_loop()  # whose thread stays on these cores
-    on_cores(TRAINING_CORE)
+    pin_to_cores(TRAINING_CORE, *extra_cores)
+    get_shared_loop()  # Start the background thread now, so that it inherits these cores.
+    pin_to_cores(TRAINING_CORE)
 
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
@@ -129,7 +129,7 @@ def train(case: str, pairs: int, seconds: float) -> None:
         return loss
 
     def segment(session: Any = None) -> float:
-        """Steps a second over some seconds."""
+        """Train for `seconds`, and return the steps per second."""
         count, started = 0, time.perf_counter()
         while (now := time.perf_counter()) < started + seconds:
             loss = step()
@@ -140,7 +140,7 @@ def train(case: str, pairs: int, seconds: float) -> None:
 
     segment()
     merged: list[int] = []
-    found: list[dict[str, Any]] = []
+    results: list[dict[str, Any]] = []
     for _ in range(pairs):
         pair: dict[str, Any] = {"without": segment(), "again": segment()}
         with run_with_a_second_worker() as address:
@@ -149,60 +149,60 @@ def train(case: str, pairs: int, seconds: float) -> None:
                 warm_end = time.perf_counter() + max(1.0, seconds / 5)
                 while time.perf_counter() < warm_end:
                     session.step(loss=step())
-                rounds, service, idle = len(merged), session.overhead_s, session.idle_s
+                rounds, overhead, idle = len(merged), session.overhead_s, session.idle_s
                 pair["with"] = segment(session)
                 pair["rounds_per_s"] = (len(merged) - rounds) / seconds
-                pair["overhead_fraction"] = (session.overhead_s - service) / seconds
+                pair["overhead_fraction"] = (session.overhead_s - overhead) / seconds
                 pair["idle_fraction"] = (session.idle_s - idle) / seconds
                 session.close()
         pair["after"] = segment()
-        found.append(pair)
+        results.append(pair)
         print({name: round(value, 4) for name, value in pair.items()}, file=sys.stderr, flush=True)
-    print(json.dumps(found), flush=True)
+    print(json.dumps(results), flush=True)
 
 
-def arguments_of() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = _bench.parser(__doc__)
     parser.add_argument("--pairs", type=int, default=5, help="pairs of segments (default 5)")
-    parser.add_argument("--seconds", type=float, default=6.0, help="of each segment (default 6)")
-    parser.add_argument("--second", metavar="ADDRESS", help="be the second worker there")
-    parser.add_argument("--train", metavar="CASE", help="be the process that trains")
+    parser.add_argument("--seconds", type=float, default=6.0, help="duration of each segment (default 6)")
+    parser.add_argument("--second", metavar="ADDRESS", help="internal: run as the second worker")
+    parser.add_argument("--train", metavar="CASE", help="internal: run as the measured worker")
     return parser.parse_args()
 
 
 def measured(case: str, arguments: argparse.Namespace) -> list[dict[str, float]]:
-    """The pairs of segments of a case."""
+    """Run the measured worker in a subprocess, and return its pairs of segments."""
     command = [sys.executable, __file__, "--train", case, "--pairs", str(arguments.pairs)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(
+    process = subprocess.run(
         [*command, "--seconds", str(arguments.seconds)], stdout=subprocess.PIPE, text=True, env=environment, check=False
     )
-    if done.returncode:
-        sys.exit(f"the training process ended with status {done.returncode}")
-    found: list[dict[str, float]] = json.loads(done.stdout)
-    return found
+    if process.returncode:
+        sys.exit(f"the training process ended with status {process.returncode}")
+    results: list[dict[str, float]] = json.loads(process.stdout)
+    return results
 
 
 def main() -> int:
-    arguments = arguments_of()
+    arguments = parse_arguments()
     if arguments.second:
-        second(arguments.second)
+        run_idle_worker(arguments.second)
         return 0
     if arguments.train:
         train(arguments.train, arguments.pairs, arguments.seconds)
         return 0
-    headings = ["", "steps/s", "× without", "without, itself", "rounds/s", "in session.step()", "waiting"]
-    rows, found = [], {}
+    headings = ["", "steps/s", "× baseline", "baseline noise", "rounds/s", "in session.step()", "waiting"]
+    rows, results = [], {}
     for case in CASES:
         pairs = measured(case, arguments)
-        # Segments without a session lie on both sides of the one with it, since the machine's speed drifts.
+        # Compare with the segments on both sides, because the machine's speed drifts.
         ratios = [2 * p["with"] / (p["again"] + p["after"]) for p in pairs]
         noise = [2 * p["again"] / (p["without"] + p["after"]) for p in pairs]
-        steps, rounds, service, idle = (
-            statistics.median(pair[what] for pair in pairs)
-            for what in ("with", "rounds_per_s", "overhead_fraction", "idle_fraction")
+        steps, rounds, overhead, idle = (
+            statistics.median(pair[key] for pair in pairs)
+            for key in ("with", "rounds_per_s", "overhead_fraction", "idle_fraction")
         )
-        found[case] = {
+        results[case] = {
             "ratio": round(statistics.median(ratios), 4),
             "ratios": [round(r, 4) for r in ratios],
             "noise": [round(r, 4) for r in noise],
@@ -210,11 +210,11 @@ def main() -> int:
             "pairs": pairs,
         }
         spans = [f"{statistics.median(each):.3f} ({min(each):.3f} to {max(each):.3f})" for each in (ratios, noise)]
-        rows.append([case, f"{steps:.2f}", *spans, f"{rounds:.1f}", f"{service:.2%}", f"{idle:.2%}"])
-    targets = [_bench.Target(case, found[case]["ratio"], "at least", least) for case, least in CASES.items()]
-    rounds = min(each["rounds_per_s"] for each in found.values())
+        rows.append([case, f"{steps:.2f}", *spans, f"{rounds:.1f}", f"{overhead:.2%}", f"{idle:.2%}"])
+    targets = [_bench.Target(case, results[case]["ratio"], "at least", min_ratio) for case, min_ratio in CASES.items()]
+    rounds = min(each["rounds_per_s"] for each in results.values())
     targets.append(_bench.Target("rounds go on in all", rounds > 0, "exactly", True))
-    result = {"dimension": DIMENSION, "density": DENSITY, "link": LINK, "cases": found}
+    result = {"dimension": DIMENSION, "density": DENSITY, "link": LINK, "cases": results}
     return _bench.finish("training_throughput", arguments, result, headings, rows, targets)
 
 
