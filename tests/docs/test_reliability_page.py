@@ -18,7 +18,9 @@ def test_each_promise_is_the_readmes_and_has_its_test() -> None:
     for promise, test, file in rows:
         assert [part for part in promise.split("; ") if part not in readme] == []
         assert f"def {test}(" in (PAGE.parent / file).read_text(encoding="utf-8")
-    tests = (ROOT / "tests" / "protocol" / "test_guarantees.py").read_text(encoding="utf-8").partition("KEPT_BY: ")[2]
+    tests = (
+        (ROOT / "tests" / "protocol" / "test_guarantees.py").read_text(encoding="utf-8").partition("MECHANISMS: ")[2]
+    )
     assert set(re.findall(r"^ {4}(\w+): \w+,$", tests, re.MULTILINE)) <= {test for _, test, _ in rows}
 
 

@@ -1,4 +1,4 @@
-"""The distributed round is the algorithm: merges, means, quantisation, statistics, orders of arrival."""
+"""Tests that distributed rounds implement the algorithm: merges, means, quantization and buffers."""
 
 from __future__ import annotations
 
@@ -20,24 +20,27 @@ from loscar_core.selection.selectors import SelectionKind, select
 from loscar_core.worker.effects import AggregateUpdate
 from loscar_proto.system.memory import allocate_file_backed
 
-NARROW = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
+LOW_PRECISION_DTYPES = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 
 
 @pytest.mark.parametrize("wire_dtype", list(WireDtype))
-def test_the_consensus_does_not_depend_on_the_order_of_arrival(wire_dtype: WireDtype) -> None:
-    ends = set()
+def test_global_model_does_not_depend_on_the_order_of_arrival(wire_dtype: WireDtype) -> None:
+    results = set()
     for schedule in range(6):
         run = cluster_of(4, schedule=schedule, local_steps=2, overlap_steps=3, density=0.3, wire_dtype=wire_dtype)
         run.run()
         run.check_end()
         state = run.machine.replica
         assert state is not None
-        ends.add((state.vector.tobytes(), state.digest))
-    assert len(ends) == 1
+        results.add((state.vector.tobytes(), state.digest))
+    assert len(results) == 1
 
 
-def round_of(run: Cluster, *, in_flight: int) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """One round in which everybody contributes and trains on: per worker y (sent), z (before) and x (after)."""
+def run_round(run: Cluster, *, in_flight: int) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
+    """Run a round with up to `in_flight` overlap steps.
+
+    Return each worker's weights when it sent them (y), before the merge (z) and after the merge (x).
+    """
     run.drain()
     for w in run.workers:
         for _ in range(w.rng.integers(1, 4)):
@@ -59,8 +62,8 @@ def round_of(run: Cluster, *, in_flight: int) -> list[tuple[np.ndarray, np.ndarr
     return after
 
 
-def last_of(run: Cluster) -> np.ndarray:
-    """The last round's coordinates."""
+def last_round_indices(run: Cluster) -> np.ndarray:
+    """Return the coordinates that the last round selected."""
     update = run.workers[0].history[-1]
     assert isinstance(update, AggregateUpdate)
     return update.plan.indices(run.config.seed, run.layout.num_parameters)
@@ -68,50 +71,49 @@ def last_of(run: Cluster) -> np.ndarray:
 
 @pytest.mark.parametrize("density", [0.1, 0.4, 1.0])
 @pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.SWEEP])
-def test_a_corrected_merge_preserves_the_mean_and_leaves_the_drift(density: float, selection: SelectionKind) -> None:
+def test_delay_corrected_merge_preserves_the_mean_and_the_drift(density: float, selection: SelectionKind) -> None:
     run = cluster_of(4, aggregation=Aggregation.MEAN, density=density, selection=selection)
     for _ in range(5):
-        rounds = round_of(run, in_flight=5)
-        y, z, x = (np.array(each, np.float64) for each in zip(*rounds, strict=True))
+        rounds = run_round(run, in_flight=5)
+        y, z, x = (np.array(column, np.float64) for column in zip(*rounds, strict=True))
         np.testing.assert_allclose(x.mean(0), z.mean(0), atol=2e-5)
-        at = last_of(run)
-        drift = (z - y)[:, at]
-        # The first round that a coordinate is in finds it equal everywhere, so all that is left is what was done
-        # since the snapshot.
-        np.testing.assert_allclose((x - x.mean(0))[:, at], drift - drift.mean(0), atol=2e-5)
+        indices = last_round_indices(run)
+        drift = (z - y)[:, indices]
+        # The merge removes all disagreement up to the snapshot, so only the drift since then remains.
+        np.testing.assert_allclose((x - x.mean(0))[:, indices], drift - drift.mean(0), atol=2e-5)
 
 
-def test_an_overwriting_merge_loses_what_was_done_in_flight() -> None:
+def test_overwriting_merge_loses_the_overlap_steps() -> None:
     run = cluster_of(3, aggregation=Aggregation.MEAN, density=1.0, merge=MergeKind.OVERWRITE)
-    rounds = round_of(run, in_flight=6)
-    y, z, x = (np.array(each, np.float64) for each in zip(*rounds, strict=True))
+    rounds = run_round(run, in_flight=6)
+    y, z, x = (np.array(column, np.float64) for column in zip(*rounds, strict=True))
     np.testing.assert_allclose(x, np.broadcast_to(y.mean(0), x.shape), atol=1e-5)
     assert np.abs(x.mean(0) - z.mean(0)).max() > 0.1
 
 
 @pytest.mark.parametrize("density", [0.3, 1.0])
 def test_without_overlap_both_merges_are_the_same(density: float) -> None:
-    ends = []
+    results = []
     for kind in MergeKind.DELAY_CORRECTED, MergeKind.OVERWRITE:
         run = cluster_of(3, density=density, merge=kind, overlap_steps=0)
         for _ in range(3):
-            rounds = round_of(run, in_flight=0)
-        ends.append([x for _, _, x in rounds])
-    np.testing.assert_allclose(ends[0], ends[1], atol=1e-6)
-    assert (np.ptp(ends[0], axis=0).max() < 1e-6) == (density == 1.0)
+            rounds = run_round(run, in_flight=0)
+        results.append([x for _, _, x in rounds])
+    np.testing.assert_allclose(results[0], results[1], atol=1e-6)
+    assert (np.ptp(results[0], axis=0).max() < 1e-6) == (density == 1.0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "in_flight"), [(MergeKind.DELAY_CORRECTED, 6), (MergeKind.DELAY_CORRECTED, 0), (MergeKind.OVERWRITE, 6)]
 )
-def test_the_steady_disagreement_is_the_theory_s(kind: MergeKind, in_flight: int) -> None:
-    """V* = η²σ²(1 − 1/n)[Q + (q/p)H] under pure noise; overwriting loses the Q."""
+def test_steady_state_disagreement_matches_the_theory(kind: MergeKind, in_flight: int) -> None:
+    """Under pure noise V* = η²σ²(1 − 1/n)[Q + (q/p)H]. Overwriting removes the term Q."""
     n, d, local, p, rounds, scale = 6, 4000, 2, 0.25, 260, 0.1
     rng = np.random.default_rng(1)
     x = np.zeros((n, d), np.float32)
     a = np.zeros(d, np.float32)
-    seen = []
+    variances = []
 
     def steps(count: int) -> np.ndarray:
         return (scale * np.sqrt(count) * rng.standard_normal((n, d))).astype(np.float32)
@@ -126,38 +128,38 @@ def test_the_steady_disagreement_is_the_theory_s(kind: MergeKind, in_flight: int
             x[i, s] = merge(kind, a[s], new.copy(), sent[i])(x[i, s])
         a[s] = new
         if round_ > 60:
-            seen.append(float(x.var(0).mean()))
+            variances.append(float(x.var(0).mean()))
     overlap = in_flight if kind is MergeKind.DELAY_CORRECTED else 0
     theory = scale**2 * (1 - 1 / n) * (overlap + (1 - p) / p * (local + in_flight))
-    assert np.mean(seen) == pytest.approx(theory, rel=0.03)
+    assert np.mean(variances) == pytest.approx(theory, rel=0.03)
 
 
-@pytest.mark.parametrize("wire_dtype", NARROW)
-def test_what_quantisation_leaves_out_stays_at_home_on_both_sides(wire_dtype: WireDtype) -> None:
+@pytest.mark.parametrize("wire_dtype", LOW_PRECISION_DTYPES)
+def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype) -> None:
     run = cluster_of(
         3, aggregation=Aggregation.MEAN, density=0.5, selection=SelectionKind.RANDOM, wire_dtype=wire_dtype
     )
     start = run.workers[0].engine.anchor.vector.astype(np.float64)
     total = np.zeros(start.size)
     for _ in range(6):
-        rounds = round_of(run, in_flight=0)
-        state, remainder = run.machine.replica, run.machine.residual
+        rounds = run_round(run, in_flight=0)
+        state, residual = run.machine.replica, run.machine.residual
         assert state is not None
-        assert remainder is not None
+        assert residual is not None
         node = run.check_server(run.machine)
-        s = last_of(run)
+        s = last_round_indices(run)
         for worker, (y, _, x) in zip(run.workers, rounds, strict=True):
-            taken = run.book.taken[worker.engine.incarnation][-1]
-            assert node.came_in[taken] == 1
+            contribution = run.book.taken[worker.engine.incarnation][-1]
+            assert node.came_in[contribution] == 1
             assert node.parent is not None
-            meant = y[s] - node.parent.content.vector[s]
-            # Without steps in flight the whole of x − a is what encoding left out.
-            np.testing.assert_allclose(x[s], state.vector[s] + (meant - taken.sent), atol=1e-6)
-            assert taken.sent.tobytes() == decode(encode(meant, wire_dtype), wire_dtype, s.size).tobytes()
-            assert np.abs(meant - taken.sent).max() > 0
-            total[s] += taken.sent / 3
-        np.testing.assert_allclose(state.vector + remainder, start + total, atol=2e-5)
-    assert np.abs(remainder).max() > 0
+            delta = y[s] - node.parent.content.vector[s]
+            # Without overlap steps, x − a is exactly the quantization error.
+            np.testing.assert_allclose(x[s], state.vector[s] + (delta - contribution.sent), atol=1e-6)
+            assert contribution.sent.tobytes() == decode(encode(delta, wire_dtype), wire_dtype, s.size).tobytes()
+            assert np.abs(delta - contribution.sent).max() > 0
+            total[s] += contribution.sent / 3
+        np.testing.assert_allclose(state.vector + residual, start + total, atol=2e-5)
+    assert np.abs(residual).max() > 0
 
 
 @pytest.mark.parametrize("policy", POLICY_SIZES)
@@ -187,7 +189,7 @@ def test_residual_of_a_large_model_is_kept_in_a_file(policy: str, in_file: bool,
     assert not residual.any()
 
 
-def test_statistics_are_averaged_as_they_are_and_assigned() -> None:
+def test_buffers_are_averaged_unquantized_and_overwritten() -> None:
     run = Cluster(3, RunConfig(density=0.2, local_steps=1, wire_dtype=WireDtype.INT8), statistics=4, seed=2)
     run.connect_all()
     run.drain()
@@ -196,12 +198,12 @@ def test_statistics_are_averaged_as_they_are_and_assigned() -> None:
             w.step()
             w.statistics = w.rng.normal(size=4).astype(np.float32)
             w.gather()
-        told = [w.statistics.copy() for w in run.workers]
+        sent_buffers = [w.statistics.copy() for w in run.workers]
         for w in run.workers:
-            w.statistics = w.statistics + 7  # what happens in flight is not kept: there is no correction
+            w.statistics = w.statistics + 7  # Buffers have no delay correction, so this change is lost.
             run.hand_over(w)
         run.drain()
-        mean = ((told[0] + told[1]) + told[2]) / np.float32(3)
+        mean = ((sent_buffers[0] + sent_buffers[1]) + sent_buffers[2]) / np.float32(3)
         for w in run.workers:
             w.merge()
             assert w.statistics.tobytes() == mean.tobytes()
@@ -209,7 +211,7 @@ def test_statistics_are_averaged_as_they_are_and_assigned() -> None:
 
 
 @pytest.mark.parametrize("selection", list(SelectionKind))
-def test_an_odd_number_of_half_bytes_arrives_whole(selection: SelectionKind) -> None:
+def test_odd_number_of_int4_values_is_transferred_completely(selection: SelectionKind) -> None:
     settings = {"rounds": 4, "local_steps": 2, "coordinates": 513, "wire_dtype": WireDtype.INT4}
     run = Cluster(3, RunConfig(selection=selection, **settings), dimension=2001, statistics=3)
     run.connect_all()

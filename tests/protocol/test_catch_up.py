@@ -1,4 +1,4 @@
-"""Coming later, falling behind: members are brought to the state by value while rounds go on."""
+"""Tests of catch-up: workers that join late or fall behind receive a snapshot while rounds continue."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ from loscar_core.worker.machine import WorkerEngine
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_a_joiner_is_caught_up_while_rounds_go_on(full: bool) -> None:
+def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None:
     sizes = Sizes(max_partial_catch_up=0, snapshot_chunk_size=6) if full else Sizes()
     run = cluster_of(2, sizes=sizes, density=0.1, selection=SelectionKind.RANDOM, local_steps=1, rounds=30, seed=3)
-    regular, sleeper = run.workers
+    regular, lagging = run.workers
     run.run(until=lambda: regular.merged_round >= 3)
-    run.cut(sleeper)
+    run.cut(lagging)
     run.run(until=lambda: regular.merged_round >= 6)
-    held = sleeper.engine.anchor.position.round
-    run.connect(sleeper)
-    run.deliver_up(sleeper)
-    stream = sleeper.stream
+    base_round = lagging.engine.anchor.position.round
+    run.connect(lagging)
+    run.deliver_up(lagging)
+    stream = lagging.stream
     assert stream is not None
-    told = next(m for m in stream.outbox if isinstance(m, CatchUp))
-    assert told.full is full
-    assert told.base_round == held
-    # It sleeps on while values wait for it, and rounds go on in between.
+    catch_up = next(m for m in stream.outbox if isinstance(m, CatchUp))
+    assert catch_up.full is full
+    assert catch_up.base_round == base_round
+    # Rounds continue while the catch-up messages are still queued for the worker.
     before = regular.merged_round
     run.run(until=lambda: (run.deliver_down(regular), regular.merged_round > before + 3)[1] or not stream.down)
     run.run()
     run.check_end()
-    assert sleeper.engine.contribution_log.included > 3
+    assert lagging.engine.contribution_log.included > 3
 
 
-def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
+def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> None:
     config, sizes = RunConfig(density=0.4, local_steps=1), Sizes(snapshot_chunk_size=5)
     for commits in range(1, 9):
         run = Cluster(1, config, statistics=7, seed=commits, sizes=sizes)
@@ -60,7 +60,7 @@ def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
         run.connect(joiner)
         run.deliver_up(joiner)
         assert joiner.stream is not None
-        for _ in range(commits):  # a few slices, a round, a few slices, a round …
+        for _ in range(commits):  # Alternate between a few chunks and a round.
             for _ in range(run.random.randrange(3)):
                 run.transmit(joiner, 50)
             done = regular.merged_round
@@ -75,98 +75,100 @@ def test_rounds_are_patched_into_a_stream_that_is_on_its_way() -> None:
         run.check()
 
 
-def test_a_newcomer_is_not_sent_answers_for_coordinates_that_are_still_to_come() -> None:
-    """These answers would take bandwidth from the snapshot transfer."""
+def test_joining_worker_gets_no_aggregates_for_coordinates_not_yet_transferred() -> None:
+    """These aggregates would take bandwidth from the snapshot transfer."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 8}
-    desk = Desk(dimension=1 << 12, config=config, sizes=Sizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)).start(
-        1
-    )
-    desk.contribute(1)
-    desk.hello(2)
-    desk.hello(3)
-    while desk.member(2).replication.transfer is not None:
-        desk.contribute(1)
+    server = Desk(
+        dimension=1 << 12, config=config, sizes=Sizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)
+    ).start(1)
+    server.contribute(1)
+    server.hello(2)
+    server.hello(3)
+    while server.member(2).replication.transfer is not None:
+        server.contribute(1)
         for peer in (1, 2, 3):
-            desk.drained(peer)
-    received = sum(len(answer.values) for answer in desk.got(2, AggregateChunk))
-    all_answers = 4 * 512 * len(desk.got(2, Commit))
-    assert received / all_answers == pytest.approx(0.5, abs=0.1)
+            server.drained(peer)
+    received = sum(len(aggregate.values) for aggregate in server.got(2, AggregateChunk))
+    total_bytes = 4 * 512 * len(server.got(2, Commit))
+    assert received / total_bytes == pytest.approx(0.5, abs=0.1)
     assert all(
-        a is b for a, b in zip(desk.got(2, AggregateChunk), desk.got(3, AggregateChunk), strict=True)
-    )  # encoded once
+        a is b for a, b in zip(server.got(2, AggregateChunk), server.got(3, AggregateChunk), strict=True)
+    )  # Each chunk is encoded only once.
 
 
 @pytest.mark.parametrize("selection", [SelectionKind.RANGE, SelectionKind.SWEEP, SelectionKind.TOPK])
-@pytest.mark.parametrize("pace", [1, 3, 7])
-def test_a_state_may_pass_the_parts_of_a_round_that_is_half_answered(selection: SelectionKind, pace: int) -> None:
+@pytest.mark.parametrize("reads_per_turn", [1, 3, 7])
+def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
+    selection: SelectionKind, reads_per_turn: int
+) -> None:
     sizes = Sizes(max_bucket_size=16, min_bucket_size=16, alignment=16, snapshot_chunk_size=8, max_snapshot_growth=1)
     config = {"selection": selection, "density": 1 / 4}
-    desk = Desk(dimension=256, statistics=3, config=config, sizes=sizes)
+    server = Desk(dimension=256, statistics=3, config=config, sizes=sizes)
     regular, joiner = (
-        WorkerEngine(name, incarnation(name), desk.layout, desk.vector.copy(), desk.statistics, sizes=sizes)
+        WorkerEngine(name, incarnation(name), server.layout, server.vector.copy(), server.statistics, sizes=sizes)
         for name in "ab"
     )
     waiting: list[Contribution] = []
 
     def read(peer: int, engine: WorkerEngine) -> None:
-        for message in desk.sent.pop(peer, []):
+        for message in server.sent.pop(peer, []):
             for effect in engine.on_message(message):
                 if isinstance(effect, SendMessage):
-                    desk.send(peer, effect.message)
+                    server.send(peer, effect.message)
                 elif isinstance(effect, RoundOpened) and engine is regular:
-                    values = np.sin(effect.indices + desk.round, dtype=np.float32)
+                    values = np.sin(effect.indices + server.round, dtype=np.float32)
                     waiting.extend(
-                        engine.make_contribution(effect, values, np.full(3, desk.round, np.float32), 1, 0) or ()
+                        engine.make_contribution(effect, values, np.full(3, server.round, np.float32), 1, 0) or ()
                     )
 
-    desk.send(1, regular.make_hello())
+    server.send(1, regular.make_hello())
     for turn in range(120):
-        desk.tick(desk.now + 1)
+        server.tick(server.now + 1)
         read(1, regular)
-        desk.drained(1)
+        server.drained(1)
         if waiting:
-            desk.send(1, waiting.pop(0))
+            server.send(1, waiting.pop(0))
         if turn == 20:
-            assert desk.round > 0
-            desk.send(2, joiner.make_hello())
-        for _ in range(pace):
+            assert server.round > 0
+            server.send(2, joiner.make_hello())
+        for _ in range(reads_per_turn):
             read(2, joiner)
-            desk.drained(2)
+            server.drained(2)
         if joiner.initialized and not waiting:
             break
     read(2, joiner)
     assert joiner.initialized
-    assert not [notice for notice in desk.logged(Notice) if "diverged" in notice.text]
-    assert desk.machine.replica is not None
-    np.testing.assert_array_equal(joiner.anchor.vector, desk.machine.replica.vector)
-    np.testing.assert_array_equal(joiner.anchor.buffers, desk.machine.replica.buffers)
+    assert not [notice for notice in server.logged(Notice) if "diverged" in notice.text]
+    assert server.machine.replica is not None
+    np.testing.assert_array_equal(joiner.anchor.vector, server.machine.replica.vector)
+    np.testing.assert_array_equal(joiner.anchor.buffers, server.machine.replica.buffers)
 
 
-def test_an_answer_for_coordinates_that_have_arrived_needs_its_values() -> None:
+def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
     config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, Sizes(snapshot_chunk_size=5)
-    desk = Desk(config=config, sizes=sizes).start(1)
-    desk.contribute(1)
-    engine = WorkerEngine("b", incarnation("b"), desk.layout, desk.vector.copy(), desk.statistics, sizes=sizes)
-    desk.send(2, engine.make_hello())
-    desk.contribute(1)
-    *before, answer, commit, _ = desk.sent[2]  # in the end, who has which slot
-    assert isinstance(answer, AggregateChunk)
-    assert answer.values  # the first of its coordinates has come
-    for message in (*before, replace(answer, values=b"")):
+    server = Desk(config=config, sizes=sizes).start(1)
+    server.contribute(1)
+    engine = WorkerEngine("b", incarnation("b"), server.layout, server.vector.copy(), server.statistics, sizes=sizes)
+    server.send(2, engine.make_hello())
+    server.contribute(1)
+    *before, aggregate, commit, _ = server.sent[2]  # The last message is the roster.
+    assert isinstance(aggregate, AggregateChunk)
+    assert aggregate.values  # The worker has received the aggregate's first coordinate.
+    for message in (*before, replace(aggregate, values=b"")):
         engine.on_message(message)
     with pytest.raises(MalformedMessageError, match="without the values"):
         engine.on_message(commit)
 
 
-def test_an_update_that_waits_is_not_changed_by_later_rounds() -> None:
+def test_queued_catch_up_update_is_not_changed_by_later_rounds() -> None:
     run = cluster_of(2, density=1.0, local_steps=3)
     run.run(until=lambda: run.workers[0].merged_round >= 2)
-    sleeper, regular = run.workers
-    run.cut(sleeper)
+    lagging, regular = run.workers
+    run.cut(lagging)
     run.run(until=lambda: regular.merged_round >= 4)
-    run.connect(sleeper)
+    run.connect(lagging)
     run.drain()
-    waiting = sleeper.session.mailbox.updates[0]
+    waiting = lagging.session.mailbox.updates[0]
     assert isinstance(waiting.update, CatchUpUpdate)
     kept = waiting.values[0].clone()
     for _ in range(3):
@@ -178,40 +180,40 @@ def test_an_update_that_waits_is_not_changed_by_later_rounds() -> None:
     run.check()
 
 
-def test_an_absence_longer_than_the_history_is_caught_up_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_absence_longer_than_the_history_requires_a_full_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     run = cluster_of(2, density=0.05, selection=SelectionKind.RANDOM, local_steps=0, overlap_steps=1, rounds=400)
-    sleeper, regular = run.workers
-    run.run(until=lambda: sleeper.merged_round >= 2)
-    run.cut(sleeper)
+    lagging, regular = run.workers
+    run.run(until=lambda: lagging.merged_round >= 2)
+    run.cut(lagging)
     run.run(until=lambda: regular.merged_round >= 270)
-    run.connect(sleeper)
-    run.deliver_up(sleeper)
-    assert sleeper.stream is not None
-    assert next(m for m in sleeper.stream.outbox if isinstance(m, CatchUp)).full
-    run.drain(sleeper)
+    run.connect(lagging)
+    run.deliver_up(lagging)
+    assert lagging.stream is not None
+    assert next(m for m in lagging.stream.outbox if isinstance(m, CatchUp)).full
+    run.drain(lagging)
     run.check()
 
 
-def test_an_interrupted_catch_up_is_begun_again() -> None:
+def test_repeatedly_interrupted_catch_up_completes() -> None:
     run = cluster_of(
         2, sizes=Sizes(snapshot_chunk_size=5, max_partial_catch_up=0), density=0.3, local_steps=1, rounds=20
     )
-    sleeper, regular = run.workers
-    run.run(until=lambda: sleeper.merged_round >= 2)
+    lagging, regular = run.workers
+    run.run(until=lambda: lagging.merged_round >= 2)
     for _ in range(6):
-        run.cut(sleeper)
-        there = regular.merged_round
-        run.run(until=lambda there=there: regular.merged_round > there)
-        run.connect(sleeper)
-        run.deliver_up(sleeper)
+        run.cut(lagging)
+        last_merged = regular.merged_round
+        run.run(until=lambda last_merged=last_merged: regular.merged_round > last_merged)
+        run.connect(lagging)
+        run.deliver_up(lagging)
         for _ in range(run.random.randrange(2, 9)):
-            run.deliver_down(sleeper)
+            run.deliver_down(lagging)
         run.check()
     run.run()
     run.check_end()
 
 
-def test_who_cannot_keep_up_gets_values_instead_of_answers() -> None:
+def test_worker_beyond_the_backlog_limit_gets_a_catch_up_instead_of_aggregates() -> None:
     run = Cluster(
         2,
         RunConfig(density=0.1, local_steps=0, overlap_steps=1, rounds=30),
@@ -233,8 +235,8 @@ def test_who_cannot_keep_up_gets_values_instead_of_answers() -> None:
     assert not member.is_streaming
     assert slow.stream is not None
     rounds = [m.round for m in slow.stream.down if isinstance(m, Commit)]
-    assert len(rounds) == 3  # and then no more
-    joiner = run.add_worker("joiner", seed=2)  # takes a slot meanwhile: the roster changes
+    assert len(rounds) == 3  # The server sends no further rounds.
+    joiner = run.add_worker("joiner", seed=2)  # The new worker changes the roster.
     run.connect(joiner)
     run.drain(joiner, regular)
     while regular.merged_round < 10:
@@ -251,7 +253,7 @@ def test_who_cannot_keep_up_gets_values_instead_of_answers() -> None:
     assert slow.merged_round > 10
 
 
-def test_a_stream_that_is_given_up_is_begun_again_from_the_start() -> None:
+def test_abandoned_snapshot_transfer_is_restarted() -> None:
     run = Cluster(
         1,
         RunConfig(density=0.1, local_steps=0, overlap_steps=1, rounds=40, selection=SelectionKind.SWEEP),
@@ -277,54 +279,56 @@ def test_a_stream_that_is_given_up_is_begun_again_from_the_start() -> None:
     run.check_end()
 
 
-@pytest.mark.parametrize("bytes_a_round", [14_000, 40_000, 400_000])
-def test_a_newcomer_on_a_slow_link_gets_in(bytes_a_round: int) -> None:
-    """A usual message of the catch-up would keep its link busy for up to twenty rounds, each of which adds 8 kB."""
-    desk = Desk(dimension=200_000, config={"density": 0.01, "selection": SelectionKind.SWEEP}).start(1, 2)
+@pytest.mark.parametrize("bytes_per_round", [14_000, 40_000, 400_000])
+def test_worker_on_a_slow_link_completes_its_catch_up(bytes_per_round: int) -> None:
+    """A chunk of the default size would occupy the link for up to twenty rounds, each of which adds 8 kB."""
+    server = Desk(dimension=200_000, config={"density": 0.01, "selection": SelectionKind.SWEEP}).start(1, 2)
     for peer in (1, 2):
-        desk.contribute(peer)
-    desk.hello(3, "late")
+        server.contribute(peer)
+    server.hello(3, "late")
     read, budget = 0, 0
     while (
-        not desk.member(3).is_streaming or desk.member(3).replication.transfer is not None or read < len(desk.sent[3])
+        not server.member(3).is_streaming
+        or server.member(3).replication.transfer is not None
+        or read < len(server.sent[3])
     ):
         for peer in (1, 2):
-            desk.contribute(peer)
+            server.contribute(peer)
         for peer in (1, 2):
-            desk.drained(peer)
-        assert desk.round < 1000, "it does not get in"
-        budget += bytes_a_round
-        while read < len(desk.sent[3]):
-            size = len(getattr(desk.sent[3][read], "values", b""))
+            server.drained(peer)
+        assert server.round < 1000, "the catch-up does not complete"
+        budget += bytes_per_round
+        while read < len(server.sent[3]):
+            size = len(getattr(server.sent[3][read], "values", b""))
             if size > budget:
                 break
             read, budget = read + 1, budget - size
-            if read == len(desk.sent[3]):
+            if read == len(server.sent[3]):
                 budget = 0
-                desk.drained(3)
-    desk.ready(3)
+                server.drained(3)
+    server.ready(3)
     for peer in (3, 1, 2):
-        desk.contribute(peer)
-    assert desk.member(3).state is MemberState.ACTIVE
+        server.contribute(peer)
+    assert server.member(3).state is MemberState.ACTIVE
 
 
-def streamed(run: Cluster, name: str) -> list[SnapshotChunk | CatchUp]:
-    """Everything of catch-ups that a worker was sent on its present stream and has not read."""
+def queued_catch_up_messages(run: Cluster, name: str) -> list[SnapshotChunk | CatchUp]:
+    """Return the unread catch-up messages on the current stream of worker `name`."""
     worker = next(w for w in run.workers if w.name == name)
     assert worker.stream is not None
     queued = [*worker.stream.wire, *worker.stream.outbox]
     return [m for m in queued if isinstance(m, (CatchUp, SnapshotChunk))]
 
 
-@pytest.mark.parametrize("statistics", [0, 3])
+@pytest.mark.parametrize("buffer_size", [0, 3])
 @pytest.mark.parametrize("chunks", [1, 3, 7])
-def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: int) -> None:
-    """Rounds are closed before the break and after it: what they changed of the values that are there comes first."""
+def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer_size: int) -> None:
+    """Rounds commit before and after the disconnection. Their changes to the received values are sent first."""
     run = Cluster(
         2,
         RunConfig(seed=3, density=0.1, local_steps=1, overlap_steps=1, rounds=30, selection=SelectionKind.RANDOM),
         dimension=40,
-        statistics=statistics,
+        statistics=buffer_size,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
         sizes=Sizes(snapshot_chunk_size=5, max_snapshot_growth=1),
     )
@@ -332,14 +336,14 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
     run.connect(regular)
     run.run(until=lambda: regular.merged_round >= 3)
 
-    def rounds(count: int) -> None:
+    def run_rounds(count: int) -> None:
         goal = regular.merged_round + count
         while regular.merged_round < goal:
             for act in (run.deliver_up, run.deliver_down, run.train, run.hand_over):
                 act(regular)
             run.pass_time(0.001)
 
-    def read(count: int) -> None:
+    def read_chunks(count: int) -> None:
         while count:
             run.transmit(joiner)
             assert joiner.stream is not None
@@ -348,19 +352,19 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
 
     run.connect(joiner)
     run.deliver_up(joiner)
-    read(chunks)
-    rounds(2)
+    read_chunks(chunks)
+    run_rounds(2)
     run.cut(joiner)
-    rounds(2)
+    run_rounds(2)
     run.connect(joiner)
     run.deliver_up(joiner)
-    announced, *values = streamed(run, "w1")
-    assert isinstance(announced, CatchUp)
-    assert announced.full
-    assert announced.resume_offset >= 5 * chunks
-    assert len(announced.plans) in (2, 3, 4)
-    offsets = [v.offset for v in values if isinstance(v, SnapshotChunk) and v.total == 40 + statistics]
-    assert offsets[0] == announced.resume_offset
+    catch_up, *values = queued_catch_up_messages(run, "w1")
+    assert isinstance(catch_up, CatchUp)
+    assert catch_up.full
+    assert catch_up.resume_offset >= 5 * chunks
+    assert len(catch_up.plans) in (2, 3, 4)
+    offsets = [v.offset for v in values if isinstance(v, SnapshotChunk) and v.total == 40 + buffer_size]
+    assert offsets[0] == catch_up.resume_offset
     run.drain(joiner)
     assert joiner.engine.anchor.position == run.machine.replica.position  # type: ignore[union-attr]
     np.testing.assert_array_equal(joiner.engine.anchor.vector, run.machine.replica.vector)  # type: ignore[union-attr]
@@ -371,76 +375,76 @@ def test_an_interrupted_catch_up_goes_on_where_it_was(chunks: int, statistics: i
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kill", [0.0, 0.001])
-def test_interrupted_catch_ups_in_random_schedules(kill: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Streams of many small messages, that break or fall behind at any of them, while rounds go on and servers die."""
+def test_snapshot_transfers_resume_in_random_schedules(kill: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transfers of many small chunks break or fall behind at any point, while rounds continue and servers die."""
     sizes = Sizes(snapshot_chunk_size=4, min_snapshot_chunk_size=2)
     chaos = Chaos(cut=0.01, cuts=30, kill=kill, joiners=3, backlog=3, density=(0.05, 0.1), rounds=20, sizes=sizes)
     resumed = 0
-    plain = server_feeds.resume_transfer
+    resume_transfer = server_feeds.resume_transfer
 
-    def counted(*args: Any) -> Any:
+    def counting_resume(*args: Any) -> Any:
         nonlocal resumed
-        found = plain(*args)
-        resumed += found[0].resume_offset > 0
-        return found
+        result = resume_transfer(*args)
+        resumed += result[0].resume_offset > 0
+        return result
 
-    monkeypatch.setattr(server_feeds, "resume_transfer", counted)
+    monkeypatch.setattr(server_feeds, "resume_transfer", counting_resume)
     for seed in range(12):
         chaos.run(seed)
     assert resumed >= 5
 
 
-# --- very large models --------------------------------------------------------------------------------------
+# --- Very large models --------------------------------------------------------------------------------------
 
 
-def loading() -> Desk:
-    """Peer 2 was just sent a very large model, and says and reads nothing while it loads that."""
+def server_with_loading_worker() -> Desk:
+    """Return a server whose peer 2 has received a very large model and is unresponsive while it loads the model."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 32, "wire_dtype": WireDtype.INT8}
-    desk = Desk(
+    server = Desk(
         dimension=1 << 14,
         config=config,
         limits={"worker_timeout_s": 15.0},
         sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1)
-    desk.contribute(1)
-    desk.hello(2)
-    assert desk.member(2).replication.transfer is None
-    return desk
+    server.contribute(1)
+    server.hello(2)
+    assert server.member(2).replication.transfer is None
+    return server
 
 
-def test_who_loads_a_very_large_model_is_not_sent_it_again() -> None:
-    """It would never get in. But the answers that wait for it are limited."""
-    desk = loading()
-    while desk.member(2).is_streaming:
-        desk.contribute(1)
-        desk.drained(1)
-        assert desk.round < 100
-    queued = sum(len(answer.values) for answer in desk.got(2, AggregateChunk))
-    assert queued == pytest.approx(desk.vector.nbytes / 8, rel=0.1)
+def test_worker_loading_a_very_large_model_gets_a_larger_bounded_backlog() -> None:
+    """If the server resent the model instead, the worker would never catch up."""
+    server = server_with_loading_worker()
+    while server.member(2).is_streaming:
+        server.contribute(1)
+        server.drained(1)
+        assert server.round < 100
+    queued = sum(len(aggregate.values) for aggregate in server.got(2, AggregateChunk))
+    assert queued == pytest.approx(server.vector.nbytes / 8, rel=0.1)
 
 
-def test_rounds_do_not_wait_for_who_works_through_old_ones() -> None:
-    desk = loading()
-    old = desk.contribution()
+def test_rounds_do_not_wait_for_a_worker_that_processes_its_backlog() -> None:
+    server = server_with_loading_worker()
+    old = server.contribution()
     for done in range(2, 14):
         if done == 11:
-            desk.ready(2)
-            desk.send(2, old)
-        desk.contribute(1)
-        desk.drained(1)
-        assert desk.round == done
-    desk.drained(2)
-    desk.contribute(2)
-    desk.contribute(1)
-    assert desk.member(2).state is MemberState.ACTIVE
+            server.ready(2)
+            server.send(2, old)
+        server.contribute(1)
+        server.drained(1)
+        assert server.round == done
+    server.drained(2)
+    server.contribute(2)
+    server.contribute(1)
+    assert server.member(2).state is MemberState.ACTIVE
 
 
-@pytest.mark.parametrize(("ready", "gone_s"), [(False, 120), (True, 15)])
-def test_who_loads_a_very_large_model_may_be_silent(ready: bool, gone_s: int) -> None:
-    desk = loading()
-    began = desk.now
+@pytest.mark.parametrize(("ready", "timeout_s"), [(False, 120), (True, 15)])
+def test_worker_loading_a_very_large_model_has_a_longer_timeout(ready: bool, timeout_s: int) -> None:
+    server = server_with_loading_worker()
+    start_s = server.now
     if ready:
-        desk.ready(2)
-    while 2 not in desk.closed and desk.now < 1000:
-        desk.tick(desk.now + 1)
-    assert desk.now - began == gone_s
+        server.ready(2)
+    while 2 not in server.closed and server.now < 1000:
+        server.tick(server.now + 1)
+    assert server.now - start_s == timeout_s

@@ -1,4 +1,4 @@
-"""The fuzzers' own parts: honest runs get far, mutations differ, and a short run without guidance finds nothing."""
+"""Tests of the fuzzer itself: its seed inputs, its mutations and a short unguided run."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from processes import Processes
 FUZZ = Path(__file__).parent / "fuzz"
 
 
-def test_honest_conversations_get_far_and_nobody_is_refused() -> None:
-    """Mutations of runs that end at the door would never reach the rounds."""
+def test_honest_conversations_commit_rounds_without_rejections() -> None:
+    """Mutations of conversations that end at the hello would never reach the rounds."""
     runs = honest_runs()
     assert len(runs) == 6 * len(SERVERS) + 2
     for data in runs:
@@ -34,10 +34,10 @@ def test_honest_conversations_get_far_and_nobody_is_refused() -> None:
 
 
 @pytest.mark.slow
-def test_mutated_conversations_break_nothing() -> None:
+def test_mutated_conversations_violate_no_invariant() -> None:
     rng = random.Random(5)
     pool = honest_runs()
-    refused: dict[str, int] = {}
+    rejections: dict[str, int] = {}
     rounds = merged = 0
     for _ in range(300):
         target = drive(mutated(rng.choice(pool), rng))
@@ -47,25 +47,25 @@ def test_mutated_conversations_break_nothing() -> None:
         machine = target.machine
         rounds += machine.replica is not None and machine.replica.position.round > 1
         for kind, count in machine.rejection_counts.items():
-            refused[kind] = refused.get(kind, 0) + count
-    # They are neither harmless nor all of them refused at once.
+            rejections[kind] = rejections.get(kind, 0) + count
+    # The mutations must cause rejections, but many conversations must still reach the rounds.
     assert rounds > 100
     assert merged > 30
-    assert refused["MalformedMessageError"] > 30
-    assert len(refused) > 4
+    assert rejections["MalformedMessageError"] > 30
+    assert len(rejections) > 4
 
 
-def test_mutations_leave_conversations_readable() -> None:
+def test_mutated_conversations_remain_parseable() -> None:
     rng = random.Random(6)
     [data, *_] = honest_runs()
-    told = [f for f in frames(data) if f[0] == MESSAGE]
+    original = [f for f in frames(data) if f[0] == MESSAGE]
     changed = [f for f in frames(mutated(data, rng)) if f[0] == MESSAGE]
-    assert len(told) > 10
-    assert len(changed) > len(told) // 2
+    assert len(original) > 10
+    assert len(changed) > len(original) // 2
     assert any(mutated(data, rng) != data for _ in range(3))
 
 
-def test_the_driver_counts_and_reports(processes: Processes, tmp_path: Path) -> None:
+def test_fuzzer_command_reports_its_counts(processes: Processes, tmp_path: Path) -> None:
     fuzz = processes.python(str(FUZZ), "--blind", "--runs", "60", "--seed", "3", "--crashes", str(tmp_path / "crashes"))
     assert fuzz.wait() == 0, fuzz.err
     inputs, crashes, hangs, memory = fuzz.out.splitlines()
@@ -76,5 +76,5 @@ def test_the_driver_counts_and_reports(processes: Processes, tmp_path: Path) -> 
     assert "MB after 10 % of the inputs" in memory
     assert not (tmp_path / "crashes").exists()
     short = processes.python(str(FUZZ), "--blind", "--runs", "1e9", "--seconds", "0.2")
-    assert short.wait() == 1  # fewer inputs than were asked for
+    assert short.wait() == 1  # It ran fewer inputs than requested.
     assert "1000000000 were wanted" in short.out

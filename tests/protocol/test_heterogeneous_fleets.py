@@ -46,7 +46,7 @@ def test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine(fleet: st
     assert not run.logged(ALARM)
 
 
-def test_the_plain_mean_is_diluted_by_a_slow_worker_and_the_log_says_so() -> None:
+def test_plain_mean_is_diluted_by_a_slow_worker_and_logs_a_warning() -> None:
     run = Run(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
     assert run.loss() > 1.2 * loss_alone()
     [line] = run.logged("worker w1 takes")
@@ -144,7 +144,7 @@ def creeping(index: int, progress: float) -> float:
 def test_a_diverging_worker_is_named_and_does_not_ruin_the_model(
     fault: LrFactor, speeds: list[float], link: str
 ) -> None:
-    """The bound leaves room for the steps that the faulty worker no longer contributes."""
+    """The bound allows for the steps that the faulty worker no longer contributes."""
     run = Run(task(), speeds, link=link, lr_factor=fault)
     assert run.loss() <= 1.15 * loss_alone()
     assert {line.split()[1] for line in run.logged(ALARM)} == {"w0"}

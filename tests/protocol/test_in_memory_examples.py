@@ -1,4 +1,4 @@
-"""The examples that are state machines without a transport."""
+"""Tests of the examples that run state machines without a transport."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from doc_pages import ROOT, fences
 
 
-def test_the_workers_of_a_run_in_memory_end_with_one_model() -> None:
+def test_in_memory_example_ends_with_identical_models() -> None:
     example = runpy.run_path(str(ROOT / "examples" / "in_memory.py"))
     workers = [example["Worker"](name, goal) for name, goal in (("a", 1), ("b", 2), ("c", 6))]
     assert 0 < example["run"](workers, 200) < 10
@@ -16,8 +16,7 @@ def test_the_workers_of_a_run_in_memory_end_with_one_model() -> None:
     assert workers[0].x == pytest.approx(3, abs=0.1)
 
 
-def test_amounts_are_in_the_total_exactly_once_but_not_without_a_rule(capsys: pytest.CaptureFixture[str]) -> None:
-    """And docs/writing-protocols.md shows what the example prints."""
+def test_exactly_once_example_prints_the_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(ROOT / "examples" / "exactly_once.py"), run_name="__main__")
     [shown] = [body for language, body in fences(ROOT / "docs" / "writing-protocols.md") if language == "console"]
     assert "$ python examples/exactly_once.py\n" + capsys.readouterr().out == shown

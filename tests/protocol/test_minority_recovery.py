@@ -1,4 +1,4 @@
-"""Fewer than a majority come back to a server that lost its memory."""
+"""Tests in which only a minority of the workers reconnects to a server that has lost its state."""
 
 from __future__ import annotations
 
@@ -26,9 +26,8 @@ LIMITS = ServerLimits(
 )
 
 
-def after_a_death(*, other_servers: bool) -> Cluster:
-    """Five workers have closed some rounds; the server dies, and two of them come back, again and again for a minute;
-    the others never do."""
+def cluster_after_crash(*, other_servers: bool) -> Cluster:
+    """Return five workers whose server crashed. Two of them have kept reconnecting for a minute."""
     run = Cluster(5, RunConfig(seed=5, density=0.5, local_steps=1), limits=LIMITS, seed=3)
     run.connect_all()
     run.run(until=lambda: min(w.merged_round for w in run.workers) >= 3)
@@ -39,20 +38,20 @@ def after_a_death(*, other_servers: bool) -> Cluster:
     for worker in run.workers[2:]:
         worker.crashed = True
     for _ in range(65):
-        come_back(run)
+        reconnect_minority(run)
         run.drain()
         run.tick(1.0)
     return run
 
 
-def come_back(run: Cluster) -> None:
+def reconnect_minority(run: Cluster) -> None:
     for worker in run.workers[:2]:
         if worker.stream is None:
             run.connect(worker)
 
 
-def test_workers_that_know_one_server_only_go_on_after_the_wait() -> None:
-    run = after_a_death(other_servers=False)
+def test_minority_without_other_servers_resumes_after_the_recovery_timeout() -> None:
+    run = cluster_after_crash(other_servers=False)
     assert run.machine.phase is Phase.RUNNING
     assert run.machine.term == 2
     before = run.machine.open_round
@@ -63,114 +62,117 @@ def test_workers_that_know_one_server_only_go_on_after_the_wait() -> None:
     assert run.machine.open_round.members == 2
 
 
-def test_workers_that_may_have_been_cut_off_wait_for_a_majority() -> None:
-    run = after_a_death(other_servers=True)
+def test_minority_with_other_servers_waits_for_a_majority() -> None:
+    run = cluster_after_crash(other_servers=True)
     assert run.machine.phase is Phase.RECOVERING
-    gone = [e.departure for e in run.events if isinstance(e, MemberLeft)]
-    sent_away = [d.name for d in gone if d.reason is Reason.NO_QUORUM]
-    assert sent_away == ["w0", "w1", "w0", "w1"], "twice in a minute both look for the others elsewhere"
-    wait(run, run.add_worker("new"))
-    assert run.machine.phase is Phase.RECOVERING, "a newcomer has no say in where the run goes on"
+    departures = [e.departure for e in run.events if isinstance(e, MemberLeft)]
+    redirected = [d.name for d in departures if d.reason is Reason.NO_QUORUM]
+    assert redirected == ["w0", "w1", "w0", "w1"], "both workers must probe other servers twice a minute"
+    run_with_extra_worker(run, run.add_worker("new"))
+    assert run.machine.phase is Phase.RECOVERING, "a new worker must not count towards the quorum"
     run.workers[2].crashed = False
-    wait(run, run.workers[2])
+    run_with_extra_worker(run, run.workers[2])
     assert run.machine.phase is Phase.RUNNING
 
 
-def wait(run: Cluster, another: SimWorker) -> None:
+def run_with_extra_worker(run: Cluster, extra_worker: SimWorker) -> None:
     for _ in range(28):
-        if another.stream is None:
-            run.connect(another)
-        come_back(run)
+        if extra_worker.stream is None:
+            run.connect(extra_worker)
+        reconnect_minority(run)
         run.drain()
         run.tick(1.0)
 
 
-def test_the_operator_may_name_the_state_from_which_a_minority_goes_on() -> None:
-    run = after_a_death(other_servers=True)
-    told = next(e.text for e in run.events if isinstance(e, Notice) and "--without-majority" in e.text)
-    held = run.workers[0].engine.anchor.position
-    assert f"--without-majority {held}" in told
-    for named in (Position(held.term, held.round + 1), held):
+def test_minority_resumes_only_from_the_position_that_the_operator_names() -> None:
+    run = cluster_after_crash(other_servers=True)
+    notice = next(e.text for e in run.events if isinstance(e, Notice) and "--without-majority" in e.text)
+    position = run.workers[0].engine.anchor.position
+    assert f"--without-majority {position}" in notice
+    for named in (Position(position.term, position.round + 1), position):
         run.kill_server()
         run.limits = replace(LIMITS, minority=named)
         run.start_server()
         for _ in range(65):
-            come_back(run)
+            reconnect_minority(run)
             run.drain()
             run.tick(1.0)
-        assert (run.machine.phase is Phase.RUNNING) == (named == held)
+        assert (run.machine.phase is Phase.RUNNING) == (named == position)
 
 
-OTHERS = {"other_servers": True}
+HAS_OTHER_SERVERS = {"other_servers": True}
 
 
-def found_nothing_elsewhere(desk: Desk, *peers: int) -> Desk:
-    """The workers have looked at their other addresses before the run begins."""
+def probe_other_servers(server: Desk, *peers: int) -> Desk:
+    """Send each worker's first hello, which the server rejects so that the worker probes its other addresses."""
     for peer in peers:
-        desk.hello(100 + peer, f"w{peer}", **OTHERS)
-    return desk
+        server.hello(100 + peer, f"w{peer}", **HAS_OTHER_SERVERS)
+    return server
 
 
 @pytest.mark.parametrize("stopping", [False, True])
-def test_a_server_that_most_have_left_closes_no_round(stopping: bool) -> None:
-    """Perhaps it is this server that was cut off, and the others go on at a standby. A wish to stop changes nothing."""
-    desk = found_nothing_elsewhere(Desk(), 1, 2, 3).start(1, 2, 3, **OTHERS)
+def test_server_without_a_quorum_commits_no_round(stopping: bool) -> None:
+    """The other workers may be continuing on a standby. A stop request does not change that."""
+    server = probe_other_servers(Desk(), 1, 2, 3).start(1, 2, 3, **HAS_OTHER_SERVERS)
     for peer in (1, 2, 3):
-        desk.contribute(peer)
-    desk.drop(2)
-    desk.drop(3)
+        server.contribute(peer)
+    server.drop(2)
+    server.drop(3)
     if stopping:
-        desk.stop()
-    desk.contribute(1)
-    assert desk.round == 1
-    desk.tick(desk.now + 60)
-    assert desk.closed[1].goodbye is not None
-    assert desk.closed[1].goodbye.reason is Reason.NO_QUORUM
-    desk.drop(1)
-    held = claimed(desk) | OTHERS
+        server.stop()
+    server.contribute(1)
+    assert server.round == 1
+    server.tick(server.now + 60)
+    assert server.closed[1].goodbye is not None
+    assert server.closed[1].goodbye.reason is Reason.NO_QUORUM
+    server.drop(1)
+    report = claimed(server) | HAS_OTHER_SERVERS
     for peer, name in ((4, "w1"), (5, "w2")):
-        desk.hello(peer, name, **held)
-        desk.ready(peer)
-        desk.contribute(peer)
-    assert desk.round == 2
+        server.hello(peer, name, **report)
+        server.ready(peer)
+        server.contribute(peer)
+    assert server.round == 2
 
 
-def test_a_run_does_not_begin_at_a_further_address() -> None:
-    desk = Desk()
+def test_run_does_not_start_at_a_fallback_address() -> None:
+    server = Desk()
     for peer in (1, 2):
-        desk.hello(peer, "w", other_servers=True, further_address=True)
-        assert isinstance(desk.error(peer), RejectedError)
-    desk.tick(desk.now + 1000)
-    assert desk.machine.phase is Phase.WAITING
+        server.hello(peer, "w", other_servers=True, further_address=True)
+        assert isinstance(server.error(peer), RejectedError)
+    server.tick(server.now + 1000)
+    assert server.machine.phase is Phase.WAITING
 
 
-def test_before_a_run_begins_a_worker_has_looked_for_it_elsewhere() -> None:
-    desk = Desk()
-    desk.hello(1, "first", **OTHERS)
-    assert isinstance(desk.error(1), RejectedError)
-    desk.hello(2, "first", **OTHERS)
-    desk.hello(3, "second", **OTHERS)
-    assert not {2, 3} & desk.closed.keys(), "one has found nothing: the next one need not look"
+def test_first_worker_probes_other_servers_before_a_run_starts() -> None:
+    server = Desk()
+    server.hello(1, "first", **HAS_OTHER_SERVERS)
+    assert isinstance(server.error(1), RejectedError)
+    server.hello(2, "first", **HAS_OTHER_SERVERS)
+    server.hello(3, "second", **HAS_OTHER_SERVERS)
+    assert not {2, 3} & server.closed.keys(), "only the first worker has to probe the other servers"
 
 
-def test_those_who_leave_politely_are_not_looked_for() -> None:
-    desk = Desk().start(1, 2, 3)
+def test_workers_that_leave_gracefully_do_not_count_towards_the_quorum() -> None:
+    server = Desk().start(1, 2, 3)
     for peer in (1, 2, 3):
-        desk.contribute(peer)
+        server.contribute(peer)
     for peer in (2, 3):
-        desk.send(peer, Leave(Reason.LEFT))
-        desk.drop(peer)
-    desk.contribute(1)
-    desk.contribute(1)
-    assert 1 not in desk.closed
-    assert desk.round == 3
+        server.send(peer, Leave(Reason.LEFT))
+        server.drop(peer)
+    server.contribute(1)
+    server.contribute(1)
+    assert 1 not in server.closed
+    assert server.round == 3
 
 
 @pytest.mark.parametrize(("rounds", "restarted"), [(8, False), (60, False), (60, True)])
-def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int, restarted: bool) -> None:
-    """One of three went on from a round before the last one; when the others are back, none of what it contributed is
-    lost, however much it had forgotten by then, and none counts twice. The same if it was restarted meanwhile, from its
-    saved state."""
+def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majority(
+    rounds: int, restarted: bool
+) -> None:
+    """One of three workers resumes from an outdated round before the other two return.
+
+    Each of its steps counts exactly once, even if it has pruned its contribution log or restarted from a checkpoint.
+    """
     limits = ServerLimits(worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5)
     run = Cluster(3, RunConfig(seed=5, rounds=None, density=1.0, local_steps=1), limits=limits)
     for worker in run.workers:
@@ -194,7 +196,7 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
         run.pass_time(0.001)
     lives = [alone]
     if restarted:
-        run.watchful = False  # its ledger goes on from another incarnation's, which the book does not know
+        run.watchful = False  # The oracle does not know that the log continues that of another incarnation.
         alone = resume(run, alone, save(alone))
         lives.append(alone)
     for _ in range(20):
@@ -213,28 +215,28 @@ def test_what_a_minority_did_alone_goes_into_the_state_that_turns_up(rounds: int
 
 
 @pytest.mark.parametrize("ready_at_once", [True, False])
-def test_a_majority_is_not_sent_away_before_the_run_goes_on(ready_at_once: bool) -> None:
-    """The others, or a large state, may take longer than a server without a majority keeps its workers."""
+def test_majority_is_not_disconnected_while_recovery_completes(ready_at_once: bool) -> None:
+    """Late workers or a large snapshot may take longer than a server without a quorum keeps its workers."""
     run = Returned(1, 2, 3)
-    run.desk = desk = Desk(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
+    run.desk = server = Desk(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
     for peer in (1, 2):
-        desk.hello(peer, f"w{peer}", **run.held, **OTHERS)
+        server.hello(peer, f"w{peer}", **run.held, **HAS_OTHER_SERVERS)
     run.offer(1, run.state.vector)
     if ready_at_once:
-        desk.ready(1, 2)
-    desk.tick(desk.now + 60)
-    assert not desk.closed
-    assert not [notice for notice in desk.logged(Notice) if "too few" in notice.text]
-    desk.ready(1, 2)
-    desk.tick(desk.now + 40)
-    assert desk.machine.phase is Phase.RUNNING
+        server.ready(1, 2)
+    server.tick(server.now + 60)
+    assert not server.closed
+    assert not [notice for notice in server.logged(Notice) if "too few" in notice.text]
+    server.ready(1, 2)
+    server.tick(server.now + 40)
+    assert server.machine.phase is Phase.RUNNING
 
 
-def test_a_run_that_is_to_end_does_so_when_a_minority_was_sent_to_look_elsewhere() -> None:
+def test_stopped_run_finishes_after_redirecting_a_minority() -> None:
     run = Returned(1, 2, 3)
-    run.desk.hello(1, "w1", **run.held, **OTHERS)
+    run.desk.hello(1, "w1", **run.held, **HAS_OTHER_SERVERS)
     run.desk.stop()
     run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)
     assert run.desk.closed.keys() == {1}
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)  # it may come back
+    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)  # The worker may still return.
     assert run.desk.machine.phase is Phase.FINISHED

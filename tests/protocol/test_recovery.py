@@ -1,4 +1,4 @@
-"""Random schedules in which servers die; and that the test notices when a rule is switched off."""
+"""Tests the invariants in random schedules with server crashes, and that disabling a protocol rule violates them."""
 
 from __future__ import annotations
 
@@ -35,23 +35,29 @@ DEATHS = {
     "topk": Chaos(cut=0.003, kill=0.001, crash=0.001, zombies=True, replays=0.01, selections=(SelectionKind.TOPK,)),
 }
 SEEDS = (range(1), pytest.param(range(1, 16), marks=pytest.mark.slow))
-MOST_SEEDS = 60
-"""A rule that is switched off is noticed within so many schedules; the rarest take some 40."""
+MAX_SEEDS = 60
+"""Number of schedules within which a disabled rule must cause a violation. The rarest case needs about 40."""
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
 @pytest.mark.parametrize("name", DEATHS)
-def test_everything_adds_up_when_servers_die(name: str, seeds: range) -> None:
+def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
     for seed in seeds:
         DEATHS[name].run(seed)
 
 
-LARGE = ["dense rounds", "stops"]
+FAST_LARGE_MODEL_CASES = ["dense rounds", "stops"]
 
 
-@pytest.mark.parametrize("name", [*LARGE, *(pytest.param(n, marks=pytest.mark.slow) for n in DEATHS if n not in LARGE)])
-def test_everything_adds_up_when_servers_of_a_large_model_die(name: str) -> None:
-    """Its consolidations and its end take several rounds, and returning workers get it in many slices."""
+@pytest.mark.parametrize(
+    "name",
+    [
+        *FAST_LARGE_MODEL_CASES,
+        *(pytest.param(n, marks=pytest.mark.slow) for n in DEATHS if n not in FAST_LARGE_MODEL_CASES),
+    ],
+)
+def test_invariants_hold_when_servers_of_a_large_model_crash(name: str) -> None:
+    """Full syncs and the end of the run take several rounds, and snapshots have many chunks."""
     for seed in range(3):
         replace(DEATHS[name], sizes=SMALL).run(seed)
 
@@ -66,10 +72,10 @@ def violates(chaos: Chaos | Links, seed: int) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [*RULES, *MISTAKES])
-def test_without_the_rule_a_schedule_goes_wrong(rule: str) -> None:
-    """And with it, the same schedule does not."""
+def test_disabling_a_rule_violates_an_invariant(rule: str) -> None:
+    """The same schedule passes with the rule enabled."""
     with pytest.MonkeyPatch.context() as patch:
         chaos = (RULES | MISTAKES)[rule](patch)
-        found = next((seed for seed in range(MOST_SEEDS) if violates(chaos, seed)), None)
-    assert found is not None, f"{MOST_SEEDS} schedules went well without {rule}"
-    chaos.run(found)
+        failing_seed = next((seed for seed in range(MAX_SEEDS) if violates(chaos, seed)), None)
+    assert failing_seed is not None, f"{MAX_SEEDS} schedules passed without {rule}"
+    chaos.run(failing_seed)

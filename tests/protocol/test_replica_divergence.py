@@ -1,4 +1,4 @@
-"""Replicas that leave the digest chain are sent everything, once."""
+"""Tests that a worker whose replica has the wrong digest is resynchronized with a full snapshot."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.server.membership.member import MemberState
 
 
 def one_round(run: Cluster) -> None:
-    """Everybody who is asked contributes, and hears what came of it."""
+    """Let all workers contribute to the open round and receive its aggregate."""
     run.drain()
     for w in run.workers:
         w.merge()
@@ -30,7 +30,7 @@ def corrupt(worker: SimWorker) -> None:
     worker.engine.anchor.vector += np.float32(0.5)
 
 
-def diverging() -> tuple[Cluster, SimWorker]:
+def start_cluster() -> tuple[Cluster, SimWorker]:
     run = Cluster(2, RunConfig(density=0.5, local_steps=1), seed=1, booked=False)
     run.connect_all()
     one_round(run)
@@ -38,8 +38,8 @@ def diverging() -> tuple[Cluster, SimWorker]:
     return run, run.workers[0]
 
 
-def test_a_replica_that_diverges_is_refreshed() -> None:
-    run, victim = diverging()
+def test_diverged_replica_is_resynchronized() -> None:
+    run, victim = start_cluster()
     corrupt(victim)
     one_round(run)
     assert run.machine.replica is not None
@@ -48,27 +48,27 @@ def test_a_replica_that_diverges_is_refreshed() -> None:
     for _ in range(3):
         one_round(run)
     assert victim.engine.anchor.position == run.machine.replica.position
-    corrupt(victim)  # once more, but not twice in a row
+    corrupt(victim)  # A second divergence is tolerated if it does not follow immediately.
     one_round(run)
     one_round(run)
     assert victim.engine.anchor.vector.tobytes() == run.machine.replica.vector.tobytes()
 
 
-def test_rounds_go_on_while_a_member_is_sent_everything() -> None:
-    desk = Desk().start(1, 2, 3)
-    desk.contribute(1)
-    desk.contribute(2)
-    desk.send(3, ResyncRequest(0))
-    assert desk.round == 1, "nobody waits for what it cannot contribute"
-    desk.contribute(1)
-    desk.ready(3)
-    desk.contribute(2)
-    assert desk.round == 2
-    assert desk.member(3).state is MemberState.ACTIVE
+def test_rounds_continue_while_a_member_is_resynchronized() -> None:
+    server = Desk().start(1, 2, 3)
+    server.contribute(1)
+    server.contribute(2)
+    server.send(3, ResyncRequest(0))
+    assert server.round == 1, "the round must not wait for a worker that cannot contribute"
+    server.contribute(1)
+    server.ready(3)
+    server.contribute(2)
+    assert server.round == 2
+    assert server.member(3).state is MemberState.ACTIVE
 
 
-def test_twice_in_a_row_is_the_end() -> None:
-    run, victim = diverging()
+def test_two_consecutive_divergences_raise() -> None:
+    run, victim = start_cluster()
     corrupt(victim)
     one_round(run)
     corrupt(victim)
@@ -76,9 +76,9 @@ def test_twice_in_a_row_is_the_end() -> None:
         one_round(run)
 
 
-@pytest.mark.parametrize("when", ["before the refresh is asked for", "before it has arrived"])
-def test_a_refresh_that_is_cut_off_comes_with_the_next_stream(when: str) -> None:
-    run, victim = diverging()
+@pytest.mark.parametrize("when", ["before the resync request", "before the snapshot arrives"])
+def test_interrupted_resync_is_repeated_on_the_next_stream(when: str) -> None:
+    run, victim = start_cluster()
     corrupt(victim)
     other = run.workers[1]
     for w in run.workers:
@@ -88,7 +88,7 @@ def test_a_refresh_that_is_cut_off_comes_with_the_next_stream(when: str) -> None
     while victim.stream is not None and not any(isinstance(m, ResyncRequest) for m in victim.stream.up):
         run.drain(other)
         run.deliver_up(victim) if len(victim.stream.up) else run.deliver_down(victim)
-    if when == "before it has arrived":
+    if when == "before the snapshot arrives":
         while victim.stream is not None and victim.stream.up:
             run.deliver_up(victim)
     run.cut(victim)
@@ -102,12 +102,12 @@ def test_a_refresh_that_is_cut_off_comes_with_the_next_stream(when: str) -> None
     assert victim.engine.anchor.vector.tobytes() == run.machine.replica.vector.tobytes()
 
 
-def test_the_ledger_survives_a_refresh() -> None:
+def test_contribution_log_survives_a_resync() -> None:
     run = Cluster(2, RunConfig(density=0.5, local_steps=1, rounds=8), seed=1)
     run.connect_all()
     run.run(until=lambda: run.workers[0].merged_round >= 2)
     victim = run.workers[0]
-    victim.engine.anchor.digest ^= 1  # the arrays are right, so all checks apply, but it believes that they are not
+    victim.engine.anchor.digest ^= 1  # Only the digest is wrong, so the checks of the values still apply.
     check, run.check_worker = run.check_worker, lambda worker: None  # type: ignore[method-assign]
     run.run(until=lambda: any(isinstance(e, fx.Notice) and "diverged" in e.text for e in run.events))
     run.run(until=lambda: victim.engine.anchor.digest == run.machine.replica.digest)  # type: ignore[union-attr]

@@ -1,4 +1,4 @@
-"""What the final model contains after restarts, and how a run reports progress that it lacks."""
+"""Tests of what the final model contains after restarts, and of how a run reports missing progress."""
 
 from __future__ import annotations
 
@@ -81,56 +81,56 @@ def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None
     np.testing.assert_allclose(included_steps(run), run.thin.progress, atol=0.5)
 
 
-def trained_desk() -> Desk:
+def server_before_final_round() -> Desk:
     """Return a run of two workers that have trained, and whose next round is the final one."""
-    desk = Desk(config={"rounds": 1}).start(1, 2)
+    server = Desk(config={"rounds": 1}).start(1, 2)
     for peer in (1, 2):
-        desk.send(peer, Heartbeat(1, 0, WorkerReport(steps=10, elapsed_s=1.0)))
-        desk.send(peer, desk.contribution(total_steps=10, update_steps=10))
-    return desk
+        server.send(peer, Heartbeat(1, 0, WorkerReport(steps=10, elapsed_s=1.0)))
+        server.send(peer, server.contribution(total_steps=10, update_steps=10))
+    return server
 
 
 def test_complete_run_reports_no_lost_progress() -> None:
-    desk = trained_desk()
-    desk.contribute(1)
-    desk.contribute(2)
-    assert desk.machine.phase == "finished"
-    assert not desk.machine.lost_progress
+    server = server_before_final_round()
+    server.contribute(1)
+    server.contribute(2)
+    assert server.machine.phase == "finished"
+    assert not server.machine.lost_progress
 
 
 def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_log() -> None:
-    desk = trained_desk()
-    desk.contribute(1)
-    desk.tick(desk.now + desk.machine.limits.round_timeout_s)
+    server = server_before_final_round()
+    server.contribute(1)
+    server.tick(server.now + server.machine.limits.round_timeout_s)
     text = (
         "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-timeout"
     )
-    assert [notice.is_warning for notice in desk.logged(fx.Notice) if notice.text.startswith(text)] == [True]
-    assert [message.text.startswith(text) for message in desk.got(2, LogMessage)] == [True]
-    assert not desk.got(1, LogMessage)
-    assert build_status(desk.machine, desk.now).lost_progress.keys() == {"w2"}
-    *_, saved = desk.machine.iter_saved_state()
-    assert ServerMachine(desk.machine.config, desk.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {"w2"}
+    assert [notice.is_warning for notice in server.logged(fx.Notice) if notice.text.startswith(text)] == [True]
+    assert [message.text.startswith(text) for message in server.got(2, LogMessage)] == [True]
+    assert not server.got(1, LogMessage)
+    assert build_status(server.machine, server.now).lost_progress.keys() == {"w2"}
+    *_, saved = server.machine.iter_saved_state()
+    assert ServerMachine(server.machine.config, server.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {"w2"}
 
 
 @pytest.mark.parametrize(("absent_s", "reason"), [(0, "it was disconnected"), (100, "it returned after the end")])
 def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(absent_s: float, reason: str) -> None:
-    desk = Desk().start(1, 2)
-    desk.contribute(1)
-    desk.contribute(2)
-    assert desk.machine.replica is not None
-    state = desk.machine.replica.copy()
-    desk.drop(2)
-    desk.now += absent_s
-    desk.contribute(1)
-    desk.stop()
-    desk.contribute(1)
-    desk.contribute(1)
-    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
-    assert desk.machine.phase == "finished"
-    desk.hello(3, "w2", position=state.position, digest=state.digest, term_history=state.term_history, term=1)
-    assert desk.machine.lost_progress == {"w2": reason}
-    assert [reason in message.text for message in desk.got(3, LogMessage)] == [True]
+    server = Desk().start(1, 2)
+    server.contribute(1)
+    server.contribute(2)
+    assert server.machine.replica is not None
+    state = server.machine.replica.copy()
+    server.drop(2)
+    server.now += absent_s
+    server.contribute(1)
+    server.stop()
+    server.contribute(1)
+    server.contribute(1)
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    assert server.machine.phase == "finished"
+    server.hello(3, "w2", position=state.position, digest=state.digest, term_history=state.term_history, term=1)
+    assert server.machine.lost_progress == {"w2": reason}
+    assert [reason in message.text for message in server.got(3, LogMessage)] == [True]
 
 
 def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
@@ -147,35 +147,35 @@ def test_straggler_that_does_not_deliver_in_time_is_reported() -> None:
 
 
 def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
-    desk = Desk().start(1)
-    desk.contribute(1)
-    desk.drop(1)
-    desk.stop("enough")
-    *_, saved = desk.machine.iter_saved_state()
+    server = Desk().start(1)
+    server.contribute(1)
+    server.drop(1)
+    server.stop("enough")
+    *_, saved = server.machine.iter_saved_state()
     assert saved is not None
-    desk.machine = ServerMachine(desk.machine.config, desk.machine.limits, RUN, desk.now, saved)
-    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
-    assert (desk.machine.phase, desk.machine.stop_reason, desk.round) == ("finished", "enough", 1)
+    server.machine = ServerMachine(server.machine.config, server.machine.limits, RUN, server.now, saved)
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    assert (server.machine.phase, server.machine.stop_reason, server.round) == ("finished", "enough", 1)
 
 
 @pytest.mark.parametrize(("term", "num_relaying", "stops"), [(0, 3, False), (1, 1, False), (1, 2, True)])
 def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
     term: int, num_relaying: int, stops: bool
 ) -> None:
-    """None of the workers has a ticket that may stop the run."""
-    desk = Desk()
-    hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, desk.layout, 0, term=term)
-    desk.machine.terms.current += term
+    """No worker has a join URL with permission to stop the run."""
+    server = Desk()
+    hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, server.layout, 0, term=term)
+    server.machine.terms.current += term
     for peer in range(3):
         named = replace(hello, name=f"w{peer}", incarnation=bytes([peer + 1] * 16))
-        desk.machine.on_message(peer, named, desk.now, Caller("192.0.2.1", "anna", may_stop=False))
+        server.machine.on_message(peer, named, server.now, Caller("192.0.2.1", "anna", may_stop=False))
     for peer in range(num_relaying):
-        desk.send(peer, StopRun("enough", relayed=True))
-    assert (desk.machine.stop_reason is not None) is stops
+        server.send(peer, StopRun("enough", relayed=True))
+    assert (server.machine.stop_reason is not None) is stops
 
 
-def test_long_pause_adds_no_progress_that_nobody_made() -> None:
-    """A bfloat16 sum would stop growing at 256 times its terms. The worker that trains on is no outlier."""
+def test_long_pause_does_not_create_spurious_progress() -> None:
+    """A bfloat16 sum would stop growing at 256 times its terms. The worker that keeps training is not an outlier."""
     size, sizes = 64, Sizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=1))
     run = Cluster(2, RunConfig(density=0.5), dimension=size, sizes=sizes, booked=False)
     busy, paused = run.workers

@@ -1,4 +1,4 @@
-"""What servers and workers save of themselves: round trips, nonsense, and what a worker that comes back may count."""
+"""Tests of server and worker checkpoints: round trips, corrupt input, and the progress of a resumed worker."""
 
 from __future__ import annotations
 
@@ -46,40 +46,40 @@ from loscar_proto.formats.checkpoint import (
 Arrays = dict[str, NDArray[Any]]
 
 
-def cluster_of(n: int, *, seed: int = 0, kind: type[Cluster] = Cluster, dimension: int = 40, **config: Any) -> Cluster:
-    given: dict[str, Any] = {"density": 0.4, "selection": SelectionKind.SWEEP, "local_steps": 2, "rounds": 30}
+def cluster_of(n: int, *, seed: int = 0, cls: type[Cluster] = Cluster, dimension: int = 40, **config: Any) -> Cluster:
+    defaults: dict[str, Any] = {"density": 0.4, "selection": SelectionKind.SWEEP, "local_steps": 2, "rounds": 30}
     limits = ServerLimits(
         min_workers=n, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e9, start_delay_s=0.5
     )
-    cluster = kind(n, RunConfig(**given | config), seed=seed, limits=limits, dimension=dimension)
+    cluster = cls(n, RunConfig(**defaults | config), seed=seed, limits=limits, dimension=dimension)
     cluster.connect_all()
     return cluster
 
 
-def at(cluster: Cluster, round_: int) -> bool:
+def reached_round(cluster: Cluster, round_: int) -> bool:
     state = cluster.machine.replica
     return state is not None and state.position.round >= round_
 
 
-# --- a server's state ---------------------------------------------------------------------------------------
+# --- Server checkpoints -------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def state() -> Arrays:
-    """Of a run with all that a state can hold."""
+    """Return the encoded checkpoint of a run that uses every field."""
     cluster = cluster_of(3, wire_dtype=WireDtype.INT8, duration_s=1e6, max_steps=10**9, final_round=FinalRound.NONE)
-    cluster.run(until=lambda: at(cluster, 3))
+    cluster.run(until=lambda: reached_round(cluster, 3))
     cluster.kill_server()
     cluster.start_server()
     cluster.connect_all()
-    cluster.run(until=lambda: at(cluster, 6))
+    cluster.run(until=lambda: reached_round(cluster, 6))
     *_, saved = cluster.machine.iter_saved_state()
     assert saved is not None
     assert saved.residual is not None
     return encode_server_state(saved)
 
 
-def test_a_state_survives(state: Arrays) -> None:
+def test_server_checkpoint_round_trips(state: Arrays) -> None:
     saved = decode_server_state(state)
     assert_same(encode_server_state(saved), state)
     assert len(saved.replica.term_history.term_starts) == 2
@@ -96,50 +96,49 @@ def assert_same(one: Arrays, other: Arrays) -> None:
         assert (array.dtype, array.tobytes()) == (other[name].dtype, other[name].tobytes()), name
 
 
-def fields_in(message: Message) -> Iterator[tuple[Message, str]]:
-    """Every field that is set, with the message that it is in."""
+def set_fields(message: Message) -> Iterator[tuple[Message, str]]:
+    """Yield the containing message and the name of every field that is set, recursively."""
     for field, value in message.ListFields():
         yield message, field.name
         for inner in value if isinstance(value, Sequence) and not isinstance(value, (str, bytes)) else [value]:
             if isinstance(inner, Message):
-                yield from fields_in(inner)
+                yield from set_fields(inner)
 
 
-def mangled(kind: type[Message], arrays: Arrays, data: st.DataObject) -> Arrays:
-    """The state with an array left out or of another size, or with a field of its message left out or changed."""
+def corrupted(cls: type[Message], arrays: Arrays, data: st.DataObject) -> Arrays:
+    """Return the checkpoint with one array dropped or truncated, or one message field cleared or changed."""
     if data.draw(st.integers(0, 9)) == 0:
         name = data.draw(st.sampled_from(sorted(arrays)))
         kept = data.draw(st.integers(0, arrays[name].size))
         return {k: v[:kept] if k == name else v for k, v in arrays.items() if k != name or kept}
-    message = kind.FromString(arrays["state"].tobytes())
-    inside, name = data.draw(st.sampled_from(list(fields_in(message))))
-    value = getattr(inside, name)
-    inside.ClearField(name)
+    message = cls.FromString(arrays["state"].tobytes())
+    parent, name = data.draw(st.sampled_from(list(set_fields(message))))
+    value = getattr(parent, name)
+    parent.ClearField(name)
     if data.draw(st.booleans()):
         try:
             match value:
                 case int():
-                    setattr(inside, name, data.draw(st.sampled_from([1, 7, (1 << 32) - 1, (1 << 63) - 1])))
+                    setattr(parent, name, data.draw(st.sampled_from([1, 7, (1 << 32) - 1, (1 << 63) - 1])))
                 case float():
-                    setattr(inside, name, data.draw(st.sampled_from([-1.0, 1e300, float("nan")])))
+                    setattr(parent, name, data.draw(st.sampled_from([-1.0, 1e300, float("nan")])))
                 case str() | bytes():
-                    setattr(inside, name, value[1:])
+                    setattr(parent, name, value[1:])
                 case Sequence():
-                    getattr(inside, name).extend([*value, *value][1:])
+                    getattr(parent, name).extend([*value, *value][1:])
         except ValueError:
-            pass  # the field has no room for it
+            pass  # The value is out of range for the field.
     return {**arrays, "state": np.frombuffer(message.SerializeToString(), np.uint8)}
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_a_state_that_makes_no_sense_is_refused_as_such(state: Arrays, data: st.DataObject) -> None:
-    """Whatever is changed in it: it is restored, or refused with a reason, and nothing else."""
+def test_corrupt_server_checkpoint_raises_only_documented_errors(state: Arrays, data: st.DataObject) -> None:
     with contextlib.suppress(ProtocolError, ConfigError):
-        decode_server_state(mangled(pb.SavedState, state, data))
+        decode_server_state(corrupted(pb.SavedState, state, data))
 
 
-def test_arrays_of_another_size_or_kind_are_refused(state: Arrays) -> None:
+def test_server_checkpoint_with_wrong_array_size_or_dtype_is_rejected(state: Arrays) -> None:
     with pytest.raises(MalformedMessageError, match="39 parameters and 0 buffer values for a model of 40"):
         decode_server_state(state | {"vector": state["vector"][:-1]})
     with pytest.raises(MalformedMessageError, match="1 buffer values for a model of 40 and 0"):
@@ -150,7 +149,7 @@ def test_arrays_of_another_size_or_kind_are_refused(state: Arrays) -> None:
         decode_server_state(state | {"vector": state["vector"].astype(np.float64)})
 
 
-def test_a_state_of_another_format_is_refused(state: Arrays) -> None:
+def test_server_checkpoint_of_another_format_is_rejected(state: Arrays) -> None:
     later = pb.SavedState(format=FORMAT_VERSION + 1).SerializeToString()
     with pytest.raises(
         MalformedMessageError, match=f"format {FORMAT_VERSION + 1}; this version reads {FORMAT_VERSION}"
@@ -162,7 +161,7 @@ def test_a_state_of_another_format_is_refused(state: Arrays) -> None:
         decode_server_state(state | {"state": state["state"][:-1]})
 
 
-# --- a worker's state ---------------------------------------------------------------------------------------
+# --- Worker checkpoints -------------------------------------------------------------------------------------
 
 
 def save(worker: SimWorker) -> tuple[Arrays, np.ndarray]:
@@ -171,7 +170,7 @@ def save(worker: SimWorker) -> tuple[Arrays, np.ndarray]:
     return encode_worker_state(export_worker(worker.engine)), worker.live.copy()
 
 
-def fresh(worker: SimWorker, incarnation: bytes = b"another one.....") -> WorkerEngine:
+def new_engine(worker: SimWorker, incarnation: bytes = b"another one.....") -> WorkerEngine:
     size = worker.engine.layout.num_parameters
     return WorkerEngine(
         "whoever", incarnation, worker.engine.layout, np.zeros(size, np.float32), np.zeros(0, np.float32)
@@ -180,60 +179,63 @@ def fresh(worker: SimWorker, incarnation: bytes = b"another one.....") -> Worker
 
 @pytest.fixture(scope="module")
 def worker() -> SimWorker:
-    """In the middle of a run, with contributions that may still matter."""
+    """Return a worker in the middle of a run, with a contribution in flight."""
     cluster = cluster_of(3, wire_dtype=WireDtype.BFLOAT16)
     first = cluster.workers[0]
     cluster.run(
         until=lambda: (
-            at(cluster, 5) and first.engine.contribution_log.in_flight_record(first.engine.anchor.position.round + 1)
+            reached_round(cluster, 5)
+            and first.engine.contribution_log.in_flight_record(first.engine.anchor.position.round + 1)
         )
     )
     return first
 
 
-def test_a_worker_survives(worker: SimWorker) -> None:
+def test_worker_checkpoint_round_trips(worker: SimWorker) -> None:
     arrays, _ = save(worker)
-    engine = fresh(worker)
+    engine = new_engine(worker)
     import_worker(engine, decode_worker_state(arrays))
-    again = encode_worker_state(export_worker(engine))
+    saved_again = encode_worker_state(export_worker(engine))
     assert engine.incarnation != worker.engine.incarnation
     assert worker_id_of(engine.incarnation) == worker_id_of(worker.engine.incarnation)
-    assert_same(again, arrays)
-    assert not any(np.shares_memory(array, again[name]) for name, array in arrays.items())
-    own, other = worker.engine, engine
-    ours, theirs = own.contribution_log.all_records(), other.contribution_log.all_records()
+    assert_same(saved_again, arrays)
+    assert not any(np.shares_memory(array, saved_again[name]) for name, array in arrays.items())
+    original, restored = worker.engine, engine
+    ours, theirs = original.contribution_log.all_records(), restored.contribution_log.all_records()
     assert ours
-    for record, found in zip(ours, theirs, strict=True):
-        assert record.messages == found.messages
-        assert (record.plan, record.buckets) == (found.plan, found.buckets)
-        assert record.indices.tolist() == found.indices.tolist()
-        assert record.sent.tobytes() == found.sent.tobytes(), "read from the messages as a server reads them"
-    # What its last round replaced is not saved.
-    told = replace(own.make_hello(), previous_checksum=None)
-    assert told == _with_incarnation(other, own.incarnation)
-    assert own.contribution_log.outstanding == other.contribution_log.outstanding == 1
+    for record, restored_record in zip(ours, theirs, strict=True):
+        assert record.messages == restored_record.messages
+        assert (record.plan, record.buckets) == (restored_record.plan, restored_record.buckets)
+        assert record.indices.tolist() == restored_record.indices.tolist()
+        assert record.sent.tobytes() == restored_record.sent.tobytes(), (
+            "the values must be decoded as the server decodes them"
+        )
+    # The checkpoint omits the values that the last round replaced.
+    hello = replace(original.make_hello(), previous_checksum=None)
+    assert hello == _hello_with_incarnation(restored, original.incarnation)
+    assert original.contribution_log.outstanding == restored.contribution_log.outstanding == 1
 
 
-def _with_incarnation(engine: WorkerEngine, incarnation: bytes) -> Any:
-    told, engine._membership.incarnation = engine.incarnation, incarnation
+def _hello_with_incarnation(engine: WorkerEngine, incarnation: bytes) -> Any:
+    original, engine._membership.incarnation = engine.incarnation, incarnation
     hello = engine.make_hello()
-    engine._membership.incarnation = told
+    engine._membership.incarnation = original
     return hello
 
 
-def test_a_worker_that_has_not_joined_has_no_state(worker: SimWorker) -> None:
+def test_worker_cannot_be_saved_before_it_joins(worker: SimWorker) -> None:
     with pytest.raises(ConfigError, match="only after it has joined"):
-        export_worker(fresh(worker))
+        export_worker(new_engine(worker))
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_a_worker_s_state_that_makes_no_sense_is_refused_as_such(worker: SimWorker, data: st.DataObject) -> None:
+def test_corrupt_worker_checkpoint_raises_only_documented_errors(worker: SimWorker, data: st.DataObject) -> None:
     with contextlib.suppress(LoscarError):
-        import_worker(fresh(worker), decode_worker_state(mangled(pb.SavedWorker, save(worker)[0], data)))
+        import_worker(new_engine(worker), decode_worker_state(corrupted(pb.SavedWorker, save(worker)[0], data)))
 
 
-def test_a_worker_s_state_of_another_model_or_format_is_refused(worker: SimWorker) -> None:
+def test_worker_checkpoint_of_another_model_or_format_is_rejected(worker: SimWorker) -> None:
     arrays = save(worker)[0]
     layout = Layout((TensorSpec("w", (41,), "float32"),), ())
     other = WorkerEngine("x", b"x" * 16, layout, np.zeros(41, np.float32), np.zeros(0, np.float32))
@@ -243,10 +245,10 @@ def test_a_worker_s_state_of_another_model_or_format_is_refused(worker: SimWorke
         decode_worker_state({"anchor": arrays["vector"]})
 
 
-# --- coming back --------------------------------------------------------------------------------------------
+# --- Resuming -----------------------------------------------------------------------------------------------
 
 
-class Counting(Cluster):
+class CountingCluster(Cluster):
     """A cluster in which every step of every worker adds 1 to every coordinate, so that progress can be counted."""
 
     def add_worker(self, name: str, **options: Any) -> SimWorker:
@@ -255,7 +257,7 @@ class Counting(Cluster):
         return worker
 
     def check_worker(self, worker: SimWorker) -> None:
-        if not worker.resumed:  # its ledger goes on from another incarnation's, which the book does not know
+        if not worker.resumed:  # The oracle does not know that its log continues that of another incarnation.
             super().check_worker(worker)
 
 
@@ -267,45 +269,47 @@ class Ones:
 def come_back(cluster: Cluster, dead: SimWorker, saved: tuple[Arrays, np.ndarray]) -> SimWorker:
     """The worker's process is replaced by one that starts from a saved state."""
     arrays, live = saved
-    heir = cluster.crash(dead, noticed=cluster.random.random() < 0.5)
-    import_worker(heir.engine, decode_worker_state(arrays))
-    heir.resumed = True
-    heir.live = live.copy()
+    successor = cluster.crash(dead, noticed=cluster.random.random() < 0.5)
+    import_worker(successor.engine, decode_worker_state(arrays))
+    successor.resumed = True
+    successor.live = live.copy()
     assert cluster.book is not None
     for taken in cluster.book.taken.get(dead.engine.incarnation, []):
-        if any(record.plan == taken.plan for record in heir.engine.contribution_log.all_records()):
-            cluster.book.taken.setdefault(heir.engine.incarnation, []).append(taken)  # it may be sent again as it was
-    cluster.connect(heir)
-    return heir
+        if any(record.plan == taken.plan for record in successor.engine.contribution_log.all_records()):
+            cluster.book.taken.setdefault(successor.engine.incarnation, []).append(
+                taken
+            )  # it may be sent again as it was
+    cluster.connect(successor)
+    return successor
 
 
 def restart_server(cluster: Cluster) -> None:
     cluster.kill_server()
     cluster.start_server()
-    for each in cluster.workers:
-        if not each.crashed:
-            cluster.connect(each)
+    for worker in cluster.workers:
+        if not worker.crashed:
+            cluster.connect(worker)
 
 
-def counted(cluster: Cluster, *lives: SimWorker) -> np.ndarray:
+def counted(cluster: Cluster, *incarnations: SimWorker) -> np.ndarray:
     """How many steps of a worker's lives are in the consensus or still to be sent, per coordinate."""
     assert cluster.book is not None
-    last = lives[-1]
+    last = incarnations[-1]
     node = cluster.book.node_of(last.engine.anchor)
     assert node is not None
     last.merge()
     total = last.live.astype(np.float64) - last.engine.anchor.vector
-    for incarnation in {w.engine.incarnation for w in lives}:
+    for incarnation in {w.engine.incarnation for w in incarnations}:
         total = total + node.own.get(incarnation, 0.0)
     return total
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_worker_that_was_saved_at_its_end_loses_nothing_and_counts_nothing_twice(seed: int) -> None:
-    """Pre-empted in order: whatever of its contribution in flight is in when it is back, to the last step."""
+def test_worker_saved_at_shutdown_loses_nothing_and_counts_nothing_twice(seed: int) -> None:
+    """After a graceful preemption every step counts, whether or not the contribution in flight was included."""
     rng = random.Random(seed)
-    cluster = cluster_of(rng.choice([1, 2, 3]), seed=seed, kind=Counting, final_round=FinalRound.NONE)
-    cluster.run(until=lambda: at(cluster, rng.randrange(1, 8)))
+    cluster = cluster_of(rng.choice([1, 2, 3]), seed=seed, cls=CountingCluster, final_round=FinalRound.NONE)
+    cluster.run(until=lambda: reached_round(cluster, rng.randrange(1, 8)))
     dead = cluster.workers[0]
     for _ in range(rng.randrange(25)):
         cluster.step()
@@ -313,150 +317,156 @@ def test_a_worker_that_was_saved_at_its_end_loses_nothing_and_counts_nothing_twi
         cluster.step()
     saved = save(dead)
     steps = dead.progress.copy()
-    heir = come_back(cluster, dead, saved)
-    cluster.run(until=lambda: heir.out or heir.engine.anchor.position.round >= dead.engine.anchor.position.round + 6)
-    np.testing.assert_allclose(counted(cluster, dead, heir), steps + heir.progress, atol=1e-2)
-    assert heir.engine.contribution_log.included > 0
-    assert heir.engine.contribution_log.sent == sum(
+    successor = come_back(cluster, dead, saved)
+    cluster.run(
+        until=lambda: successor.out or successor.engine.anchor.position.round >= dead.engine.anchor.position.round + 6
+    )
+    np.testing.assert_allclose(counted(cluster, dead, successor), steps + successor.progress, atol=1e-2)
+    assert successor.engine.contribution_log.included > 0
+    assert successor.engine.contribution_log.sent == sum(
         (
-            heir.engine.contribution_log.included,
-            heir.engine.contribution_log.deferred,
-            heir.engine.contribution_log.outstanding,
+            successor.engine.contribution_log.included,
+            successor.engine.contribution_log.deferred,
+            successor.engine.contribution_log.outstanding,
         )
     )
 
 
-def test_a_worker_that_comes_back_from_its_saved_state_is_in_the_final_round() -> None:
-    """It was lost before that round: the others have contributed, and send that once more."""
-    cluster = cluster_of(3, kind=Counting, density=0.1, rounds=8)
-    cluster.run(until=lambda: at(cluster, 7))
+def test_resumed_worker_takes_part_in_the_final_round() -> None:
+    """The worker disconnected before the final round, so the others must resend their contributions."""
+    cluster = cluster_of(3, cls=CountingCluster, density=0.1, rounds=8)
+    cluster.run(until=lambda: reached_round(cluster, 7))
     dead = cluster.workers[2]
     while dead.posted or dead.updates:
         cluster.train(dead)
         cluster.hand_over(dead)
     saved, steps = save(dead), dead.progress.copy()
     cluster.cut(dead)
-    cluster.run(until=lambda: at(cluster, 8) and len(cluster.machine.open_round.complete_slots()) == 2)  # type: ignore[union-attr]
+    cluster.run(until=lambda: reached_round(cluster, 8) and len(cluster.machine.open_round.complete_slots()) == 2)  # type: ignore[union-attr]
     assert cluster.machine.open_round is not None
     assert len(cluster.machine.open_round.slots) == 2
-    heir = come_back(cluster, dead, saved)
+    successor = come_back(cluster, dead, saved)
     cluster.run()
-    own = cluster.check_server(cluster.machine).own
-    total = own[dead.engine.incarnation] + own[heir.engine.incarnation]
-    np.testing.assert_allclose(total, steps + heir.progress, atol=1e-4)
+    included = cluster.check_server(cluster.machine).own
+    total = included[dead.engine.incarnation] + included[successor.engine.incarnation]
+    np.testing.assert_allclose(total, steps + successor.progress, atol=1e-4)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.BFLOAT16])
 @pytest.mark.parametrize("seed", range(25))
-def test_a_worker_that_lived_on_after_it_was_saved_counts_nothing_twice(seed: int, wire_dtype: WireDtype) -> None:
-    """Killed at any moment after its state was saved, with anything under way: no step is in the run twice.
+def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire_dtype: WireDtype) -> None:
+    """The worker is killed at a random time after its checkpoint, with any messages in flight.
 
-    What is lost is what it had not sent when it died, and of what it had saved that which it may have sent.
+    It may lose the progress that it had not sent when it died, and saved progress that it may have sent.
     """
     rng = random.Random(1000 + seed)
     cluster = cluster_of(
-        rng.choice([1, 2, 3]), seed=seed, kind=Counting, final_round=FinalRound.NONE, wire_dtype=wire_dtype
+        rng.choice([1, 2, 3]), seed=seed, cls=CountingCluster, final_round=FinalRound.NONE, wire_dtype=wire_dtype
     )
-    cluster.expected = (SupersededError,)  # by the hello of a dead one that is read when its heir is there already
-    lives = [cluster.workers[0]]
+    cluster.expected = (SupersededError,)  # The dead worker's hello may arrive after its successor has joined.
+    incarnations = [cluster.workers[0]]
     for _ in range(3):
-        cluster.run(until=lambda: at(cluster, cluster.workers[0].engine.anchor.position.round + 1))
-        dead = lives[-1]
+        cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.anchor.position.round + 1))
+        dead = incarnations[-1]
         while not dead.session.has_joined or dead.posted or dead.engine.predecessor_may_be_active:
             cluster.step()
         saved = save(dead)
-        since = dead.progress.copy()
-        at_save = counted(cluster, *lives)
+        progress_at_save = dead.progress.copy()
+        at_save = counted(cluster, *incarnations)
         for _ in range(rng.choice([0, 1, 2])):
             for _ in range(rng.choice([5, 50, 500])):
                 cluster.step()
             if rng.random() < 0.3:
                 restart_server(cluster)
-        at_most = at_save + (dead.progress - since)
-        heir = come_back(cluster, dead, saved)
-        if len(lives) + 1 == len(cluster.workers) and rng.random() < 0.3:
-            restart_server(cluster)  # with others, who are further, the two could not say which state is the run's
-        lives.append(heir)
+        upper_bound = at_save + (dead.progress - progress_at_save)
+        successor = come_back(cluster, dead, saved)
+        if len(incarnations) + 1 == len(cluster.workers) and rng.random() < 0.3:
+            restart_server(cluster)  # With other workers further ahead, recovery would be ambiguous.
+        incarnations.append(successor)
         goal = dead.engine.anchor.position.round + rng.randrange(2, 6)
-        cluster.run(until=lambda h=heir, g=goal: h.out or h.engine.anchor.position.round >= g)
-        if heir.out:
+        cluster.run(until=lambda h=successor, g=goal: h.out or h.engine.anchor.position.round >= g)
+        if successor.out:
             break
-        # A step is 1: float32's and bfloat16's rounding stay far below that.
-        assert (counted(cluster, *lives) <= at_most + heir.progress + 0.5).all()
+        # A step adds 1, which is far more than the rounding error of float32 and bfloat16.
+        assert (counted(cluster, *incarnations) <= upper_bound + successor.progress + 0.5).all()
     cluster.check()
 
 
-def test_what_the_dead_one_sent_for_the_open_round_is_not_sent_again_otherwise() -> None:
-    """It had contributed to the round that is still open when it is back: nobody is refused, and the round closes."""
-    cluster = cluster_of(2, kind=Counting, density=1.0, rounds=10, final_round=FinalRound.NONE)
+def test_resumed_worker_skips_the_open_round_that_its_predecessor_contributed_to() -> None:
+    """No worker is rejected, and the round commits."""
+    cluster = cluster_of(2, cls=CountingCluster, density=1.0, rounds=10, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
-    cluster.run(until=lambda: at(cluster, 3) and not dead.engine.contribution_log.outstanding and not dead.posted)
+    cluster.run(
+        until=lambda: reached_round(cluster, 3) and not dead.engine.contribution_log.outstanding and not dead.posted
+    )
     saved = save(dead)
-    at_save, since = counted(cluster, dead), dead.progress.copy()
+    at_save, progress_at_save = counted(cluster, dead), dead.progress.copy()
     while not (cluster.machine.open_round and cluster.machine.open_round.has_all_buckets(0)):
         cluster.deliver_down(dead)
         cluster.train(dead)
         cluster.deliver_up(dead)
     assert not cluster.machine.open_round.has_all_buckets(1)
     assert dead.engine.contribution_log.outstanding == 1
-    heir = come_back(cluster, dead, saved)
-    cluster.drain(heir)
-    assert heir.error is None
-    assert heir.open is None, "the round is its predecessor's"
-    cluster.run(until=lambda: heir.engine.anchor.position.round >= 6)
-    assert heir.engine.contribution_log.included >= 1
-    assert (counted(cluster, dead, heir) <= at_save + (dead.progress - since) + heir.progress + 0.5).all()
+    successor = come_back(cluster, dead, saved)
+    cluster.drain(successor)
+    assert successor.error is None
+    assert successor.open is None, "the predecessor has already contributed to this round"
+    cluster.run(until=lambda: successor.engine.anchor.position.round >= 6)
+    assert successor.engine.contribution_log.included >= 1
+    assert (
+        counted(cluster, dead, successor) <= at_save + (dead.progress - progress_at_save) + successor.progress + 0.5
+    ).all()
     cluster.run()
     assert not cluster.machine.rejection_counts
 
 
-def test_what_was_in_flight_and_is_in_by_a_server_that_the_saved_state_does_not_know() -> None:
-    """Saved with a contribution on its way to one server, which dies; the next one takes it; then the worker dies."""
-    cluster = cluster_of(1, kind=Counting, final_round=FinalRound.NONE)
+def test_contribution_included_in_a_term_after_the_checkpoint_is_not_counted_twice() -> None:
+    """The worker saves with a contribution in flight. The server dies, the next includes it, and the worker dies."""
+    cluster = cluster_of(1, cls=CountingCluster, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
-    cluster.run(until=lambda: at(cluster, 3) and dead.engine.contribution_log.outstanding)
+    cluster.run(until=lambda: reached_round(cluster, 3) and dead.engine.contribution_log.outstanding)
     round_ = dead.engine.anchor.position.round + 1
-    saved, at_save, since = save(dead), counted(cluster, dead), dead.progress.copy()
+    saved, at_save, progress_at_save = save(dead), counted(cluster, dead), dead.progress.copy()
     restart_server(cluster)
     cluster.run(until=lambda: dead.engine.anchor.position.round == round_)
     assert dead.engine.anchor.inclusion.entry_for(dead.engine.incarnation).round == round_
-    at_most = at_save + (dead.progress - since)
-    heir = come_back(cluster, dead, saved)
-    cluster.run(until=lambda: heir.engine.anchor.position.round >= round_ + 5)
-    assert (counted(cluster, dead, heir) <= at_most + heir.progress + 0.5).all()
+    upper_bound = at_save + (dead.progress - progress_at_save)
+    successor = come_back(cluster, dead, saved)
+    cluster.run(until=lambda: successor.engine.anchor.position.round >= round_ + 5)
+    assert (counted(cluster, dead, successor) <= upper_bound + successor.progress + 0.5).all()
 
 
-def test_coming_back_to_a_server_that_has_forgotten_everything() -> None:
-    """The only worker of a run is saved and killed, and so is the server: the saved state is the run."""
-    cluster = cluster_of(1, kind=Counting, rounds=12, final_round=FinalRound.NONE)
+def test_run_is_recovered_from_the_checkpoint_of_its_only_worker() -> None:
+    """Both the worker and the server are killed, and the server has no checkpoint."""
+    cluster = cluster_of(1, cls=CountingCluster, rounds=12, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
-    cluster.run(until=lambda: at(cluster, 4) and not dead.posted)
+    cluster.run(until=lambda: reached_round(cluster, 4) and not dead.posted)
     saved, at_save = save(dead), counted(cluster, dead)
     position = dead.engine.anchor.position
-    cluster.run(until=lambda: at(cluster, 7))
+    cluster.run(until=lambda: reached_round(cluster, 7))
     cluster.kill_server()
     cluster.start_server()
-    heir = come_back(cluster, dead, saved)
-    cluster.run(until=lambda: heir.finished)
-    assert heir.engine.anchor.term_history.term_of(position.round) == position.term
-    assert heir.engine.anchor.position.term == position.term + 1
-    np.testing.assert_allclose(counted(cluster, dead, heir), at_save + heir.progress, atol=1e-2)
+    successor = come_back(cluster, dead, saved)
+    cluster.run(until=lambda: successor.finished)
+    assert successor.engine.anchor.term_history.term_of(position.round) == position.term
+    assert successor.engine.anchor.position.term == position.term + 1
+    np.testing.assert_allclose(counted(cluster, dead, successor), at_save + successor.progress, atol=1e-2)
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_resuming_again_and_again_from_one_state_counts_nothing_twice(seed: int) -> None:
-    """Each process is killed before it has saved a state of its own."""
+def test_resuming_repeatedly_from_one_checkpoint_counts_nothing_twice(seed: int) -> None:
+    """Each process is killed before it saves a new checkpoint."""
     rng = random.Random(seed)
-    cluster = cluster_of(rng.choice([1, 2, 3]), seed=seed, kind=Counting, rounds=200, final_round=FinalRound.NONE)
+    cluster = cluster_of(rng.choice([1, 2, 3]), seed=seed, cls=CountingCluster, rounds=200, final_round=FinalRound.NONE)
     cluster.expected = (SupersededError,)
-    lives = [cluster.workers[0]]
-    cluster.run(until=lambda: at(cluster, 3) and not lives[0].posted)
-    saved = save(lives[0])
+    incarnations = [cluster.workers[0]]
+    cluster.run(until=lambda: reached_round(cluster, 3) and not incarnations[0].posted)
+    saved = save(incarnations[0])
     for _ in range(3):
-        lives.append(come_back(cluster, lives[-1], saved))
+        incarnations.append(come_back(cluster, incarnations[-1], saved))
         state = cluster.machine.replica
         assert state is not None
         goal = state.position.round + rng.randrange(1, 6)
-        cluster.run(until=lambda: lives[-1].engine.anchor.position.round >= goal)  # noqa: B023
-    assert (counted(cluster, *lives) <= sum(w.progress for w in lives) + 0.5).all()
+        cluster.run(until=lambda: incarnations[-1].engine.anchor.position.round >= goal)  # noqa: B023
+    assert (counted(cluster, *incarnations) <= sum(w.progress for w in incarnations) + 0.5).all()

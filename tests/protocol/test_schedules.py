@@ -1,4 +1,4 @@
-"""Random schedules without a server's death: everything adds up whatever happens."""
+"""Tests the invariants in random schedules without server crashes."""
 
 from __future__ import annotations
 
@@ -45,30 +45,30 @@ SCHEDULES = {
 
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 12), marks=pytest.mark.slow)], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_everything_adds_up_whatever_happens(name: str, seeds: range) -> None:
+def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
     for seed in seeds:
         SCHEDULES[name].run(seed)
 
 
-# A byte has four int2 values, and a message has two here.
+# The int2 schedule is skipped: a byte holds four int2 values, but a message holds only two values here.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
-def test_everything_adds_up_in_many_parts(name: str) -> None:
+def test_invariants_hold_with_many_buckets(name: str) -> None:
     for seed in range(100, 106):
         replace(SCHEDULES[name], sizes=SMALL).run(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
-def test_everything_adds_up_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """But for the rounding of averages that wait, which the book does not follow."""
+def test_invariants_hold_with_a_very_large_model(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Merges are staged in float32 here, because the oracle does not model their rounding to bfloat16."""
     monkeypatch.setattr(communicator, "empty_bfloat16", lambda size, _: torch.empty(size))
     for seed in range(3):
         replace(SCHEDULES[name], sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1))).run(seed)
 
 
-def test_some_parts_in_and_others_not() -> None:
-    desk_parts = 3
+def test_partly_included_contribution_subtracts_only_the_included_buckets() -> None:
+    num_buckets = 3
     run = cluster_of(2, sizes=SMALL, density=0.2, selection=SelectionKind.RANDOM, local_steps=3)
     run.limits = ServerLimits(min_workers=2, worker_timeout_s=1e6, round_timeout_s=50.0, sizes=SMALL)
     run.machine.limits = run.limits
@@ -80,11 +80,11 @@ def test_some_parts_in_and_others_not() -> None:
         w.gather()
         run.hand_over(w)
     assert run.machine.open_round is not None
-    assert len(run.machine.open_round.buckets) == desk_parts  # 8 positions, 3 to a part
+    assert len(run.machine.open_round.buckets) == num_buckets  # 8 coordinates, 3 per bucket.
     while first.stream is not None and first.stream.up:
         run.deliver_up(first)
     while run.machine.open_round.contributors(1) == {0}:
-        run.deliver_up(second)  # the second worker's parts 0 and 1, but not its last
+        run.deliver_up(second)  # Deliver buckets 0 and 1 of the second worker, but not its last.
     run.tick(51.0)
     run.cut(second)
     run.drain(first)
@@ -99,12 +99,12 @@ def test_some_parts_in_and_others_not() -> None:
     assert record.subtracted_mask == 0b011
     assert (second.engine.contribution_log.included, second.engine.contribution_log.deferred) == (1, 0)
     run.check()
-    # What was left out goes out later, like any other progress.
+    # The excluded bucket is sent later, like any other progress.
     run.run()
     run.check_end()
 
 
-def test_a_worker_that_cuts_rounds_in_another_way_is_refused() -> None:
+def test_worker_with_different_bucket_sizes_is_rejected() -> None:
     run = cluster_of(2)
     run.workers[1].engine.sizes = SMALL
     with pytest.raises(SelectionMismatchError):

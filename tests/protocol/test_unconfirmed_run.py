@@ -1,4 +1,4 @@
-"""A fresh worker was first at a restarted server and began the run anew; then come those who hold the run itself."""
+"""Tests in which a new worker starts the run afresh on a restarted server before the original workers reconnect."""
 
 from __future__ import annotations
 
@@ -16,67 +16,67 @@ from loscar_core.server.effects import MemberLeft
 from loscar_core.server.phases.handler import Phase
 
 
-def claimed(desk: Desk) -> dict[str, Any]:
+def claimed(server: Desk) -> dict[str, Any]:
     """What the hello of a worker says that has followed a server until now."""
-    state = desk.machine.replica
+    state = server.machine.replica
     assert state is not None
     return {
-        "term": desk.machine.term,
+        "term": server.machine.term,
         "position": state.position,
         "digest": state.digest,
         "term_history": state.term_history,
         "recent_rounds": state.history.last(NUM_RECENT_ROUNDS),
         "members": state.members,
-        "run_id": desk.machine.run_id,
-        "config": desk.machine.config,
-        "elapsed_s": desk.machine.elapsed_s(desk.now),
+        "run_id": server.machine.run_id,
+        "config": server.machine.config,
+        "elapsed_s": server.machine.elapsed_s(server.now),
     }
 
 
 def after(rounds: int, *peers: int, value: float) -> Desk:
     """A run whose members have closed some rounds."""
-    desk = Desk().start(*peers)
+    server = Desk().start(*peers)
     for _ in range(rounds):
         for peer in peers:
-            desk.contribute(peer, value)
+            server.contribute(peer, value)
         for peer in peers:
-            desk.drained(peer)
-    assert desk.round == rounds
-    return desk
+            server.drained(peer)
+    assert server.round == rounds
+    return server
 
 
 @pytest.mark.parametrize("rounds", [3, 40])
-@pytest.mark.parametrize("first_back", [1, 2])
-def test_the_run_itself_is_taken_up_again(rounds: int, first_back: int) -> None:
-    """However much further the one that was begun anew has come, and whoever of its two workers comes first."""
-    held = claimed(after(rounds, 1, 2, value=1.0))
-    desk = after(60, 9, value=2.0)
-    own = claimed(desk)
-    desk.hello(first_back, **held)
-    assert desk.machine.phase is Phase.RECOVERING
-    assert desk.closed[9].goodbye == Goodbye(
+@pytest.mark.parametrize("first_to_return", [1, 2])
+def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return: int) -> None:
+    """This holds even if the unconfirmed run has more rounds, and whichever original worker reconnects first."""
+    report = claimed(after(rounds, 1, 2, value=1.0))
+    server = after(60, 9, value=2.0)
+    fresh_report = claimed(server)
+    server.hello(first_to_return, **report)
+    assert server.machine.phase is Phase.RECOVERING
+    assert server.closed[9].goodbye == Goodbye(
         Reason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
     )
-    desk.hello(19, "w9", **own)
-    desk.hello(3 - first_back, **held)
-    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
-    asked = [peer for peer in (1, 2, 19) if desk.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)]
-    assert asked in ([1], [2])
+    server.hello(19, "w9", **fresh_report)
+    server.hello(3 - first_to_return, **report)
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    donors = [peer for peer in (1, 2, 19) if server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)]
+    assert donors in ([1], [2])
 
 
-def test_what_was_begun_anew_is_all_there_is_when_the_others_leave_again() -> None:
-    held = claimed(after(3, 1, 2, value=1.0))
-    desk = after(5, 9, value=2.0)
-    own = claimed(desk)
-    desk.hello(1, **held)
-    desk.drop(1)
-    desk.hello(19, "w9", **own)
-    desk.tick(desk.now + desk.machine.limits.recovery_timeout_s)
-    assert desk.last(19, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
+def test_unconfirmed_run_is_recovered_if_the_original_worker_leaves_again() -> None:
+    report = claimed(after(3, 1, 2, value=1.0))
+    server = after(5, 9, value=2.0)
+    fresh_report = claimed(server)
+    server.hello(1, **report)
+    server.drop(1)
+    server.hello(19, "w9", **fresh_report)
+    server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    assert server.last(19, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
 
 
-def test_losses_of_what_was_begun_anew_are_not_held_against_the_run_itself() -> None:
-    """Two of the three workers that began the run anew were lost; the three that hold the run itself go on at once."""
+def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum() -> None:
+    """Two of the three new workers are lost. The three original workers still resume without waiting."""
     limits = ServerLimits(
         min_workers=3, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=60.0, start_delay_s=0.5
     )
@@ -106,23 +106,25 @@ def test_losses_of_what_was_begun_anew_are_not_held_against_the_run_itself() -> 
     assert Reason.NO_QUORUM not in [e.departure.reason for e in run.events if isinstance(e, MemberLeft)]
 
 
-def test_a_round_is_not_given_up_while_one_of_its_members_is_missing() -> None:
-    """Three of five workers hold the last round, which a fourth was in. The fifth has stopped long before, so it does
-    not stand for the third one, which is late."""
-    desk = Desk().start(1, 2, 3, 4, 5)
-    held = {}
+def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
+    """Three of five workers hold the last round, in which a fourth worker took part.
+
+    The fifth worker stopped much earlier, so its report must not substitute for that of the late third worker.
+    """
+    server = Desk().start(1, 2, 3, 4, 5)
+    report = {}
     for rounds, peers in (1, (1, 2, 3, 4, 5)), (3, (1, 2, 3, 4)), (1, (1, 2, 3, 4)):
         for _ in range(rounds):
             for peer in peers:
-                desk.contribute(peer)
-        held[desk.round] = claimed(desk)
+                server.contribute(peer)
+        report[server.round] = claimed(server)
         if 5 in peers:
-            desk.drop(5)
-    assert [h["members"] for h in held.values()] == [5, 4, 4]
-    held[1]["members"] = 4  # another one was away then
-    new = Desk()
+            server.drop(5)
+    assert [h["members"] for h in report.values()] == [5, 4, 4]
+    report[1]["members"] = 4  # Pretend that another worker was absent in that round.
+    restarted = Desk()
     for peer, round_ in (5, 1), (4, 4), (1, 5), (2, 5):
-        new.hello(peer, **held[round_])
-        assert new.machine.phase is Phase.RECOVERING
-    new.hello(3, **held[5])
-    assert any(new.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))
+        restarted.hello(peer, **report[round_])
+        assert restarted.machine.phase is Phase.RECOVERING
+    restarted.hello(3, **report[5])
+    assert any(restarted.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))

@@ -1,4 +1,4 @@
-"""Memory that is used again: never while anybody can still see what is in it."""
+"""Tests that `ArrayPool` reuses an array only when no view of it is alive."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.compression.dtypes import WireDtype, encode_view
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker import machine as worker_engine
 
-HOLDERS: dict[str, Callable[[np.ndarray], Any]] = {
+VIEW_FACTORIES: dict[str, Callable[[np.ndarray], Any]] = {
     "slice": lambda a: a[5:9],
     "slice of a slice": lambda a: a[1:][2:][:3],
     "other dtype": lambda a: a.view(np.uint32),
@@ -30,42 +30,42 @@ HOLDERS: dict[str, Callable[[np.ndarray], Any]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", HOLDERS)
-def test_memory_comes_back_when_the_last_view_of_it_goes(name: str) -> None:
+@pytest.mark.parametrize("name", VIEW_FACTORIES)
+def test_array_is_reused_only_after_its_last_view_is_deleted(name: str) -> None:
     pool = ArrayPool()
     array = pool.allocate(ArrayPool.min_pooled_size)
     array[:] = 1.0
     address = array.ctypes.data
-    holder = HOLDERS[name](array)
+    view = VIEW_FACTORIES[name](array)
     del array
     gc.collect()
     other = pool.allocate(ArrayPool.min_pooled_size)
-    assert other.ctypes.data != address, "somebody can still see it"
+    assert other.ctypes.data != address, "the array was reused while a view of it was alive"
     other[:] = 2.0
-    assert 2.0 not in np.asarray(holder).reshape(-1)
-    del holder
+    assert 2.0 not in np.asarray(view).reshape(-1)
+    del view
     gc.collect()
     assert pool.allocate(ArrayPool.min_pooled_size).ctypes.data == address
 
 
-def test_memory_of_another_size_is_let_go() -> None:
+def test_allocating_another_size_releases_free_arrays() -> None:
     pool = ArrayPool()
     pool.allocate(ArrayPool.min_pooled_size)
     assert len(pool._free_arrays) == 1
-    again = pool.allocate(2 * ArrayPool.min_pooled_size)
+    larger = pool.allocate(2 * ArrayPool.min_pooled_size)
     assert not pool._free_arrays
-    del again
+    del larger
     pool.clear()
     assert not pool._free_arrays
     assert pool.allocate(7).size == 7
     assert pool.allocate(0).size == 0
 
 
-class Poisoned(ArrayPool):
-    """Whoever looks at what it has given up, or not yet written, sees NaN."""
+class NanFilledPool(ArrayPool):
+    """A pool that fills released and newly allocated arrays with NaN, to expose reads of stale memory."""
 
     min_pooled_size = 1
-    taken = 0
+    allocated = 0
     reused = 0
 
     def allocate(self, size: int) -> np.ndarray:
@@ -73,19 +73,21 @@ class Poisoned(ArrayPool):
             spare.fill(np.nan)
         before = len(self._free_arrays)
         array = super().allocate(size)
-        Poisoned.taken += 1
-        Poisoned.reused += before > len(self._free_arrays)
+        NanFilledPool.allocated += 1
+        NanFilledPool.reused += before > len(self._free_arrays)
         array.fill(np.nan)
         return array
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", WireDtype)
-def test_nobody_reads_memory_that_is_given_up(kind: WireDtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random schedules of crashes and returns add up although every array is full of NaN at first and at last."""
-    monkeypatch.setattr(worker_engine, "ArrayPool", Poisoned)
-    Poisoned.taken = Poisoned.reused = 0
+@pytest.mark.parametrize("wire_dtype", WireDtype)
+def test_worker_never_reads_released_or_uninitialized_arrays(
+    wire_dtype: WireDtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The invariants hold in random schedules with crashes and reconnections, although unused memory is NaN."""
+    monkeypatch.setattr(worker_engine, "ArrayPool", NanFilledPool)
+    NanFilledPool.allocated = NanFilledPool.reused = 0
     dense = (SelectionKind.ALL, SelectionKind.SWEEP)
     for seed in range(6):
-        Chaos(cut=0.004, crash=0.002, joiners=1, wire_dtype=kind, selections=dense).run(seed)
-    assert Poisoned.reused > Poisoned.taken // 4 > 50
+        Chaos(cut=0.004, crash=0.002, joiners=1, wire_dtype=wire_dtype, selections=dense).run(seed)
+    assert NanFilledPool.reused > NanFilledPool.allocated // 4 > 50
