@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 from cluster import Cluster
+from recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
 from scripted_server import Desk, incarnation
-from test_unconfirmed_run import after, claimed
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, RejectedError, RoundMismatchError
@@ -18,7 +18,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import Shard
-from loscar_core.protocol.messages import SnapshotChunk, SnapshotHeader, SnapshotKind, SnapshotRequest, Welcome
+from loscar_core.protocol.messages import SnapshotKind, SnapshotRequest, Welcome
 from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
@@ -49,7 +49,7 @@ def forged_report(position: Position, members: int) -> dict[str, Any]:
 @pytest.mark.parametrize("position", [Position(1, 12), Position(99, 5), Position(99, 1000)])
 def test_single_false_report_does_not_replace_an_unconfirmed_run(position: Position, members: int) -> None:
     honest = range(1, 9)
-    server = after(10, *honest, value=1.0)
+    server = server_after_rounds(10, *honest, value=1.0)
     server.hello(50, "liar", **forged_report(position, members))
     assert isinstance(server.error(50), (RejectedError, RoundMismatchError))
     assert not server.closed.keys() & set(honest)
@@ -60,8 +60,8 @@ def test_single_false_report_does_not_replace_an_unconfirmed_run(position: Posit
 
 def test_equally_many_conflicting_reports_replace_an_unconfirmed_run() -> None:
     """Two workers started afresh. The first of three original workers is rejected until the second arrives."""
-    report = claimed(after(5, 1, 2, 3, value=1.0))
-    server = after(9, 8, 9, value=2.0)
+    report = replica_report(server_after_rounds(5, 1, 2, 3, value=1.0))
+    server = server_after_rounds(9, 8, 9, value=2.0)
     server.hello(11, "w1", **report)
     assert isinstance(server.error(11), RejectedError)
     assert server.machine.phase is Phase.RUNNING
@@ -74,8 +74,8 @@ def test_equally_many_conflicting_reports_replace_an_unconfirmed_run() -> None:
 
 @pytest.mark.parametrize("term", [2, MAX_TERM_LEAD, 10**9, 1 << 62])
 def test_single_higher_term_does_not_depose_a_server_with_disconnected_workers(term: int) -> None:
-    server = after(3, 1, 2, 3, value=1.0)
-    report = claimed(server)
+    server = server_after_rounds(3, 1, 2, 3, value=1.0)
+    report = replica_report(server)
     server.tick(server.now + 100)
     for peer in (1, 2, 3):
         server.drop(peer)
@@ -91,7 +91,7 @@ def test_single_higher_term_does_not_depose_a_server_with_disconnected_workers(t
 
 def test_server_steps_down_for_a_majority_or_a_persistent_member() -> None:
     for reporters, wait_s in ((("w1", "w2"), 0.0), (("w1", "w1"), 60.0)):
-        server = after(3, 1, 2, 3, value=1.0)
+        server = server_after_rounds(3, 1, 2, 3, value=1.0)
         server.tick(server.now + 100)
         for peer in (1, 2, 3):
             server.drop(peer)
@@ -104,12 +104,12 @@ def test_server_steps_down_for_a_majority_or_a_persistent_member() -> None:
 
 def test_abandoned_server_with_standbys_steps_down_only_for_a_majority() -> None:
     """The server cannot commit rounds, but stays up because restarted workers probe all addresses."""
-    server = after(3, 1, 2, 3, value=1.0)
+    server = server_after_rounds(3, 1, 2, 3, value=1.0)
     server.machine.quorum.has_other_servers = True
     server.tick(server.now + 100)
     for peer in (1, 2, 3):
         server.drop(peer)
-    report = claimed(server) | {"position": Position(2, 9), "term": 2}
+    report = replica_report(server) | {"position": Position(2, 9), "term": 2}
     for peer in range(11, 15):
         server.hello(peer, "w1", **report)
         server.tick(server.now + 60)
@@ -126,74 +126,46 @@ def test_implausibly_high_term_is_rejected_before_the_run_starts() -> None:
     assert server.got(1, Welcome)[-1].term == 1
 
 
-class Returned:
-    """Workers that come back to a server without memory, and what they hold."""
-
-    def __init__(self, *peers: int) -> None:
-        before = after(6, *peers, value=1.0)
-        state = before.machine.replica
-        assert state is not None
-        self.state = state
-        self.held = claimed(before) | {"vector_checksum": state_checksum(state.vector, state.buffers)}
-        self.desk = Desk()
-
-    def come_back(self, *peers: int, **changes: Any) -> None:
-        for peer in peers:
-            own = self.state.inclusion.entries_for_worker(incarnation(f"w{peer}"))
-            self.desk.hello(peer, f"w{peer}", **self.held | {"inclusion": own} | changes)
-
-    def offer(self, peer: int, vector: np.ndarray | None = None, **changes: Any) -> None:
-        """Send the state that the server has asked for."""
-        assert self.desk.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
-        vector = self.state.vector if vector is None else vector
-        told = {name: self.held[name] for name in ("position", "digest", "term_history", "recent_rounds", "members")}
-        offer = SnapshotHeader(
-            **told, inclusion=self.state.inclusion.entries(), config=self.held["config"], elapsed_s=1.0
-        )
-        self.desk.send(peer, replace(offer, **changes))
-        self.desk.send(peer, SnapshotChunk(SnapshotKind.ANCHOR, 0, vector.size, vector.tobytes()))
-
-
 @pytest.mark.parametrize("extra_rounds", [0, 1])
 def test_unconfirmed_replica_is_not_chosen_for_recovery(extra_rounds: int) -> None:
     """The first worker to return reports different values, for the others' position or one round beyond it."""
-    run = Returned(1, 2, 3, 4)
-    report = run.held
+    run = RecoveryScenario(1, 2, 3, 4)
+    report = run.report
     position = Position(report["position"].term, report["position"].round + extra_rounds)
     false_report = report | {"vector_checksum": 666, "position": position}
     if extra_rounds:
         last = report["recent_rounds"][-1]
         entry = HistoryEntry(position, replace(last.plan, round=position.round), 0xDEADBEEF)
         false_report |= {"digest": entry.digest, "recent_rounds": (*report["recent_rounds"], entry), "members": 1}
-    run.desk.hello(4, "w4", **false_report)
+    run.server.hello(4, "w4", **false_report)
     for peer in (1, 2, 3):
-        run.desk.hello(peer, f"w{peer}", **report)
-    assert run.desk.last(4, SnapshotRequest) is None
-    assert any(run.desk.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))
+        run.server.hello(peer, f"w{peer}", **report)
+    assert run.server.last(4, SnapshotRequest) is None
+    assert any(run.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))
 
 
 def test_snapshot_that_differs_from_the_report_is_rejected() -> None:
-    run = Returned(1, 2, 3)
+    run = RecoveryScenario(1, 2, 3)
     for peer in (1, 2):
-        run.desk.hello(peer, f"w{peer}", **run.held)
-    run.offer(1, np.full(8, 1e6, np.float32))
-    assert isinstance(run.desk.error(1), MalformedMessageError)
-    run.desk.hello(3, "w3", **run.held)
-    run.offer(2, run.state.vector)
-    assert run.desk.machine.phase is Phase.SYNCING
+        run.server.hello(peer, f"w{peer}", **run.report)
+    run.send_snapshot(1, np.full(8, 1e6, np.float32))
+    assert isinstance(run.server.error(1), MalformedMessageError)
+    run.server.hello(3, "w3", **run.report)
+    run.send_snapshot(2, run.state.vector)
+    assert run.server.machine.phase is Phase.SYNCING
 
 
-def with_last_plan(run: Returned, **changes: Any) -> dict[str, Any]:
+def with_last_plan(run: RecoveryScenario, **changes: Any) -> dict[str, Any]:
     """Return the run's recent rounds, with `changes` applied to the plan of the last round."""
-    *before, last = run.held["recent_rounds"]
+    *before, last = run.report["recent_rounds"]
     return {"recent_rounds": (*before, replace(last, plan=replace(last.plan, **changes)))}
 
 
-FALSIFICATIONS: dict[str, Callable[[Returned], dict[str, Any]]] = {
-    "endless sync interval": lambda run: {"config": replace(run.held["config"], sync_interval_s=1e9)},
-    "no final round": lambda run: {"config": replace(run.held["config"], final_round=FinalRound.NONE)},
-    "another seed": lambda run: {"config": replace(run.held["config"], seed=99)},
-    "another shard": lambda run: {"config": replace(run.held["config"], shard=Shard(1, 2))},
+FALSIFICATIONS: dict[str, Callable[[RecoveryScenario], dict[str, Any]]] = {
+    "endless sync interval": lambda run: {"config": replace(run.report["config"], sync_interval_s=1e9)},
+    "no final round": lambda run: {"config": replace(run.report["config"], final_round=FinalRound.NONE)},
+    "another seed": lambda run: {"config": replace(run.report["config"], seed=99)},
+    "another shard": lambda run: {"config": replace(run.report["config"], shard=Shard(1, 2))},
     "duration elapsed": lambda run: {"elapsed_s": 1e9},
     "last round is final": lambda run: with_last_plan(run, kind=RoundKind.FINAL),
     "plan larger than the model": lambda run: with_last_plan(run, count=9),
@@ -214,26 +186,26 @@ def test_recovery_takes_metadata_from_the_majority_and_not_from_the_donor(
     falsification: str, also_in_hello: bool
 ) -> None:
     """The donor sends the confirmed values with false metadata. No worker is disconnected because of it."""
-    run = Returned(1, 2, 3)
-    server, changes = run.desk, FALSIFICATIONS[falsification](run)
+    run = RecoveryScenario(1, 2, 3)
+    server, changes = run.server, FALSIFICATIONS[falsification](run)
     server.machine.config = replace(server.machine.config, duration_s=1000.0)
     hello_changes = {name: value for name, value in changes.items() if name != "inclusion"}
-    run.come_back(1, **hello_changes if also_in_hello else {})
-    run.come_back(2, 3)
-    run.offer(1, **changes)
+    run.reconnect(1, **hello_changes if also_in_hello else {})
+    run.reconnect(2, 3)
+    run.send_snapshot(1, **changes)
     assert server.machine.phase is Phase.SYNCING
     server.ready(1, 2, 3)
     assert not server.closed
     state = server.machine.replica
     assert state is not None
-    assert server.machine.config == replace(run.held["config"], duration_s=1000.0)
+    assert server.machine.config == replace(run.report["config"], duration_s=1000.0)
     assert server.machine.elapsed_s(server.now) < 100
     assert (state.term_history, state.members, state.inclusion.entries()) == (
         run.state.term_history,
         run.state.members,
         run.state.inclusion.entries(),
     )
-    assert state.history.last(99) == run.held["recent_rounds"]
+    assert state.history.last(99) == run.report["recent_rounds"]
     server.tick(server.now + 10)
     for peer in (1, 2, 3):
         server.contribute(peer)
@@ -242,17 +214,17 @@ def test_recovery_takes_metadata_from_the_majority_and_not_from_the_donor(
 
 def test_impossible_history_of_a_sole_worker_is_dropped() -> None:
     """The replica is recovered without the rounds that would make joining workers fail."""
-    run = Returned(1)
+    run = RecoveryScenario(1)
     changes = with_last_plan(run, count=9)
-    run.come_back(1, **changes)
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)
-    run.offer(1, **changes)
-    run.desk.ready(1)
-    run.desk.hello(2)
-    run.desk.ready(2)
-    run.desk.tick(run.desk.now + 10)
-    assert not run.desk.closed
-    assert run.desk.machine.phase is Phase.RUNNING
+    run.reconnect(1, **changes)
+    run.server.tick(run.server.now + run.server.machine.limits.recovery_timeout_s)
+    run.send_snapshot(1, **changes)
+    run.server.ready(1)
+    run.server.hello(2)
+    run.server.ready(2)
+    run.server.tick(run.server.now + 10)
+    assert not run.server.closed
+    assert run.server.machine.phase is Phase.RUNNING
 
 
 def test_straggler_replica_does_not_count_towards_the_recovery_quorum() -> None:
@@ -260,43 +232,43 @@ def test_straggler_replica_does_not_count_towards_the_recovery_quorum() -> None:
 
     The straggler's replica is private and says nothing about the state of the run.
     """
-    run = Returned(1, 2)
-    old_entry = run.held["recent_rounds"][2]
+    run = RecoveryScenario(1, 2)
+    old_entry = run.report["recent_rounds"][2]
     before = {
         "position": old_entry.position,
         "digest": old_entry.digest,
-        "recent_rounds": run.held["recent_rounds"][:3],
+        "recent_rounds": run.report["recent_rounds"][:3],
     }
-    run.come_back(1, **before, vector_checksum=5)
-    last = run.held["recent_rounds"][-1]
+    run.reconnect(1, **before, vector_checksum=5)
+    last = run.report["recent_rounds"][-1]
     async_entry = replace(last, plan=replace(last.plan, kind=RoundKind.ASYNC), digest=99)
-    run.come_back(3, digest=99, recent_rounds=(async_entry,), vector_checksum=6)
-    run.desk.tick(run.desk.now + 10)
-    assert run.desk.machine.phase is Phase.RECOVERING
-    run.come_back(2)
-    run.desk.tick(run.desk.now + 60)
-    run.offer(2)
-    assert run.desk.position == run.state.position
+    run.reconnect(3, digest=99, recent_rounds=(async_entry,), vector_checksum=6)
+    run.server.tick(run.server.now + 10)
+    assert run.server.machine.phase is Phase.RECOVERING
+    run.reconnect(2)
+    run.server.tick(run.server.now + 60)
+    run.send_snapshot(2)
+    assert run.server.position == run.state.position
 
 
 def test_new_workers_do_not_outvote_a_worker_with_a_later_replica() -> None:
     """The run was recovered from a worker that missed the last rounds, and new workers have joined since."""
-    run = Returned(1, 2)
-    server, old_entry, vector = run.desk, run.held["recent_rounds"][2], np.full(8, 3.0, np.float32)
+    run = RecoveryScenario(1, 2)
+    server, old_entry, vector = run.server, run.report["recent_rounds"][2], np.full(8, 3.0, np.float32)
     before = {
         "position": old_entry.position,
         "digest": old_entry.digest,
-        "recent_rounds": run.held["recent_rounds"][:3],
+        "recent_rounds": run.report["recent_rounds"][:3],
     }
-    run.come_back(1, **before, vector_checksum=state_checksum(vector, run.state.buffers))
+    run.reconnect(1, **before, vector_checksum=state_checksum(vector, run.state.buffers))
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
-    run.offer(1, vector, position=old_entry.position, digest=old_entry.digest)
+    run.send_snapshot(1, vector, position=old_entry.position, digest=old_entry.digest)
     server.ready(1)
     server.tick(server.now + 10)
     for peer in (8, 9):
         server.hello(peer)
     assert server.machine.phase is Phase.RUNNING
-    run.come_back(2)
+    run.reconnect(2)
     assert server.machine.phase is Phase.RECOVERING
 
 

@@ -7,11 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from cluster import Cluster, SimWorker
+from recovery_scenarios import RecoveryScenario, replica_report
 from scripted_server import Desk
-from test_false_reports import Returned
-from test_saved_state import come_back as resume
-from test_saved_state import counted, save
-from test_unconfirmed_run import claimed
+from worker_checkpoints import accounted_progress, resume_worker, save_worker
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
@@ -126,7 +124,7 @@ def test_server_without_a_quorum_commits_no_round(stopping: bool) -> None:
     assert server.closed[1].goodbye is not None
     assert server.closed[1].goodbye.reason is Reason.NO_QUORUM
     server.drop(1)
-    report = claimed(server) | HAS_OTHER_SERVERS
+    report = replica_report(server) | HAS_OTHER_SERVERS
     for peer, name in ((4, "w1"), (5, "w2")):
         server.hello(peer, name, **report)
         server.ready(peer)
@@ -197,7 +195,7 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
     lives = [alone]
     if restarted:
         run.watchful = False  # The oracle does not know that the log continues that of another incarnation.
-        alone = resume(run, alone, save(alone))
+        alone = resume_worker(run, alone, save_worker(alone))
         lives.append(alone)
     for _ in range(20):
         for worker in (alone, *others):
@@ -210,18 +208,18 @@ def test_progress_of_a_minority_is_merged_into_the_replica_of_the_returning_majo
     assert state.term_history.term_starts == ((1, 1),)
     assert alone.engine.contribution_log.deferred >= rounds - 7
     alone.merge()
-    np.testing.assert_allclose(counted(run, *lives), sum(w.progress for w in lives), atol=1e-2)
+    np.testing.assert_allclose(accounted_progress(run, *lives), sum(w.progress for w in lives), atol=1e-2)
     assert float(np.abs(alone.live - alone.engine.anchor.vector).max()) > 1.0
 
 
 @pytest.mark.parametrize("ready_at_once", [True, False])
 def test_majority_is_not_disconnected_while_recovery_completes(ready_at_once: bool) -> None:
     """Late workers or a large snapshot may take longer than a server without a quorum keeps its workers."""
-    run = Returned(1, 2, 3)
-    run.desk = server = Desk(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
+    run = RecoveryScenario(1, 2, 3)
+    run.server = server = Desk(limits={"start_delay_s": 100.0, "recovery_timeout_s": 60.0})
     for peer in (1, 2):
-        server.hello(peer, f"w{peer}", **run.held, **HAS_OTHER_SERVERS)
-    run.offer(1, run.state.vector)
+        server.hello(peer, f"w{peer}", **run.report, **HAS_OTHER_SERVERS)
+    run.send_snapshot(1, run.state.vector)
     if ready_at_once:
         server.ready(1, 2)
     server.tick(server.now + 60)
@@ -233,10 +231,10 @@ def test_majority_is_not_disconnected_while_recovery_completes(ready_at_once: bo
 
 
 def test_stopped_run_finishes_after_redirecting_a_minority() -> None:
-    run = Returned(1, 2, 3)
-    run.desk.hello(1, "w1", **run.held, **HAS_OTHER_SERVERS)
-    run.desk.stop()
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)
-    assert run.desk.closed.keys() == {1}
-    run.desk.tick(run.desk.now + run.desk.machine.limits.recovery_timeout_s)  # The worker may still return.
-    assert run.desk.machine.phase is Phase.FINISHED
+    run = RecoveryScenario(1, 2, 3)
+    run.server.hello(1, "w1", **run.report, **HAS_OTHER_SERVERS)
+    run.server.stop()
+    run.server.tick(run.server.now + run.server.machine.limits.recovery_timeout_s)
+    assert run.server.closed.keys() == {1}
+    run.server.tick(run.server.now + run.server.machine.limits.recovery_timeout_s)  # The worker may still return.
+    assert run.server.machine.phase is Phase.FINISHED

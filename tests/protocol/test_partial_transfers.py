@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 from cluster import cluster_of
+from recovery_scenarios import replica_report
 from scripted_server import Desk
-from test_unconfirmed_run import claimed
 
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.replica import state_checksum
@@ -53,7 +53,7 @@ def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
     *before, last = header.recent_rounds
     plan = replace(last.plan, kind=kind, selection=selection, count=1)
     forged = {"recent_rounds": (*before, replace(last, plan=plan))}
-    report = claimed(old) | {"vector_checksum": state_checksum(state.vector, state.buffers)} | forged
+    report = replica_report(old) | {"vector_checksum": state_checksum(state.vector, state.buffers)} | forged
     new = Desk(dimension=100)
     for peer in (1, 2, 3):
         new.hello(peer, **report)

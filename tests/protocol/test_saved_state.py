@@ -14,7 +14,7 @@ from cluster import Cluster, SimWorker
 from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from numpy.typing import NDArray
+from worker_checkpoints import Arrays, accounted_progress, resume_worker, save_worker
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import (
@@ -42,8 +42,6 @@ from loscar_proto.formats.checkpoint import (
     encode_server_state,
     encode_worker_state,
 )
-
-Arrays = dict[str, NDArray[Any]]
 
 
 def cluster_of(n: int, *, seed: int = 0, cls: type[Cluster] = Cluster, dimension: int = 40, **config: Any) -> Cluster:
@@ -164,12 +162,6 @@ def test_server_checkpoint_of_another_format_is_rejected(state: Arrays) -> None:
 # --- Worker checkpoints -------------------------------------------------------------------------------------
 
 
-def save(worker: SimWorker) -> tuple[Arrays, np.ndarray]:
-    """As a session does it: between two steps, what waits is merged first."""
-    worker.merge()
-    return encode_worker_state(export_worker(worker.engine)), worker.live.copy()
-
-
 def new_engine(worker: SimWorker, incarnation: bytes = b"another one.....") -> WorkerEngine:
     size = worker.engine.layout.num_parameters
     return WorkerEngine(
@@ -192,7 +184,7 @@ def worker() -> SimWorker:
 
 
 def test_worker_checkpoint_round_trips(worker: SimWorker) -> None:
-    arrays, _ = save(worker)
+    arrays, _ = save_worker(worker)
     engine = new_engine(worker)
     import_worker(engine, decode_worker_state(arrays))
     saved_again = encode_worker_state(export_worker(engine))
@@ -232,11 +224,11 @@ def test_worker_cannot_be_saved_before_it_joins(worker: SimWorker) -> None:
 @given(st.data())
 def test_corrupt_worker_checkpoint_raises_only_documented_errors(worker: SimWorker, data: st.DataObject) -> None:
     with contextlib.suppress(LoscarError):
-        import_worker(new_engine(worker), decode_worker_state(corrupted(pb.SavedWorker, save(worker)[0], data)))
+        import_worker(new_engine(worker), decode_worker_state(corrupted(pb.SavedWorker, save_worker(worker)[0], data)))
 
 
 def test_worker_checkpoint_of_another_model_or_format_is_rejected(worker: SimWorker) -> None:
-    arrays = save(worker)[0]
+    arrays = save_worker(worker)[0]
     layout = Layout((TensorSpec("w", (41,), "float32"),), ())
     other = WorkerEngine("x", b"x" * 16, layout, np.zeros(41, np.float32), np.zeros(0, np.float32))
     with pytest.raises(ModelMismatchError):
@@ -266,42 +258,12 @@ class Ones:
         return np.ones(size)
 
 
-def come_back(cluster: Cluster, dead: SimWorker, saved: tuple[Arrays, np.ndarray]) -> SimWorker:
-    """The worker's process is replaced by one that starts from a saved state."""
-    arrays, live = saved
-    successor = cluster.crash(dead, noticed=cluster.random.random() < 0.5)
-    import_worker(successor.engine, decode_worker_state(arrays))
-    successor.resumed = True
-    successor.live = live.copy()
-    assert cluster.book is not None
-    for taken in cluster.book.taken.get(dead.engine.incarnation, []):
-        if any(record.plan == taken.plan for record in successor.engine.contribution_log.all_records()):
-            cluster.book.taken.setdefault(successor.engine.incarnation, []).append(
-                taken
-            )  # it may be sent again as it was
-    cluster.connect(successor)
-    return successor
-
-
 def restart_server(cluster: Cluster) -> None:
     cluster.kill_server()
     cluster.start_server()
     for worker in cluster.workers:
         if not worker.crashed:
             cluster.connect(worker)
-
-
-def counted(cluster: Cluster, *incarnations: SimWorker) -> np.ndarray:
-    """How many steps of a worker's lives are in the consensus or still to be sent, per coordinate."""
-    assert cluster.book is not None
-    last = incarnations[-1]
-    node = cluster.book.node_of(last.engine.anchor)
-    assert node is not None
-    last.merge()
-    total = last.live.astype(np.float64) - last.engine.anchor.vector
-    for incarnation in {w.engine.incarnation for w in incarnations}:
-        total = total + node.own.get(incarnation, 0.0)
-    return total
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -315,13 +277,13 @@ def test_worker_saved_at_shutdown_loses_nothing_and_counts_nothing_twice(seed: i
         cluster.step()
     while not dead.session.has_joined or dead.posted:
         cluster.step()
-    saved = save(dead)
+    saved = save_worker(dead)
     steps = dead.progress.copy()
-    successor = come_back(cluster, dead, saved)
+    successor = resume_worker(cluster, dead, saved)
     cluster.run(
         until=lambda: successor.out or successor.engine.anchor.position.round >= dead.engine.anchor.position.round + 6
     )
-    np.testing.assert_allclose(counted(cluster, dead, successor), steps + successor.progress, atol=1e-2)
+    np.testing.assert_allclose(accounted_progress(cluster, dead, successor), steps + successor.progress, atol=1e-2)
     assert successor.engine.contribution_log.included > 0
     assert successor.engine.contribution_log.sent == sum(
         (
@@ -340,12 +302,12 @@ def test_resumed_worker_takes_part_in_the_final_round() -> None:
     while dead.posted or dead.updates:
         cluster.train(dead)
         cluster.hand_over(dead)
-    saved, steps = save(dead), dead.progress.copy()
+    saved, steps = save_worker(dead), dead.progress.copy()
     cluster.cut(dead)
     cluster.run(until=lambda: reached_round(cluster, 8) and len(cluster.machine.open_round.complete_slots()) == 2)  # type: ignore[union-attr]
     assert cluster.machine.open_round is not None
     assert len(cluster.machine.open_round.slots) == 2
-    successor = come_back(cluster, dead, saved)
+    successor = resume_worker(cluster, dead, saved)
     cluster.run()
     included = cluster.check_server(cluster.machine).own
     total = included[dead.engine.incarnation] + included[successor.engine.incarnation]
@@ -371,16 +333,16 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
         dead = incarnations[-1]
         while not dead.session.has_joined or dead.posted or dead.engine.predecessor_may_be_active:
             cluster.step()
-        saved = save(dead)
+        saved = save_worker(dead)
         progress_at_save = dead.progress.copy()
-        at_save = counted(cluster, *incarnations)
+        at_save = accounted_progress(cluster, *incarnations)
         for _ in range(rng.choice([0, 1, 2])):
             for _ in range(rng.choice([5, 50, 500])):
                 cluster.step()
             if rng.random() < 0.3:
                 restart_server(cluster)
         upper_bound = at_save + (dead.progress - progress_at_save)
-        successor = come_back(cluster, dead, saved)
+        successor = resume_worker(cluster, dead, saved)
         if len(incarnations) + 1 == len(cluster.workers) and rng.random() < 0.3:
             restart_server(cluster)  # With other workers further ahead, recovery would be ambiguous.
         incarnations.append(successor)
@@ -389,7 +351,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
         if successor.out:
             break
         # A step adds 1, which is far more than the rounding error of float32 and bfloat16.
-        assert (counted(cluster, *incarnations) <= upper_bound + successor.progress + 0.5).all()
+        assert (accounted_progress(cluster, *incarnations) <= upper_bound + successor.progress + 0.5).all()
     cluster.check()
 
 
@@ -400,22 +362,23 @@ def test_resumed_worker_skips_the_open_round_that_its_predecessor_contributed_to
     cluster.run(
         until=lambda: reached_round(cluster, 3) and not dead.engine.contribution_log.outstanding and not dead.posted
     )
-    saved = save(dead)
-    at_save, progress_at_save = counted(cluster, dead), dead.progress.copy()
+    saved = save_worker(dead)
+    at_save, progress_at_save = accounted_progress(cluster, dead), dead.progress.copy()
     while not (cluster.machine.open_round and cluster.machine.open_round.has_all_buckets(0)):
         cluster.deliver_down(dead)
         cluster.train(dead)
         cluster.deliver_up(dead)
     assert not cluster.machine.open_round.has_all_buckets(1)
     assert dead.engine.contribution_log.outstanding == 1
-    successor = come_back(cluster, dead, saved)
+    successor = resume_worker(cluster, dead, saved)
     cluster.drain(successor)
     assert successor.error is None
     assert successor.open is None, "the predecessor has already contributed to this round"
     cluster.run(until=lambda: successor.engine.anchor.position.round >= 6)
     assert successor.engine.contribution_log.included >= 1
     assert (
-        counted(cluster, dead, successor) <= at_save + (dead.progress - progress_at_save) + successor.progress + 0.5
+        accounted_progress(cluster, dead, successor)
+        <= at_save + (dead.progress - progress_at_save) + successor.progress + 0.5
     ).all()
     cluster.run()
     assert not cluster.machine.rejection_counts
@@ -427,14 +390,14 @@ def test_contribution_included_in_a_term_after_the_checkpoint_is_not_counted_twi
     dead = cluster.workers[0]
     cluster.run(until=lambda: reached_round(cluster, 3) and dead.engine.contribution_log.outstanding)
     round_ = dead.engine.anchor.position.round + 1
-    saved, at_save, progress_at_save = save(dead), counted(cluster, dead), dead.progress.copy()
+    saved, at_save, progress_at_save = save_worker(dead), accounted_progress(cluster, dead), dead.progress.copy()
     restart_server(cluster)
     cluster.run(until=lambda: dead.engine.anchor.position.round == round_)
     assert dead.engine.anchor.inclusion.entry_for(dead.engine.incarnation).round == round_
     upper_bound = at_save + (dead.progress - progress_at_save)
-    successor = come_back(cluster, dead, saved)
+    successor = resume_worker(cluster, dead, saved)
     cluster.run(until=lambda: successor.engine.anchor.position.round >= round_ + 5)
-    assert (counted(cluster, dead, successor) <= upper_bound + successor.progress + 0.5).all()
+    assert (accounted_progress(cluster, dead, successor) <= upper_bound + successor.progress + 0.5).all()
 
 
 def test_run_is_recovered_from_the_checkpoint_of_its_only_worker() -> None:
@@ -442,16 +405,16 @@ def test_run_is_recovered_from_the_checkpoint_of_its_only_worker() -> None:
     cluster = cluster_of(1, cls=CountingCluster, rounds=12, final_round=FinalRound.NONE)
     dead = cluster.workers[0]
     cluster.run(until=lambda: reached_round(cluster, 4) and not dead.posted)
-    saved, at_save = save(dead), counted(cluster, dead)
+    saved, at_save = save_worker(dead), accounted_progress(cluster, dead)
     position = dead.engine.anchor.position
     cluster.run(until=lambda: reached_round(cluster, 7))
     cluster.kill_server()
     cluster.start_server()
-    successor = come_back(cluster, dead, saved)
+    successor = resume_worker(cluster, dead, saved)
     cluster.run(until=lambda: successor.finished)
     assert successor.engine.anchor.term_history.term_of(position.round) == position.term
     assert successor.engine.anchor.position.term == position.term + 1
-    np.testing.assert_allclose(counted(cluster, dead, successor), at_save + successor.progress, atol=1e-2)
+    np.testing.assert_allclose(accounted_progress(cluster, dead, successor), at_save + successor.progress, atol=1e-2)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -462,11 +425,11 @@ def test_resuming_repeatedly_from_one_checkpoint_counts_nothing_twice(seed: int)
     cluster.expected = (SupersededError,)
     incarnations = [cluster.workers[0]]
     cluster.run(until=lambda: reached_round(cluster, 3) and not incarnations[0].posted)
-    saved = save(incarnations[0])
+    saved = save_worker(incarnations[0])
     for _ in range(3):
-        incarnations.append(come_back(cluster, incarnations[-1], saved))
+        incarnations.append(resume_worker(cluster, incarnations[-1], saved))
         state = cluster.machine.replica
         assert state is not None
         goal = state.position.round + rng.randrange(1, 6)
         cluster.run(until=lambda: incarnations[-1].engine.anchor.position.round >= goal)  # noqa: B023
-    assert (counted(cluster, *incarnations) <= sum(w.progress for w in incarnations) + 0.5).all()
+    assert (accounted_progress(cluster, *incarnations) <= sum(w.progress for w in incarnations) + 0.5).all()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from cluster import Cluster
+from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import Desk, layout
 from small_sizes import SMALL
-from test_unconfirmed_run import after, claimed
 
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.protocol.config import RunConfig
@@ -261,7 +261,7 @@ def test_stop_before_the_start_notifies_all_workers() -> None:
 @pytest.mark.parametrize("kind", [SnapshotKind.INITIAL_MODEL, SnapshotKind.ANCHOR])
 def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
     """A donor has one worker timeout per chunk. After it reconnects, the other workers are asked first."""
-    report = claimed(after(3, 1, 2, 3, value=1.0)) if kind is SnapshotKind.ANCHOR else {}
+    report = replica_report(server_after_rounds(3, 1, 2, 3, value=1.0)) if kind is SnapshotKind.ANCHOR else {}
     server = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=Sizes(snapshot_chunk_size=2))
 
     def pass_time(seconds: int) -> None:

@@ -11,8 +11,8 @@ import pytest
 from cluster import Cluster, SimWorker
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import Desk
-from test_unconfirmed_run import after, claimed
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.rice_coding import encode_indices
@@ -587,7 +587,7 @@ def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> Non
 def test_recovery_with_an_unusable_config_rejects_the_worker_as_retriable() -> None:
     """The offered configuration does not fit the model: the worker is rejected, but may try again."""
     config = RunConfig(**TOPK | {"coordinates": 10**6})
-    report = claimed(after(5, 1, 2, 3, value=1.0)) | {"config": config}
+    report = replica_report(server_after_rounds(5, 1, 2, 3, value=1.0)) | {"config": config}
     server = Desk()
     server.hello(1, "w1", **report)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)

@@ -2,56 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from cluster import Cluster
+from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import Desk
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Goodbye, Reason, SnapshotKind, SnapshotRequest
+from loscar_core.protocol.messages import Goodbye, Reason, SnapshotKind, SnapshotRequest
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import MemberLeft
 from loscar_core.server.phases.handler import Phase
-
-
-def claimed(server: Desk) -> dict[str, Any]:
-    """What the hello of a worker says that has followed a server until now."""
-    state = server.machine.replica
-    assert state is not None
-    return {
-        "term": server.machine.term,
-        "position": state.position,
-        "digest": state.digest,
-        "term_history": state.term_history,
-        "recent_rounds": state.history.last(NUM_RECENT_ROUNDS),
-        "members": state.members,
-        "run_id": server.machine.run_id,
-        "config": server.machine.config,
-        "elapsed_s": server.machine.elapsed_s(server.now),
-    }
-
-
-def after(rounds: int, *peers: int, value: float) -> Desk:
-    """A run whose members have closed some rounds."""
-    server = Desk().start(*peers)
-    for _ in range(rounds):
-        for peer in peers:
-            server.contribute(peer, value)
-        for peer in peers:
-            server.drained(peer)
-    assert server.round == rounds
-    return server
 
 
 @pytest.mark.parametrize("rounds", [3, 40])
 @pytest.mark.parametrize("first_to_return", [1, 2])
 def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return: int) -> None:
     """This holds even if the unconfirmed run has more rounds, and whichever original worker reconnects first."""
-    report = claimed(after(rounds, 1, 2, value=1.0))
-    server = after(60, 9, value=2.0)
-    fresh_report = claimed(server)
+    report = replica_report(server_after_rounds(rounds, 1, 2, value=1.0))
+    server = server_after_rounds(60, 9, value=2.0)
+    fresh_report = replica_report(server)
     server.hello(first_to_return, **report)
     assert server.machine.phase is Phase.RECOVERING
     assert server.closed[9].goodbye == Goodbye(
@@ -65,9 +35,9 @@ def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return:
 
 
 def test_unconfirmed_run_is_recovered_if_the_original_worker_leaves_again() -> None:
-    report = claimed(after(3, 1, 2, value=1.0))
-    server = after(5, 9, value=2.0)
-    fresh_report = claimed(server)
+    report = replica_report(server_after_rounds(3, 1, 2, value=1.0))
+    server = server_after_rounds(5, 9, value=2.0)
+    fresh_report = replica_report(server)
     server.hello(1, **report)
     server.drop(1)
     server.hello(19, "w9", **fresh_report)
@@ -117,7 +87,7 @@ def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
         for _ in range(rounds):
             for peer in peers:
                 server.contribute(peer)
-        report[server.round] = claimed(server)
+        report[server.round] = replica_report(server)
         if 5 in peers:
             server.drop(5)
     assert [h["members"] for h in report.values()] == [5, 4, 4]

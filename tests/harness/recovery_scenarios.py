@@ -1,0 +1,84 @@
+"""Scripted servers and replica reports for tests of recovery."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from scripted_server import Desk, incarnation
+
+from loscar_core.protocol.messages import (
+    NUM_RECENT_ROUNDS,
+    SnapshotChunk,
+    SnapshotHeader,
+    SnapshotKind,
+    SnapshotRequest,
+)
+from loscar_core.protocol.replica import state_checksum
+
+
+def replica_report(server: Desk) -> dict[str, Any]:
+    """Return the hello fields of a worker whose replica is up to date with `server`."""
+    state = server.machine.replica
+    assert state is not None
+    return {
+        "term": server.machine.term,
+        "position": state.position,
+        "digest": state.digest,
+        "term_history": state.term_history,
+        "recent_rounds": state.history.last(NUM_RECENT_ROUNDS),
+        "members": state.members,
+        "run_id": server.machine.run_id,
+        "config": server.machine.config,
+        "elapsed_s": server.machine.elapsed_s(server.now),
+    }
+
+
+def server_after_rounds(rounds: int, *peers: int, value: float) -> Desk:
+    """Return a server on which `peers` have committed `rounds` rounds, contributing `value` to each."""
+    server = Desk().start(*peers)
+    for _ in range(rounds):
+        for peer in peers:
+            server.contribute(peer, value)
+        for peer in peers:
+            server.drained(peer)
+    assert server.round == rounds
+    return server
+
+
+class RecoveryScenario:
+    """A restarted server without state, and the replica that its workers hold after six rounds.
+
+    Attributes:
+        state: Replica of the previous server.
+        report: Hello fields of a worker that holds this replica.
+        server: The restarted server.
+    """
+
+    def __init__(self, *peers: int) -> None:
+        before = server_after_rounds(6, *peers, value=1.0)
+        state = before.machine.replica
+        assert state is not None
+        self.state = state
+        self.report = replica_report(before) | {"vector_checksum": state_checksum(state.vector, state.buffers)}
+        self.server = Desk()
+
+    def reconnect(self, *peers: int, **changes: Any) -> None:
+        """Send a hello from each of `peers`, with `changes` applied to its report."""
+        for peer in peers:
+            entries = self.state.inclusion.entries_for_worker(incarnation(f"w{peer}"))
+            self.server.hello(peer, f"w{peer}", **self.report | {"inclusion": entries} | changes)
+
+    def send_snapshot(self, peer: int, vector: np.ndarray | None = None, **changes: Any) -> None:
+        """Send the requested snapshot from `peer`, with `changes` applied to its header."""
+        assert self.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR)
+        vector = self.state.vector if vector is None else vector
+        fields = {
+            name: self.report[name] for name in ("position", "digest", "term_history", "recent_rounds", "members")
+        }
+        header = SnapshotHeader(
+            **fields, inclusion=self.state.inclusion.entries(), config=self.report["config"], elapsed_s=1.0
+        )
+        self.server.send(peer, replace(header, **changes))
+        self.server.send(peer, SnapshotChunk(SnapshotKind.ANCHOR, 0, vector.size, vector.tobytes()))
