@@ -1,6 +1,6 @@
-// Two pretend accelerators for PyTorch. They compute at once, on the CPU, and keep books as if the work was queued:
-// when a stream will have done it, which of two streams uses memory first, and what of that the host can know.
-// KIND is the type of device whose place they take in a PyTorch that has none: CUDA, XPU, or PrivateUse1 for a new one.
+// Two pretend accelerators for PyTorch. They compute immediately on the CPU, but simulate asynchronous execution: they
+// track when each stream would finish, whether memory accesses of streams are ordered, and what the host has observed.
+// KIND is the device type that they provide in a PyTorch build without it: CUDA, XPU, or PrivateUse1 for a new type.
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/XPUHooksInterface.h>
 #include <ATen/EmptyTensor.h>
@@ -23,45 +23,45 @@ using c10::DeviceIndex;
 using c10::Stream;
 
 #define JOIN_(a, b, c) a##b##c
-#define JOIN(a, b, c) JOIN_(a, b, c)  // expands KIND first
+#define JOIN(a, b, c) JOIN_(a, b, c)  // Expands KIND first.
 constexpr auto TYPE = c10::DeviceType::KIND;
 constexpr auto KEY = c10::DispatchKey::KIND;
 constexpr int DEVICES = 2;
-constexpr int QUEUE = 1000;  // so many pieces of work may wait for a stream; then the host waits for it
+constexpr int MAX_QUEUED = 1000;  // Maximum number of queued operations per stream. Beyond it, the host blocks.
 
-// --- the books --------------------------------------------------------------------------------------------------
+// --- Simulation state -------------------------------------------------------------------------------------------
 
-using Clock = std::map<int, int64_t>;  // for each stream, how many pieces of its work are over
+using Clock = std::map<int, int64_t>;  // A vector clock: the number of completed operations of each stream.
 
 struct Queue {
-    Clock clock;        // what is over once all its work is
-    double done_s = 0;  // and when that will be
+    Clock clock;        // The clock once all queued operations have completed.
+    double done_s = 0;  // The time at which they complete.
 };
 
 struct Block {
     size_t size;
-    int home;             // the stream for which it was taken; or PINNED, if it is the host's
-    Clock written, read;  // the last uses
-    std::set<int> lent;   // streams that were recorded as users
+    int home;             // The stream on which the block was allocated, or PINNED for host memory.
+    Clock written, read;  // The latest accesses.
+    std::set<int> users;   // Streams that were registered with record_stream.
 };
 constexpr int PINNED = -1;
 
-struct Arriving {
+struct PendingCopy {
     char* to;
     std::string bytes;
     Clock when;
 };
 
-std::mutex lock;  // nobody calls Python while holding it
+std::mutex lock;  // Never call into Python while holding this lock.
 std::map<int, Queue> queues;
 std::map<char*, Block> memory;
-std::list<Arriving> arriving;
+std::list<PendingCopy> pending_copies;
 Clock host;
 double work_s;
-size_t held = 0, most = 0;  // bytes of the devices' memory
-void (*tell)(const char* kind, const char* what);
+size_t allocated = 0, peak = 0;  // Bytes of device memory.
+void (*report)(const char* kind, const char* what);
 
-thread_local int current = 0;  // device
+thread_local int current = 0;  // Index of the current device.
 thread_local int stream_on[DEVICES] = {};
 
 void merge(Clock& into, const Clock& other) {
@@ -95,14 +95,14 @@ Block* find(const void* address) {
     return address < start + block.size ? &block : nullptr;
 }
 
-// The host sees that this is over: copies for it are there now.
-void see(const Clock& clock) {
+// Record that the host has observed `clock`, and complete the copies to the host that it covers.
+void observe(const Clock& clock) {
     std::lock_guard guard(lock);
     merge(host, clock);
-    arriving.remove_if([](const Arriving& copy) {
-        bool over = within(copy.when, host);
-        if (over) std::memcpy(copy.to, copy.bytes.data(), copy.bytes.size());
-        return over;
+    pending_copies.remove_if([](const PendingCopy& copy) {
+        bool completed = within(copy.when, host);
+        if (completed) std::memcpy(copy.to, copy.bytes.data(), copy.bytes.size());
+        return completed;
     });
 }
 
@@ -111,12 +111,12 @@ void wait(const Queue& queue, const char* what) {
         std::lock_guard guard(lock);
         if (within(queue.clock, host)) return;
     }
-    tell("wait", what);
+    report("wait", what);
     sleep_until(queue.done_s);
-    see(queue.clock);
+    observe(queue.clock);
 }
 
-// Queue a piece of work that uses memory at these addresses; returns what is over once it is.
+// Queue an operation that accesses the given addresses, and return the clock at its completion.
 Clock launch(const char* what, int stream, std::vector<const void*> reads, std::vector<const void*> writes) {
     bool ordered = true;
     Queue queue;
@@ -143,32 +143,33 @@ Clock launch(const char* what, int stream, std::vector<const void*> reads, std::
         queue.done_s = std::max(queue.done_s, now()) + work_s;
         queues[stream] = queue;
     }
-    if (!ordered) tell("unordered", what);
-    sleep_until(queue.done_s - QUEUE * work_s);
+    if (!ordered) report("unordered", what);
+    sleep_until(queue.done_s - MAX_QUEUED * work_s);
     return queue.clock;
 }
 
-// --- memory -----------------------------------------------------------------------------------------------------
+// --- Memory -----------------------------------------------------------------------------------------------------
 
-void give_back(void* address) {
+void release(void* address) {
     bool ordered = true;
     {
         std::lock_guard guard(lock);
         auto [start, block] = *memory.find(static_cast<char*>(address));
         memory.erase(start);
         if (block.home == PINNED) {
-            arriving.remove_if([&](const Arriving& copy) { return copy.to >= start && copy.to < start + block.size; });
-        } else {  // the stream's next tensor may get it
-            held -= block.size;
-            Clock over = queues[block.home].clock;
-            merge(over, host);
+            pending_copies.remove_if(
+                [&](const PendingCopy& copy) { return copy.to >= start && copy.to < start + block.size; });
+        } else {  // The next allocation on the stream may reuse the block.
+            allocated -= block.size;
+            Clock completed = queues[block.home].clock;
+            merge(completed, host);
             merge(block.read, block.written);
-            for (int stream : block.lent) block.read.erase(stream);
-            ordered = within(block.read, over);
+            for (int stream : block.users) block.read.erase(stream);
+            ordered = within(block.read, completed);
         }
     }
     std::free(address);
-    if (!ordered) tell("unordered", "memory is given back while another stream uses it");
+    if (!ordered) report("unordered", "memory is freed while another stream uses it");
 }
 
 struct Memory final : at::HostAllocator {
@@ -176,13 +177,13 @@ struct Memory final : at::HostAllocator {
     explicit Memory(bool pinned) : pinned(pinned) {}
     c10::DataPtr allocate(size_t size) override {
         char* start = static_cast<char*>(std::aligned_alloc(64, (size / 64 + 1) * 64));
-        std::memset(start, 0xFF, size);  // NaN
+        std::memset(start, 0xFF, size);  // Fill with NaN.
         std::lock_guard guard(lock);
         memory[start] = {size, pinned ? PINNED : stream_of(current)};
-        if (!pinned) most = std::max(most, held += size);
-        return {start, start, &give_back, pinned ? Device(c10::kCPU) : Device(TYPE, current)};
+        if (!pinned) peak = std::max(peak, allocated += size);
+        return {start, start, &release, pinned ? Device(c10::kCPU) : Device(TYPE, current)};
     }
-    c10::DeleterFnPtr raw_deleter() const override { return &give_back; }
+    c10::DeleterFnPtr raw_deleter() const override { return &release; }
     void copy_data(void* to, const void* from, size_t size) const override { std::memcpy(to, from, size); }
     bool record_event(void*, void*, Stream) override { return true; }
     void empty_cache() override {}
@@ -198,7 +199,7 @@ bool is_pinned(const void* address) {
     return block && block->home == PINNED;
 }
 
-// --- what PyTorch asks of a device ------------------------------------------------------------------------------
+// --- PyTorch's device interface ---------------------------------------------------------------------------------
 
 struct Guard final : c10::impl::DeviceGuardImplInterface {
     static DeviceIndex index(Device device) { return device.has_index() ? device.index() : current; }
@@ -229,7 +230,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
         stream_on[chosen.device_index()] = static_cast<int>(chosen.id());
         return before;
     }
-    bool queryStream(const Stream& s) const override { return is_over(queue_of(number(s))); }
+    bool queryStream(const Stream& s) const override { return is_complete(queue_of(number(s))); }
     void synchronizeStream(const Stream& s) const override { wait(queue_of(number(s)), "for a stream"); }
     void synchronizeDevice(DeviceIndex device) const override {
         Queue all;
@@ -243,7 +244,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     }
     void recordDataPtrOnStream(const c10::DataPtr& data, const Stream& s) const override {
         std::lock_guard guard(lock);
-        if (Block* block = find(data.get())) block->lent.insert(number(s));
+        if (Block* block = find(data.get())) block->users.insert(number(s));
     }
 
     // An event is a copy of a stream's queue.
@@ -256,20 +257,20 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
         std::lock_guard guard(lock);
         if (event) follow(queues[number(s)], *static_cast<Queue*>(event));
     }
-    bool queryEvent(void* event) const override { return !event || is_over(*static_cast<Queue*>(event)); }
+    bool queryEvent(void* event) const override { return !event || is_complete(*static_cast<Queue*>(event)); }
     void synchronizeEvent(void* event) const override {
         if (event) wait(*static_cast<Queue*>(event), "for an event");
     }
-    static bool is_over(const Queue& queue) {
+    static bool is_complete(const Queue& queue) {
         if (queue.done_s > now()) return false;
-        see(queue.clock);
+        observe(queue.clock);
         return true;
     }
 };
 
 struct Hooks final : at::JOIN(, KIND, HooksInterface) {
     void init() const override {}
-    bool hasCUDA() const { return true; }  // two that only some kinds have
+    bool hasCUDA() const { return true; }  // Only some device types declare these two methods.
     bool hasXPU() const { return true; }
     bool isBuilt() const override { return true; }
     bool isAvailable() const override { return true; }
@@ -285,23 +286,23 @@ struct Hooks final : at::JOIN(, KIND, HooksInterface) {
     at::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
 };
 
-// --- computing --------------------------------------------------------------------------------------------------
+// --- Operators --------------------------------------------------------------------------------------------------
 
-bool is_here(const Tensor& t) { return t.defined() && t.device().type() == TYPE; }
+bool is_on_device(const Tensor& t) { return t.defined() && t.device().type() == TYPE; }
 
-void place_as(const Tensor& t, const Tensor& other) {
+void copy_geometry(const Tensor& t, const Tensor& other) {
     t.unsafeGetTensorImpl()->set_sizes_and_strides(other.sizes(), other.strides(), other.storage_offset());
 }
 
-// A tensor's memory as a tensor of the CPU; any other tensor as it is.
+// Return a CPU tensor that shares the memory of a device tensor. Other tensors are returned unchanged.
 Tensor on_cpu(const Tensor& t) {
-    if (!is_here(t)) return t;
+    if (!is_on_device(t)) return t;
     c10::DataPtr data(t.storage().mutable_data(), Device(c10::kCPU));
     auto storage = c10::make_intrusive<c10::StorageImpl>(
         c10::StorageImpl::use_byte_size_t(), t.storage().nbytes(), std::move(data), c10::GetAllocator(c10::kCPU), true);
     Tensor same = at::detail::make_tensor<c10::TensorImpl>(
         c10::Storage(storage), c10::DispatchKeySet(c10::DispatchKey::CPU), t.dtype());
-    place_as(same, t);
+    copy_geometry(same, t);
     same._set_conj(t.is_conj());
     same._set_neg(t.is_neg());
     return same;
@@ -309,10 +310,10 @@ Tensor on_cpu(const Tensor& t) {
 
 Tensor on_device(const Tensor& made) {
     c10::DispatchKeySet keys(KEY);
-    Tensor here = at::detail::empty_strided_generic(
+    Tensor device_tensor = at::detail::empty_strided_generic(
         made.sizes(), made.strides(), &device_memory, keys, made.scalar_type());
-    on_cpu(here).copy_(made);
-    return here;
+    on_cpu(device_tensor).copy_(made);
+    return device_tensor;
 }
 
 c10::IValue each(const c10::IValue& value, const std::function<Tensor(const Tensor&)>& change) {
@@ -330,13 +331,13 @@ c10::IValue each(const c10::IValue& value, const std::function<Tensor(const Tens
     return value;
 }
 
-// Any operator: the CPU's kernel on the same memory. What that has made moves to the device.
+// The fallback for all operators: run the CPU kernel on the same memory, and move new results to the device.
 void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     const auto& schema = op.schema();
     const char* name = schema.name().c_str();
-    std::vector<std::pair<Tensor, Tensor>> given;  // as on_cpu was called, and what it returned
+    std::vector<std::pair<Tensor, Tensor>> given;  // Pairs of a device tensor and its CPU alias.
     std::vector<const void*> reads, writes;
-    std::set<std::string> places;
+    std::set<std::string> devices;
     Device device(TYPE, current);
     size_t at = stack->size() - schema.arguments().size();
     for (const auto& argument : schema.arguments()) {
@@ -346,14 +347,14 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
             value = Device(c10::kCPU);
         }
         value = each(value, [&](const Tensor& t) {
-            if (t.defined() && (is_here(t) || t.dim() > 0)) places.insert(t.device().str());
-            if (!is_here(t)) return t;
+            if (t.defined() && (is_on_device(t) || t.dim() > 0)) devices.insert(t.device().str());
+            if (!is_on_device(t)) return t;
             device = t.device();
             (argument.alias_info() && argument.alias_info()->isWrite() ? writes : reads).push_back(t.data_ptr());
             return given.emplace_back(t, on_cpu(t)).second;
         });
     }
-    TORCH_CHECK(places.size() < 2, name, " has tensors on ", *places.begin(), " and ", *places.rbegin());
+    TORCH_CHECK(devices.size() < 2, name, " has tensors on ", *devices.begin(), " and ", *devices.rbegin());
     c10::DeviceGuard on(device);
     for (auto tag : op.getTags()) {
         bool reads_values = tag == at::Tag::data_dependent_output || tag == at::Tag::dynamic_output_shape;
@@ -362,55 +363,55 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 
     op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
 
-    for (auto& [here, cpu] : given) {
-        if (here.sizes() == cpu.sizes()) continue;
-        Tensor grown = on_device(cpu);  // a result for which there was no room
+    for (auto& [device_tensor, cpu] : given) {
+        if (device_tensor.sizes() == cpu.sizes()) continue;
+        Tensor grown = on_device(cpu);  // The kernel has resized an output.
         writes.push_back(grown.data_ptr());
-        here.unsafeGetTensorImpl()->set_storage_keep_dtype(grown.storage());
-        place_as(here, grown);
+        device_tensor.unsafeGetTensorImpl()->set_storage_keep_dtype(grown.storage());
+        copy_geometry(device_tensor, grown);
     }
     for (size_t i = stack->size() - schema.returns().size(); i < stack->size(); ++i) {
         (*stack)[i] = each((*stack)[i], [&](const Tensor& out) {
             if (!out.defined()) return out;
-            for (auto& [here, cpu] : given) {
-                if (out.is_same(cpu)) return here;
+            for (auto& [device_tensor, cpu] : given) {
+                if (out.is_same(cpu)) return device_tensor;
                 if (out.storage().data() != cpu.storage().data()) continue;
                 Tensor view = at::detail::make_tensor<c10::TensorImpl>(
-                    c10::TensorImpl::VIEW, c10::Storage(here.storage()), here.key_set(), out.dtype());
-                place_as(view, out);
+                    c10::TensorImpl::VIEW, c10::Storage(device_tensor.storage()), device_tensor.key_set(), out.dtype());
+                copy_geometry(view, out);
                 return view;
             }
-            Tensor here = on_device(out);
-            writes.push_back(here.data_ptr());
-            return here;
+            Tensor device_tensor = on_device(out);
+            writes.push_back(device_tensor.data_ptr());
+            return device_tensor;
         });
     }
     if (!writes.empty()) launch(name, stream_of(current), reads, writes);
 }
 
 Tensor& copy_(Tensor& to, const Tensor& from, bool non_blocking) {
-    c10::DeviceGuard on((is_here(to) ? to : from).device());
+    c10::DeviceGuard on((is_on_device(to) ? to : from).device());
     int stream = stream_of(current);
     auto follow_up = [](int later, int earlier) {
         std::lock_guard guard(lock);
         follow(queues[later], queues[earlier]);
     };
-    if (is_here(to) && is_here(from)) {  // two devices wait for each other
+    if (is_on_device(to) && is_on_device(from)) {  // The streams of both devices wait for each other.
         int other = stream_of(from.device().index());
         follow_up(stream, other);
         launch("copy_", stream, {from.data_ptr()}, {to.data_ptr()});
         follow_up(other, stream);
-    } else if (is_here(to)) {
+    } else if (is_on_device(to)) {
         launch("copy_", stream, {}, {to.data_ptr()});
         if (!non_blocking || !is_pinned(from.data_ptr())) wait(queue_of(stream), "for a copy to the device");
     } else {
         Clock when = launch("copy_", stream, {from.data_ptr()}, {});
         if (non_blocking && is_pinned(to.data_ptr())) {
             Tensor values = to.clone().copy_(on_cpu(from));
-            std::memset(to.data_ptr(), 0xFF, to.nbytes());  // NaN, until the host sees that the copy is over
+            std::memset(to.data_ptr(), 0xFF, to.nbytes());  // The target holds NaN until the host observes the copy.
             std::lock_guard guard(lock);
             std::string bytes(static_cast<char*>(values.data_ptr()), values.nbytes());
-            arriving.push_back({static_cast<char*>(to.data_ptr()), bytes, when});
+            pending_copies.push_back({static_cast<char*>(to.data_ptr()), bytes, when});
             return to;
         }
         wait(queue_of(stream), "for a copy to the host");
@@ -421,7 +422,8 @@ Tensor& copy_(Tensor& to, const Tensor& from, bool non_blocking) {
 
 void record_stream(Tensor& t, Stream s) { Guard().recordDataPtrOnStream(t.storage().data_ptr(), s); }
 Tensor& set_storage(Tensor& t, c10::Storage storage) { return at::cpu::set_(t, storage); }
-Tensor& set_part(Tensor& t, c10::Storage storage, int64_t start, at::IntArrayRef sizes, at::IntArrayRef strides) {
+Tensor& set_storage_offset(
+    Tensor& t, c10::Storage storage, int64_t start, at::IntArrayRef sizes, at::IntArrayRef strides) {
     return at::cpu::set_(t, storage, start, sizes, strides);
 }
 
@@ -431,24 +433,24 @@ TORCH_LIBRARY_IMPL(aten, KIND, m) {
     m.impl("copy_", copy_);
     m.impl("record_stream", record_stream);
     m.impl("set_.source_Storage", set_storage);
-    m.impl("set_.source_Storage_storage_offset", set_part);
+    m.impl("set_.source_Storage_storage_offset", set_storage_offset);
 }
 }  // namespace
 
-// Each piece of work takes so many seconds; `told` gets what the host and the streams do.
-extern "C" void pretend(void (*told)(const char* kind, const char* what), double seconds) {
+// Install the devices. Each operation takes `seconds`, and `callback` receives waits and unordered accesses.
+extern "C" void pretend(void (*callback)(const char* kind, const char* what), double seconds) {
     static Hooks hooks;
-    tell = told;
+    report = callback;
     work_s = seconds;
     if (TYPE == c10::DeviceType::PrivateUse1) at::RegisterPrivateUse1HooksInterface((at::PrivateUse1HooksInterface*)&hooks);
-    // PyTorch may have made its own already. They have no data, so others can take their place.
+    // PyTorch may have created its hooks already. They have no data members, so overwriting the vtable pointer works.
     std::memcpy((void*)&at::detail::JOIN(get, KIND, Hooks)(), &hooks, sizeof(void*));
     at::setHostAllocator(TYPE, &pinned_memory);
     c10::SetAllocator(TYPE, &device_memory);
 }
 
-// The most bytes that were taken at a time since the last call.
-extern "C" size_t most_taken() {
+// Return the peak number of allocated bytes since the last call.
+extern "C" size_t peak_bytes() {
     std::lock_guard guard(lock);
-    return std::exchange(most, held);
+    return std::exchange(peak, allocated);
 }

@@ -1,4 +1,4 @@
-"""A pretend GPU: see pretend.cpp. A process has it if the folder that `build` has made is on its PYTHONPATH."""
+"""A pretend GPU, implemented in pretend.cpp. A process loads it if the output of `build` is on its PYTHONPATH."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ LIBRARY = "libpretend.so"
 
 
 class Report(NamedTuple):
-    """What a program has done with the device that it may have to answer for.
+    """A use of the device that may be a bug.
 
     Attributes:
-        kind: "wait" if the host has waited for the device; "unordered" if two streams have used the same memory, and
-            nothing said which of them comes first.
-        what: the operator, or what the wait was for.
-        thread: the thread's name.
-        where: functions of the project that were running, the innermost last.
+        kind: "wait" if the host waited for the device, or "unordered" if two streams used the same memory without
+            synchronization.
+        what: The operator, or the object of the wait.
+        thread: Name of the thread.
+        where: The project's functions on the call stack, with the innermost last.
     """
 
     kind: str
@@ -36,10 +36,10 @@ REPORTS: list[Report] = []
 
 
 @ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_char_p)
-def _tell(kind: bytes, what: bytes) -> None:
+def _report(kind: bytes, what: bytes) -> None:
     where, frame = [], sys._getframe()
     while frame is not None:
-        if "/loscar_" in frame.f_code.co_filename:
+        if frame.f_globals.get("__name__", "").startswith("loscar"):
             where.append(f"{Path(frame.f_code.co_filename).stem}.{frame.f_code.co_name}:{frame.f_lineno}")
         frame = frame.f_back
     REPORTS.append(Report(kind.decode(), what.decode(), threading.current_thread().name, " > ".join(reversed(where))))
@@ -49,20 +49,20 @@ def _tell(kind: bytes, what: bytes) -> None:
 
 
 def load() -> None:
-    """Give PyTorch the device; called at the end of `import torch`."""
+    """Register the device with PyTorch, which calls this function at the end of `import torch`."""
     import torch
 
     device = ctypes.CDLL(str(Path(__file__).with_name(LIBRARY)))
-    device.pretend(_tell, ctypes.c_double(float(os.environ.get("PRETEND_WORK_S", 0))))
+    device.pretend(_report, ctypes.c_double(float(os.environ.get("PRETEND_WORK_S", 0))))
     accelerator = torch.accelerator
-    if (found := accelerator.current_accelerator()) is not None and found.type != "privateuseone":
-        name = found.type
-    else:  # PrivateUse1, which some builds of PyTorch only count as a device once it has a name
+    if (current := accelerator.current_accelerator()) is not None and current.type != "privateuseone":
+        name = current.type
+    else:  # Some PyTorch builds count PrivateUse1 as a device only once it has a name.
         name = "pretend"
         torch.utils.rename_privateuse1_backend(name)
         torch._register_device_module(name, types.ModuleType(f"torch.{name}"))
         torch.utils.generate_methods_for_privateuse1_backend()
-    # Functions of its own, not torch.accelerator's: torch.compile accepts no function in two places.
+    # Wrap the functions of torch.accelerator, because torch.compile rejects a function that appears in two modules.
     getattr(torch, name).__dict__.update(
         is_available=lambda: True,
         is_initialized=lambda: True,
@@ -79,7 +79,7 @@ def load() -> None:
         manual_seed_all=lambda seed: None,
         get_rng_state=lambda device=None: torch.get_rng_state(),
         set_rng_state=lambda state, device=None: None,
-        max_memory_allocated=device.most_taken,
+        max_memory_allocated=device.peak_bytes,
         get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
         is_bf16_supported=lambda: True,
     )
@@ -90,21 +90,21 @@ def load() -> None:
         return Group(*arguments)
 
     torch.distributed.Backend.register_backend("pretend", group, devices=[name])
-    torch.distributed.Backend.default_device_backend_map[name] = "pretend"  # also where PyTorch has named NCCL
+    torch.distributed.Backend.default_device_backend_map[name] = "pretend"  # This also replaces NCCL.
 
 
-def build(folder_name: str, kind: str) -> None:
-    """Compile a device of a kind, as `pretend.cpp` has it, and tell PyTorch that there is a package with one."""
+def build(directory_name: str, kind: str) -> None:
+    """Compile pretend.cpp for the device type `kind`, and create a package that PyTorch loads as a backend."""
     import torch
 
-    folder = Path(folder_name)
-    about = folder / "pretend-1.dist-info"
-    about.mkdir(parents=True, exist_ok=True)
-    (about / "METADATA").write_text("Name: pretend\nVersion: 1\n")
-    (about / "entry_points.txt").write_text("[torch.backends]\npretend = pretend:load\n")
-    own, package = Path(__file__), Path(torch.__file__).parent
-    for file in (own, own.with_name("pretend_group.py")):
-        shutil.copy(file, folder)
+    directory = Path(directory_name)
+    dist_info = directory / "pretend-1.dist-info"
+    dist_info.mkdir(parents=True, exist_ok=True)
+    (dist_info / "METADATA").write_text("Name: pretend\nVersion: 1\n")
+    (dist_info / "entry_points.txt").write_text("[torch.backends]\npretend = pretend:load\n")
+    source, package = Path(__file__), Path(torch.__file__).parent
+    for file in (source, source.with_name("pretend_group.py")):
+        shutil.copy(file, directory)
     options = ["-shared", "-fPIC", "-std=c++20", "-w", "-DAT_PER_OPERATOR_HEADERS", f"-DKIND={kind}"]
-    places = [f"-I{package / 'include'}", own.with_suffix(".cpp"), f"-L{package / 'lib'}", "-o", folder / LIBRARY]
-    subprocess.run(["g++", *options, *places, "-ltorch_cpu", "-lc10"], check=True)
+    paths = [f"-I{package / 'include'}", source.with_suffix(".cpp"), f"-L{package / 'lib'}", "-o", directory / LIBRARY]
+    subprocess.run(["g++", *options, *paths, "-ltorch_cpu", "-lc10"], check=True)

@@ -1,4 +1,4 @@
-"""Collectives among processes with pretend GPUs: gloo's, with copies on the host."""
+"""Collectives for processes with pretend GPUs, which run Gloo on host copies of the tensors."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from torch.futures import Future
 
 
 class Group(dist.ProcessGroup):
-    """What DistributedDataParallel and LOSCAR need."""
+    """A process group with the collectives that DistributedDataParallel and LOSCAR need."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         super().__init__(rank, size)
         self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
 
     @torch.no_grad()
-    def _through(self, call: Callable[[list[Tensor], Any], Any], tensors: list[Tensor], options: Any) -> dist.Work:
+    def _run_on_host(self, call: Callable[[list[Tensor], Any], Any], tensors: list[Tensor], options: Any) -> dist.Work:
         hosts = [tensor.cpu() for tensor in tensors]
         call(hosts, options).wait()
         for tensor, host in zip(tensors, hosts, strict=True):
@@ -31,13 +31,13 @@ class Group(dist.ProcessGroup):
         return _create_work_from_future(done)
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> dist.Work:
-        return self._through(self._gloo.allreduce, tensors, options)
+        return self._run_on_host(self._gloo.allreduce, tensors, options)
 
     def broadcast(self, tensors: list[Tensor], options: Any) -> dist.Work:
-        return self._through(self._gloo.broadcast, tensors, options)
+        return self._run_on_host(self._gloo.broadcast, tensors, options)
 
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], options: Any) -> dist.Work:
         def call(hosts: list[Tensor], options: Any) -> Any:
             return self._gloo.allgather([hosts], [inputs[0].cpu()], options)
 
-        return self._through(call, outputs[0], options)
+        return self._run_on_host(call, outputs[0], options)

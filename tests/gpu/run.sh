@@ -1,13 +1,13 @@
 #!/bin/sh
-# Everything that needs a GPU: the tests, then a benchmark, which gets the arguments. In a folder that pack.sh has made it
-# first makes an environment of the wheels there and of what this machine's Python has.
+# Run the tests that need a GPU, then a benchmark, which receives this script's arguments. In a directory created by
+# pack.sh, first build a virtual environment from the packed wheels and this machine's installed packages.
 set -eu
 cd "$(dirname "$0")/../.."
 python=${PYTHON:-python3}
 if [ -d wheels ]; then
     "$python" -m venv --clear --without-pip .venv
-    own=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-    "$python" -c 'import sys; print(*(p for p in sys.path if p.endswith("-packages")), sep="\n")' >"$own/machine.pth"
+    site_packages=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+    "$python" -c 'import sys; print(*(p for p in sys.path if p.endswith("-packages")), sep="\n")' >"$site_packages/machine.pth"
     "$python" -m pip --python .venv/bin/python install --quiet --no-index --find-links wheels \
         loscar -r tests/gpu/requirements.txt
     python=.venv/bin/python

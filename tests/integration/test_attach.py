@@ -1,4 +1,4 @@
-"""Scripts and libraries whose loops stay as they are."""
+"""Tests of `loscar.attach` and `loscar worker -- COMMAND`, which join a run without changes to the training loop."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(150)
 
 SCRIPT = """
 import importlib.util, logging, sys, time
-assert importlib.util.find_spec("torch")  # as libraries ask whether it is there
+assert importlib.util.find_spec("torch")  # Libraries check for PyTorch in this way.
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -57,16 +57,16 @@ def script(tmp_path: Path) -> Path:
     return path
 
 
-def attached(processes: Processes, server: Server, *command: str | Path) -> Process:
+def start_attached(processes: Processes, server: Server, *command: str | Path) -> Process:
     return processes.loscar("worker", "--join", server.address, "--", *map(str, command))
 
 
-def test_scripts_join_by_words_before_their_command(processes: Processes, script: Path, tmp_path: Path) -> None:
-    """They read no data in vain once the run is over, test with all of it, and save the run's model."""
+def test_unmodified_scripts_join_through_the_worker_command(processes: Processes, script: Path, tmp_path: Path) -> None:
+    """After the run, the scripts skip the remaining training data, test on all data, and save the global model."""
     server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
     files = [tmp_path / f"{seed}.pt" for seed in range(2)]
-    words = ("worker", "--join", server.address, "--split-data", "--", sys.executable, str(script))
-    workers = [processes.loscar(*words, str(file), str(seed), "300") for seed, file in enumerate(files)]
+    arguments = ("worker", "--join", server.address, "--split-data", "--", sys.executable, str(script))
+    workers = [processes.loscar(*arguments, str(file), str(seed), "300") for seed, file in enumerate(files)]
     for worker in workers:
         assert worker.wait() == 0, worker.err
         assert worker.out == "tested 64\n"
@@ -75,62 +75,64 @@ def test_scripts_join_by_words_before_their_command(processes: Processes, script
     assert all(torch.equal(first[name], second[name]) for name in first)
     status = status_of(server.address)
     assert status.phase == "finished"
-    assert status.epochs > 1, "they share the data"
+    assert status.epochs > 1, "the workers split the data"
 
 
 @pytest.mark.slow
-def test_a_script_that_ends_or_dies_early_holds_up_nobody(processes: Processes, script: Path, tmp_path: Path) -> None:
+def test_script_that_ends_or_dies_early_blocks_no_other_worker(
+    processes: Processes, script: Path, tmp_path: Path
+) -> None:
     server = processes.server("--min-workers", "4", "--duration", "1h")
 
-    def there() -> int:
+    def member_count() -> int:
         return len(status_of(server.address).members)
 
-    broken, unhappy = (script.with_name(name) for name in ("broken.py", "unhappy.py"))
+    broken, exiting = (script.with_name(name) for name in ("broken.py", "unhappy.py"))
     broken.write_text(SCRIPT.replace("with torch.no_grad", "raise ArithmeticError\nwith torch.no_grad"))
-    unhappy.write_text(SCRIPT.replace("with torch.no_grad", "raise SystemExit('no luck')\nwith torch.no_grad"))
+    exiting.write_text(SCRIPT.replace("with torch.no_grad", "raise SystemExit('no luck')\nwith torch.no_grad"))
     ends, fails, gives_up, killed = (
-        attached(processes, server, sys.executable, path, tmp_path / "m", 0, epochs)
-        for path, epochs in ((script, 20), (broken, 20), (unhappy, 20), (script, 10**6))
+        start_attached(processes, server, sys.executable, path, tmp_path / "m", 0, epochs)
+        for path, epochs in ((script, 20), (broken, 20), (exiting, 20), (script, 10**6))
     )
     assert fails.wait() == 1
     assert "ArithmeticError" in fails.err
     assert gives_up.wait() == 1
     assert "no luck" in gives_up.err
-    wait_until(lambda: there() == 2, "the failed ones have left")
+    wait_until(lambda: member_count() == 2, "the failed workers have left")
     killed.signal(signal.SIGTERM)
     assert killed.wait() == 128 + signal.SIGTERM
-    assert ends.wait() == 0, ends.err  # all that are left have finished, which ends the run
+    assert ends.wait() == 0, ends.err  # All remaining workers have finished, which ends the run.
     assert status_of(server.address).phase == "finished"
 
 
 @pytest.mark.slow
-def test_forked_processes_leave_the_model_alone(processes: Processes, script: Path, tmp_path: Path) -> None:
-    """At their end each would make a copy of it."""
+def test_forked_child_does_not_unflatten_the_model_on_exit(processes: Processes, script: Path, tmp_path: Path) -> None:
+    """Unflattening would copy the model in every child process."""
     forking = """
 import multiprocessing
 from loscar._torch.flat_model import FlatModel
 
 release = FlatModel.unflatten
 
-def told(view):
+def logged_unflatten(view):
     print("released", flush=True)
     release(view)
 
-FlatModel.unflatten = told
+FlatModel.unflatten = logged_unflatten
 child = multiprocessing.get_context("fork").Process(target=int)
 child.start()
 child.join()
 with torch.no_grad"""
     script.write_text(SCRIPT.replace("with torch.no_grad", forking.strip()))
     server = processes.server("--min-workers", "1", "--duration", "1h", "--linger", "100s")
-    worker = attached(processes, server, sys.executable, script, tmp_path / "m", 0, 1)
+    worker = start_attached(processes, server, sys.executable, script, tmp_path / "m", 0, 1)
     assert worker.wait() == 0, worker.err
     assert worker.out.count("released") == 1
 
 
 @pytest.mark.slow
 def test_processes_of_torchrun_join_as_one_worker(processes: Processes, script: Path, tmp_path: Path) -> None:
-    """They end before the run, and their group before them."""
+    """The ranks exit before the run ends, and they destroy their process group first."""
     end = "\ntorch.distributed.destroy_process_group()\n"
     grouped = SCRIPT.replace(
         "model = nn.Linear(6, 2)",
@@ -140,12 +142,12 @@ def test_processes_of_torchrun_join_as_one_worker(processes: Processes, script: 
     script.write_text(grouped + end)
     server = processes.server("--min-workers", "1", "--duration", "1h", "--linger", "100s")
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-    worker = attached(processes, server, sys.executable, *torchrun, script, tmp_path / "m", 0, 20)
+    worker = start_attached(processes, server, sys.executable, *torchrun, script, tmp_path / "m", 0, 20)
     assert worker.wait(100) == 0, worker.err
     assert status_of(server.address).phase == "finished"
 
 
-def test_a_command_without_training_and_options_that_do_not_go_with_one(processes: Processes) -> None:
+def test_command_without_training_and_misplaced_options_are_rejected(processes: Processes) -> None:
     idle = processes.loscar("worker", "--join", "127.0.0.1:1", "--", sys.executable, "-c", "import torch")
     assert idle.wait() == ConfigError.exit_code
     assert "no PyTorch optimizer has taken a step" in idle.err
@@ -174,10 +176,10 @@ def test_a_script_without_a_data_loader_ends_with_the_run(processes: Processes, 
 
 
 def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
-    """As of a generator and its critic; a lone parameter is left out, and named."""
+    """The loop trains a generator and a critic. A parameter outside any module is left out with a warning."""
     server = processes.server("--min-workers", "1", "--rounds", "5")
-    generator, critic, lone = nn.Linear(3, 4), nn.Linear(4, 1), torch.zeros(1, requires_grad=True)
-    optimizers = [SGD(critic.parameters(), lr=0.01), SGD(generator.parameters(), lr=0.01), SGD([lone], lr=0.01)]
+    generator, critic, standalone = nn.Linear(3, 4), nn.Linear(4, 1), torch.zeros(1, requires_grad=True)
+    optimizers = [SGD(critic.parameters(), lr=0.01), SGD(generator.parameters(), lr=0.01), SGD([standalone], lr=0.01)]
     data = DataLoader(TensorDataset(torch.randn(64, 3)), batch_size=4)
     epochs = 0
     with loscar.attach(server.address) as run:
@@ -185,14 +187,14 @@ def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.
         batches = 16
         while not run.finished or batches > 1:
             for batches, (x,) in enumerate(data, 1):  # noqa: B007
-                (critic(generator(x)) + lone).mean().backward()
+                (critic(generator(x)) + standalone).mean().backward()
                 for optimizer in optimizers:
                     optimizer.step()
             epochs += 1
         with torch.no_grad():
             assert len(list(data)) == 16
         assert run.session is not None
-        assert [segment.name for segment in run.session.layout.parameters] == [
+        assert [spec.name for spec in run.session.layout.parameters] == [
             "0.weight",
             "0.bias",
             "1.weight",
@@ -204,14 +206,14 @@ def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.
     assert len(list(data)) == 16
 
 
-def test_models_that_were_given_up_do_not_join(processes: Processes) -> None:
-    """As long as nobody has looked for such garbage, it is there."""
+def test_discarded_models_do_not_join(processes: Processes) -> None:
+    """Models in reference cycles stay in memory until the garbage collector runs."""
     server = processes.server("--min-workers", "1", "--rounds", "3")
     for _ in range(2):
-        tried = nn.Linear(2, 1)
-        tried.optimizer = SGD(tried.parameters(), lr=0.1)
-        tried.optimizer.model = tried  # type: ignore[attr-defined]
-    del tried
+        discarded = nn.Linear(2, 1)
+        discarded.optimizer = SGD(discarded.parameters(), lr=0.1)
+        discarded.optimizer.model = discarded  # type: ignore[attr-defined]
+    del discarded
     model = nn.Linear(3, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
     with loscar.attach(server.address, exit_on_finish=True) as run:
@@ -219,11 +221,11 @@ def test_models_that_were_given_up_do_not_join(processes: Processes) -> None:
             model(torch.randn(2, 3)).mean().backward()
             optimizer.step()
     assert run.session is not None
-    assert [segment.shape for segment in run.session.layout.parameters] == [(1, 3), (1,)]
+    assert [spec.shape for spec in run.session.layout.parameters] == [(1, 3), (1,)]
 
 
 def test_a_critic_that_is_frozen_at_the_first_step_is_averaged(processes: Processes) -> None:
-    """Once the run is over, no step of either stays, and no forward pass, so that a script may save both."""
+    """After the run, steps and forward passes change neither model, so that a script can save both."""
     server = processes.server("--min-workers", "1", "--rounds", "5")
     generator, critic = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4)), nn.Linear(4, 1)
     optimizers = [SGD(generator.parameters(), lr=0.01), SGD(critic.parameters(), lr=0.01)]
@@ -253,12 +255,12 @@ def test_a_critic_that_is_frozen_at_the_first_step_is_averaged(processes: Proces
 
 
 @pytest.mark.slow
-def test_a_notebooks_cells_join_with_all_their_models_each_time(processes: Processes) -> None:
-    """Resumed ones, interrupted ones, and new ones while a traceback keeps the old alive."""
+def test_each_notebook_cell_joins_with_all_its_models(processes: Processes) -> None:
+    """This covers resumed models, interrupted models, and new models while a traceback keeps the old ones alive."""
     server = processes.server("--min-workers", "1", "--duration", "1h")
     Models = tuple[nn.Module, list[Optimizer]]
 
-    def made() -> Models:
+    def make_models() -> Models:
         model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 1))
         # Adagrad has a state before its first step.
         return model, [SGD(model[0].parameters(), lr=0.1, momentum=0.9), Adagrad(model[1].parameters())]
@@ -272,21 +274,21 @@ def test_a_notebooks_cells_join_with_all_their_models_each_time(processes: Proce
         with loscar.attach(server.address) as run:
             step(models)
             assert run.session is not None
-            joined.append(len(run.session.layout.parameters))
+            parameter_counts.append(len(run.session.layout.parameters))
             raise KeyboardInterrupt
 
-    joined: list[int] = []
-    resumed, kept = made(), []
+    parameter_counts: list[int] = []
+    resumed, exceptions = make_models(), []
     step(resumed)
     for models in (resumed, resumed, None, None):
         with pytest.raises(KeyboardInterrupt) as interrupted:
-            cell(models or made())
-        kept.append(interrupted)
-    assert joined == [4] * 4
+            cell(models or make_models())
+        exceptions.append(interrupted)
+    assert parameter_counts == [4] * 4
 
 
-def test_steps_count_when_another_optimizer_goes_on_with_a_model(processes: Processes) -> None:
-    """As where each phase of a training makes its own."""
+def test_steps_count_when_a_new_optimizer_takes_over_the_model(processes: Processes) -> None:
+    """Some scripts create an optimizer for each training phase."""
     server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(3, 1)
     with loscar.attach(server.address) as run:
@@ -299,11 +301,11 @@ def test_steps_count_when_another_optimizer_goes_on_with_a_model(processes: Proc
         assert run.session.steps == 12
 
 
-def test_steps_count_when_parts_of_a_model_are_trained_one_after_the_other(processes: Processes) -> None:
-    """With optimizers that are all there from the beginning; while they take turns, they take one step together."""
+def test_steps_count_when_layers_are_trained_one_after_another(processes: Processes) -> None:
+    """All optimizers exist from the start. When they alternate, one step of each counts as a single step."""
     server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
-    first, second = (SGD(part.parameters(), lr=0.01) for part in model)
+    first, second = (SGD(layer.parameters(), lr=0.01) for layer in model)
     with loscar.attach(server.address) as run:
         counted = []
         for optimizers in ([first], [second], [first, second]):
@@ -316,24 +318,24 @@ def test_steps_count_when_parts_of_a_model_are_trained_one_after_the_other(proce
         assert counted == [10, 19, 29]
 
 
-@pytest.mark.slow  # imports the whole compiler
+@pytest.mark.slow  # This test imports the whole compiler.
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
 def test_compiled_steps_count(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
     step = torch.compile(lambda: optimizer.step(), backend="eager")
-    taken = 0
+    steps_taken = 0
     with loscar.attach(server.address) as run:
         while not run.finished:
             model(torch.randn(2, 3)).mean().backward()
             step()
-            taken += 1
+            steps_taken += 1
         assert run.session is not None
-        assert run.session.steps == taken
+        assert run.session.steps == steps_taken
 
 
-def test_a_block_is_left_when_the_run_is_over(processes: Processes) -> None:
+def test_exit_on_finish_leaves_the_block_when_the_run_finishes(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = Adam(model.parameters())
@@ -344,54 +346,54 @@ def test_a_block_is_left_when_the_run_is_over(processes: Processes) -> None:
     assert run.finished
 
 
-def hidden(model: nn.Module) -> list[SGD]:
+def hidden_from_gc(model: nn.Module) -> list[SGD]:
     optimizer = SGD(model.parameters(), lr=0.01)
-    gc.freeze()  # as before forking, to save memory
+    gc.freeze()  # Scripts do this before forking, to save memory.
     return [optimizer]
 
 
-def one_for_each(model: nn.Module) -> list[SGD]:
+def one_per_parameter(model: nn.Module) -> list[SGD]:
     return [SGD([parameter], lr=0.01) for parameter in model.parameters()]
 
 
-def counting(model: nn.Module) -> list[SGD]:
+def with_custom_state(model: nn.Module) -> list[SGD]:
     optimizer = SGD(model.parameters(), lr=0.01)
     optimizer.state["calls"] = 0  # type: ignore[assignment, index]
     return [optimizer]
 
 
-@pytest.mark.parametrize("made", [hidden, one_for_each, counting])
-def test_a_model_joins_whatever_its_optimizers_look_like(
-    processes: Processes, made: Callable[[nn.Module], list[SGD]]
+@pytest.mark.parametrize("make_optimizers", [hidden_from_gc, one_per_parameter, with_custom_state])
+def test_model_joins_with_unusual_optimizers(
+    processes: Processes, make_optimizers: Callable[[nn.Module], list[SGD]]
 ) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
     try:
         with loscar.attach(server.address) as run:
-            optimizers = made(model)
+            optimizers = make_optimizers(model)
             while not run.finished:
                 model(torch.randn(2, 3)).mean().backward()
                 for optimizer in optimizers:
                     optimizer.step()
             assert run.session is not None
             assert len(run.session.layout.parameters) == 4
-            assert (gc.get_freeze_count() > 0) is (made is hidden)
+            assert (gc.get_freeze_count() > 0) is (make_optimizers is hidden_from_gc)
     finally:
         gc.unfreeze()
 
 
-def alike() -> Tensor:
+def train_identical_models() -> Tensor:
     models = [nn.Linear(3, 3) for _ in range(3)]
     optimizers = [SGD(model.parameters(), lr=0.1) for model in models]
     optimizers[0].step()
     return models[0].weight
 
 
-def homeless() -> None:
+def train_parameter_without_module() -> None:
     SGD([torch.zeros(1, requires_grad=True)], lr=0.1).step()
 
 
-def unshuffled() -> None:
+def train_without_shuffling() -> None:
     (x,) = next(iter(DataLoader(TensorDataset(torch.randn(4, 3)), batch_size=4)))
     model = nn.Linear(3, 1)
     model(x).mean().backward()
@@ -399,27 +401,30 @@ def unshuffled() -> None:
 
 
 @pytest.mark.parametrize(
-    ("act", "message"),
+    ("train", "message"),
     [
-        (alike, "two optimizers train models that look alike"),
-        (homeless, "no module has"),
+        (train_identical_models, "two optimizers train models that look alike"),
+        (train_parameter_without_module, "no module has"),
         (int, "no PyTorch optimizer"),
-        (unshuffled, "no DataLoader shuffles a dataset"),
+        (train_without_shuffling, "no DataLoader shuffles a dataset"),
     ],
 )
-def test_what_cannot_be_attached_is_refused(act: object, message: str) -> None:
-    with pytest.raises(ConfigError, match=message), loscar.attach("127.0.0.1:1", split_data=act is unshuffled):
-        act()  # type: ignore[operator]
+def test_attach_rejects_unsupported_loops(train: object, message: str) -> None:
+    with (
+        pytest.raises(ConfigError, match=message),
+        loscar.attach("127.0.0.1:1", split_data=train is train_without_shuffling),
+    ):
+        train()  # type: ignore[operator]
 
 
-def test_a_shared_loader_outlives_its_run() -> None:
-    """Without a session it reads all data once, as before. The next run shares them again, as in a notebook."""
+def test_split_loader_stays_usable_after_its_run() -> None:
+    """Without a session, the loader yields every sample once. A later run splits it again, as in a notebook."""
     loader = DataLoader(TensorDataset(torch.arange(10)), batch_size=4, shuffle=True)
     for _ in range(2):
-        shared = DataLoaderSplitter(lambda: None)
-        with shared.patch_data_loaders():
+        splitter = DataLoaderSplitter(lambda: None)
+        with splitter.patch_data_loaders():
             assert sorted(torch.cat([numbers for (numbers,) in loader]).tolist()) == list(range(10))
-        shared.require_shuffled_loader()
+        splitter.require_shuffled_loader()
 
 
 def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:
@@ -428,7 +433,7 @@ def indexed_loader(length: int, batch_size: int) -> DataLoader[Any]:
 
 @pytest.fixture
 def train_step(processes: Processes) -> Iterator[Callable[[Tensor], None]]:
-    """A function that takes one step within `attach(split_data=True)`."""
+    """Yield a function that takes one step within `attach(split_data=True)`."""
     server = processes.server("--min-workers", "1", "--duration", "1h")
     model = nn.Linear(4, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
@@ -459,7 +464,7 @@ def test_batch_size_changes_between_epochs(train_step: Callable[[Tensor], None])
 
 
 def test_passes_without_steps_yield_each_sample_once(train_step: Callable[[Tensor], None]) -> None:
-    """Gradients are enabled while the loader is read, as when `no_grad` stands inside the loop."""
+    """Gradients are enabled while the loader is read, as when `no_grad` is used inside the loop."""
     train, trained = indexed_loader(50, 8), Counter[int]()
     for epoch in range(6):
         for inputs, indices in train:
@@ -468,7 +473,7 @@ def test_passes_without_steps_yield_each_sample_once(train_step: Callable[[Tenso
         for loader in (train, indexed_loader(50, 7), indexed_loader(30, 8)):
             evaluated = torch.cat([indices for _, indices in loader])
             assert sorted(evaluated.tolist()) == list(range(len(loader.dataset)))  # type: ignore[arg-type]
-    assert max(trained.values()) - min(trained.values()) <= 2, "the assignment goes through whole epochs"
+    assert max(trained.values()) - min(trained.values()) <= 2, "the data assignment covers complete epochs"
 
 
 def test_unshuffled_training_beside_shuffled_validation_is_reported(
@@ -515,8 +520,8 @@ def test_a_model_does_not_join_twice(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
     optimizer = SGD(model.parameters(), lr=0.01)
-    refused = pytest.raises(ConfigError, match="joined a run already")
-    with loscar.join(server.address, model), refused, loscar.attach(server.address):
+    rejected = pytest.raises(ConfigError, match="joined a run already")
+    with loscar.join(server.address, model), rejected, loscar.attach(server.address):
         optimizer.step()
 
 
@@ -525,22 +530,22 @@ class Derived(SGD):
         return super().step(closure)
 
 
-@pytest.mark.parametrize("kind", [SGD, Derived])
-def test_an_optimizer_given_to_join_counts_its_steps(processes: Processes, kind: type[SGD]) -> None:
+@pytest.mark.parametrize("optimizer_class", [SGD, Derived])
+def test_an_optimizer_given_to_join_counts_its_steps(processes: Processes, optimizer_class: type[SGD]) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = nn.Linear(3, 1)
-    SGD(model.parameters())  # from now on PyTorch tells of both steps of a derived class
-    optimizer = kind(model.parameters(), lr=0.01)
+    SGD(model.parameters())  # From now on, PyTorch runs its hooks for both `step` calls of a subclass.
+    optimizer = optimizer_class(model.parameters(), lr=0.01)
     with pytest.raises(ConfigError, match="Linear is not a torch"):
         loscar.join(server.address, model, optimizer=model)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="trains no parameter of this model"):
         loscar.join(server.address, nn.Linear(3, 1), optimizer=optimizer)
-    taken = 0
+    steps_taken = 0
     with loscar.join(server.address, model, optimizer=optimizer) as session:
         while not session.finished:
             model(torch.randn(2, 3)).mean().backward()
             optimizer.step()
             session.step(loss=1.0)
-            taken += 1
-        assert session.steps == taken
-    optimizer.step()  # afterwards the model is trained as without a session
+            steps_taken += 1
+        assert session.steps == steps_taken
+    optimizer.step()  # After the block, the model trains without a session.

@@ -1,4 +1,4 @@
-"""This machine's share of a data set, in torch's loader and in loops as people write them."""
+"""Tests of `Session.batch_sampler` and `Session.assigned_items` with `DataLoader` and typical training loops."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ def server(processes: Processes) -> Server:
 
 @pytest.fixture
 def session(server: Server) -> Iterator[loscar.Session]:
-    with loscar.join(server.address, nn.Linear(2, 1), name="one") as found:
-        yield found
-        found.close()
+    with loscar.join(server.address, nn.Linear(2, 1), name="one") as joined:
+        yield joined
+        joined.close()
 
 
-def loader_of(length: int, batches: Any, workers: int = 0, **options: Any) -> DataLoader[Any]:
-    """Its workers are not forked, since this process has imported gRPC before loscar."""
+def make_loader(length: int, batches: Any, workers: int = 0, **options: Any) -> DataLoader[Any]:
+    """Create a loader that spawns its workers. Forking is unsafe because this process imported gRPC before loscar."""
     options["multiprocessing_context"] = "spawn" if workers else None
     data: Any = range(length)
     return DataLoader(data, batch_sampler=batches, num_workers=workers, **options)
 
 
-def one_pass(session: loscar.Session, loader: Any, most: int | None = None) -> list[int]:
-    """What is trained in a loop over the loader, which may be left after so many batches."""
+def train_one_pass(session: loscar.Session, loader: Any, max_batches: int | None = None) -> list[int]:
+    """Loop over `loader` for at most `max_batches` batches and return the indices of the trained samples."""
     trained: list[int] = []
     for count, batch in enumerate(loader, 1):
         trained += batch.tolist()
         session.step()
-        if count == most:
+        if count == max_batches:
             break
     return trained
 
@@ -51,33 +51,33 @@ def one_pass(session: loscar.Session, loader: Any, most: int | None = None) -> l
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_loop_over_the_loader_is_an_epoch(session: loscar.Session, workers: int) -> None:
     batches = session.batch_sampler(50, batch_size=8, seed=3)
-    loader = loader_of(50, batches, workers, persistent_workers=workers > 0)
+    loader = make_loader(50, batches, workers, persistent_workers=workers > 0)
     assert len(loader) == 7
-    first, second = one_pass(session, loader), one_pass(session, loader)
+    first, second = train_one_pass(session, loader), train_one_pass(session, loader)
     assert sorted(first) == sorted(second) == list(range(50))
     assert first != second
     assert batches.epoch == 1
 
 
 @pytest.mark.slow
-def test_what_was_read_ahead_and_not_trained_comes_again(session: loscar.Session) -> None:
-    loader = loader_of(50, session.batch_sampler(50, 4), 1)
-    trained = one_pass(session, loader, most=5)
+def test_prefetched_but_untrained_samples_are_yielded_again(session: loscar.Session) -> None:
+    loader = make_loader(50, session.batch_sampler(50, 4), 1)
+    trained = train_one_pass(session, loader, max_batches=5)
     assert len(trained) == 20
-    trained += one_pass(session, loader)
+    trained += train_one_pass(session, loader)
     assert sorted(trained) == list(range(50))
 
 
-def test_units_are_trained_once_the_next_one_is_asked_for(session: loscar.Session) -> None:
-    for unit in session.assigned_items(5):
-        left = unit
+def test_item_counts_as_trained_once_the_next_is_requested(session: loscar.Session) -> None:
+    for item in session.assigned_items(5):
+        unfinished = item
         break
-    units = [*session.assigned_items(5)]
-    assert sorted(units) == list(range(5))
-    assert units[0] == left
+    items = [*session.assigned_items(5)]
+    assert sorted(items) == list(range(5))
+    assert items[0] == unfinished
 
 
-def test_several_data_sets_by_name(session: loscar.Session) -> None:
+def test_several_datasets_are_distinguished_by_name(session: loscar.Session) -> None:
     one, other = session.batch_sampler(40, 4), session.batch_sampler(30, 3, name="other")
     trained: Counter[str] = Counter()
     for a, b in zip(one, other, strict=True):
@@ -95,7 +95,7 @@ def test_several_data_sets_by_name(session: loscar.Session) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "text"),
+    ("invalid", "text"),
     [
         ({"length": 0}, "length must be an integer from 1 to"),
         ({"batch_size": 0}, "batch_size must be an integer from 1 to"),
@@ -104,20 +104,20 @@ def test_several_data_sets_by_name(session: loscar.Session) -> None:
         ({"name": ""}, "a dataset's name must be"),
     ],
 )
-def test_numbers_that_make_no_sense(session: loscar.Session, wrong: dict[str, Any], text: str) -> None:
+def test_invalid_arguments_are_rejected(session: loscar.Session, invalid: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
-        session.batch_sampler(**{"length": 9, "batch_size": 2} | wrong)
+        session.batch_sampler(**{"length": 9, "batch_size": 2} | invalid)
 
 
-def test_another_workers_data_set_is_another_one(server: Server, session: loscar.Session) -> None:
+def test_dataset_length_that_differs_from_the_run_is_rejected(server: Server, session: loscar.Session) -> None:
     next(iter(session.batch_sampler(40, 4)))
     with loscar.join(server.address, nn.Linear(2, 1), name="two") as two:
         with pytest.raises(ConfigError, match="'data' has length 41 on this worker, but 40 in the run"):
-            one_pass(two, loader_of(41, two.batch_sampler(41, 4)))
+            train_one_pass(two, make_loader(41, two.batch_sampler(41, 4)))
         two.close()
 
 
-def test_the_runs_end_ends_the_loop(session: loscar.Session) -> None:
+def test_loop_ends_when_the_run_finishes(session: loscar.Session) -> None:
     batches = session.batch_sampler(10**12, 4)
     for _ in batches:
         session.step()

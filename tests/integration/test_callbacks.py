@@ -1,4 +1,4 @@
-"""The callbacks under the real frameworks, each beside a worker with a plain loop."""
+"""Tests of the Lightning and Hugging Face callbacks with the real trainers, often next to a plain training loop."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from loscar_proto.formats.model_file import save_model
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(200),
-    # The frameworks' own affairs.
+    # These warnings come from the frameworks.
     pytest.mark.filterwarnings("ignore:.*does not have many workers"),
     pytest.mark.filterwarnings("ignore:.*LeafSpec:FutureWarning"),
     pytest.mark.filterwarnings("ignore:.*callbacks used to create the checkpoint"),
@@ -37,11 +37,11 @@ pytestmark = [
 ]
 ACCUMULATE = 3
 BATCHES = 24
-"""Of one epoch, for one epoch's 8 optimizer steps."""
+"""Number of batches in an epoch, which gives 8 optimizer steps."""
 
 
 class Samples(Dataset[dict[str, Tensor]]):
-    """Noiseless linear data by the names that the Hugging Face trainer passes on to `forward`."""
+    """Noiseless linear data, with the keys that the Hugging Face trainer passes to `forward`."""
 
     def __len__(self) -> int:
         return 4 * BATCHES
@@ -52,7 +52,7 @@ class Samples(Dataset[dict[str, Tensor]]):
 
 
 class Net(nn.Module):
-    """What all workers train: `forward` gives the loss too, as the Hugging Face trainer wants it."""
+    """The model of all workers. `forward` also returns the loss, as the Hugging Face trainer requires."""
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Net(nn.Module):
 
 
 def plain_worker(server: Server, model: nn.Module, net: Net, name: str, step_s: float) -> Session:
-    """A loop of one's own, until the run is over."""
+    """Train in a plain loop until the run finishes."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     batches = list(DataLoader(Samples(), 4))
     with loscar.join(server.address, model, name=name, connect_timeout_s=15, server_timeout_s=5) as session:
@@ -87,8 +87,8 @@ def plain_worker(server: Server, model: nn.Module, net: Net, name: str, step_s: 
 
 
 @contextmanager
-def beside(server: Server, model: nn.Module, net: Net, step_s: float = 0.0) -> Iterator[None]:
-    """A second worker, in a thread; when the block fails its server goes, so that it ends too."""
+def second_worker(server: Server, model: nn.Module, net: Net, step_s: float = 0.0) -> Iterator[None]:
+    """Run a second worker in a thread. If the block fails, kill the server so that this worker exits too."""
     with ThreadPoolExecutor(1) as pool:
         plain = pool.submit(plain_worker, server, model, net, "plain", step_s)
         try:
@@ -100,23 +100,23 @@ def beside(server: Server, model: nn.Module, net: Net, step_s: float = 0.0) -> I
 
 
 def departures(server: Server, name: str, times: int = 1) -> list[tuple[str, str]]:
-    """(reason, detail) of each time that a member left, once it has so often."""
+    """Wait until worker `name` has left `times` times, and return the reason and detail of each departure."""
 
-    def found() -> list[Any]:
+    def matching() -> list[Any]:
         return [d for d in status_of(server.address).departures if d.name == name]
 
-    wait_until(lambda: len(found()) >= times, f"{name} has left {times} times")
-    return [(d.reason, d.detail) for d in found()]
+    wait_until(lambda: len(matching()) >= times, f"{name} has left {times} times")
+    return [(d.reason, d.detail) for d in matching()]
 
 
-def included_in(state: dict[str, Any]) -> int:
-    """How many contributions a saved session had in the consensus; it has handed over more before it left."""
+def included_count(state: dict[str, Any]) -> int:
+    """Return the number of included contributions in a saved session. The worker sends more before it leaves."""
     return decode_worker_state(
         {name: tensor.numpy() for name, tensor in state["shards"][0].items()}
     ).contribution_log.included
 
 
-RUN = ["--density", "0.5", "--local-steps", "2"]
+SERVER_FLAGS = ["--density", "0.5", "--local-steps", "2"]
 
 
 # --- Lightning ----------------------------------------------------------------------------------------------
@@ -124,7 +124,7 @@ RUN = ["--density", "0.5", "--local-steps", "2"]
 
 @pytest.fixture
 def lightning() -> Iterator[Any]:
-    """What the tests need of Lightning, which must not say much."""
+    """Yield `lightning.pytorch` with its logging limited to errors."""
     module = pytest.importorskip("lightning.pytorch", reason="lightning is not installed")
     logger = logging.getLogger("lightning.pytorch")
     before = logger.level
@@ -162,7 +162,7 @@ def lightning_net(lightning: Any, seed: int = 0, manual: bool = False) -> Any:
     return Module()
 
 
-def lightning_trainer(lightning: Any, folder: Path, *callbacks: Any, **options: Any) -> Any:
+def lightning_trainer(lightning: Any, directory: Path, *callbacks: Any, **options: Any) -> Any:
     settings: dict[str, Any] = {"max_epochs": -1, "enable_checkpointing": False, "accumulate_grad_batches": ACCUMULATE}
     return lightning.Trainer(
         **(settings | options),
@@ -171,24 +171,24 @@ def lightning_trainer(lightning: Any, folder: Path, *callbacks: Any, **options: 
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        default_root_dir=folder,
+        default_root_dir=directory,
         callbacks=list(callbacks),
     )
 
 
 @pytest.mark.parametrize("manual", [False, True], ids=["automatic", "manual"])
-def test_lightning_trains_until_the_run_is_over(
+def test_lightning_trains_until_the_run_finishes(
     processes: Processes, lightning: Any, tmp_path: Path, manual: bool
 ) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "6")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "6")
     other = lightning_net(lightning, seed=1)
     module = lightning_net(lightning, manual=manual)
     accumulate = 1 if manual else ACCUMULATE
     callback = LoscarCallback(server.address, name="lightning")
     trainer = lightning_trainer(lightning, tmp_path, callback, accumulate_grad_batches=accumulate)
-    with beside(server, other, other.inner):
+    with second_worker(server, other, other.inner):
         trainer.fit(module, DataLoader(Samples(), 4))
     session = callback.session
     assert session is not None
@@ -200,13 +200,15 @@ def test_lightning_trains_until_the_run_is_over(
     assert departures(server, "lightning")[0][0] == "finished"
 
 
-def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, lightning: Any, tmp_path: Path) -> None:
-    """The trainer stops by itself, before the final round; its last checkpoint holds the run's model all the same."""
+def test_lightning_with_the_same_max_steps_as_the_run_saves_the_global_model(
+    processes: Processes, lightning: Any, tmp_path: Path
+) -> None:
+    """The trainer stops before the final round, but its last checkpoint still holds the global model."""
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--max-steps", "40")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
-    saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_local_model=True, every_n_epochs=1000)
+    saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", save_last=True, every_n_epochs=1000)
     callback = LoscarCallback(server.address, name="lightning", split_data=True)
     scheduler = loscar.lr_scheduler(
         module.configure_optimizers(), callback, shape="linear", warmup_ratio=0, min_lr_ratio=0
@@ -214,66 +216,64 @@ def test_lightning_with_the_runs_own_number_of_steps(processes: Processes, light
     schedule = {"scheduler": scheduler, "interval": "step"}
     module.configure_optimizers = lambda: {"optimizer": scheduler.optimizer, "lr_scheduler": schedule}
     trainer = lightning_trainer(lightning, tmp_path, callback, saver, max_steps=40, enable_checkpointing=True)
-    with beside(server, other, other.inner, step_s=0.03):
+    with second_worker(server, other, other.inner, step_s=0.03):
         trainer.fit(module, DataLoader(Samples(), 4, shuffle=True))
-    assert 4 <= status_of(server.address).epochs <= 5, "the other one has data of its own"
+    assert 4 <= status_of(server.address).epochs <= 5, "the other worker does not use the split data"
     assert scheduler.get_last_lr()[0] < 0.0003, "39 or 40 of the 40 steps were taken"
     assert module.inner.vector().tobytes() == other.inner.vector().tobytes()
     saved = torch.load(tmp_path / "saved" / "last.ckpt", weights_only=False)["state_dict"]
     assert all(torch.equal(saved[name], value) for name, value in other.state_dict().items())
 
 
-def test_lightning_validates_and_saves_what_the_run_has_learned(
-    processes: Processes, lightning: Any, tmp_path: Path
-) -> None:
+def test_lightning_validates_and_saves_the_global_model(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "12")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "12")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
-    own: list[np.ndarray] = []
+    local_values: list[np.ndarray] = []
 
     class Watch(lightning.Callback):  # type: ignore[name-defined, misc]
         def on_train_batch_end(self, *_: object) -> None:
-            own.append(module.inner.vector())
+            local_values.append(module.inner.vector())
 
         def on_validation_batch_start(self, trainer: Any, *_: object) -> None:
-            if own and not trainer.should_stop:
-                assert not np.array_equal(own[-1], module.inner.vector())
+            if local_values and not trainer.should_stop:
+                assert not np.array_equal(local_values[-1], module.inner.vector())
 
         def on_validation_end(self, *_: object) -> None:
-            assert not own or np.array_equal(own[-1], module.inner.vector())
+            assert not local_values or np.array_equal(local_values[-1], module.inner.vector())
 
     module.validation_step = lambda batch: module.log("loss", module.inner(**batch)["loss"])
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", "{step}", monitor="loss", save_top_k=-1)
     callback = LoscarCallback(server.address, name="lightning")
     options = {"enable_checkpointing": True, "val_check_interval": 3 * ACCUMULATE, "num_sanity_val_steps": 1}
     trainer = lightning_trainer(lightning, tmp_path, callback, Watch(), saver, **options)
-    with beside(server, other, other.inner):
+    with second_worker(server, other, other.inner):
         trainer.fit(module, DataLoader(Samples(), 4), DataLoader(Samples(), 4 * BATCHES))
-    during = 0
+    saved_during_run = 0
     for file in (tmp_path / "saved").iterdir():
         saved = torch.load(file, weights_only=False)
         vector = torch.cat([p.reshape(-1) for p in saved["state_dict"].values()]).numpy()
         state = saved["callbacks"].get("LoscarCallback")
         if state is not None:
-            during += 1
+            saved_during_run += 1
             assert not np.array_equal(vector, state["local_parameters"].numpy())
         else:
             assert np.array_equal(vector, other.inner.vector())
-    assert during > 1
+    assert saved_during_run > 1
 
 
-def test_lightning_saves_within_a_validation(processes: Processes, lightning: Any, tmp_path: Path) -> None:
-    """The run's model, and the worker's own in the session's state."""
+def test_lightning_saves_during_validation(processes: Processes, lightning: Any, tmp_path: Path) -> None:
+    """The checkpoint holds the global model, and the session's state holds the local model."""
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     module = lightning_net(lightning)
-    shown: list[np.ndarray] = []
+    validated: list[np.ndarray] = []
 
     def save() -> None:
         module.trainer.save_checkpoint(tmp_path / "within.ckpt")
-        shown.append(module.inner.vector())
+        validated.append(module.inner.vector())
 
     module.validation_step = lambda batch: None
     module.on_validation_epoch_end = save
@@ -282,38 +282,38 @@ def test_lightning_saves_within_a_validation(processes: Processes, lightning: An
     trainer.fit(module, DataLoader(Samples(), 4), DataLoader(Samples(), 4 * BATCHES))
     saved = torch.load(tmp_path / "within.ckpt", weights_only=True)
     vector = torch.cat([p.reshape(-1) for p in saved["state_dict"].values()]).numpy()
-    assert np.array_equal(vector, shown[0]), "the validation goes on with the run's model"
+    assert np.array_equal(vector, validated[0]), "validation continues with the global model"
     assert not np.array_equal(vector, saved["callbacks"]["LoscarCallback"]["local_parameters"].numpy())
 
 
 def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     module = lightning_net(lightning)
     callback = LoscarCallback(server.address, name="lightning")
-    noted: list[float] = []
+    losses: list[float] = []
     seen: list[float] = []
 
     class Watch(lightning.Callback):  # type: ignore[name-defined, misc]
         def on_train_start(self, *_: object) -> None:
             assert callback.session is not None
-            note = callback.session.report_loss
-            callback.session.report_loss = lambda loss: (noted.append(float(loss)), note(loss))  # type: ignore
+            report = callback.session.report_loss
+            callback.session.report_loss = lambda loss: (losses.append(float(loss)), report(loss))  # type: ignore
 
         def on_before_backward(self, trainer: object, module: object, loss: Tensor) -> None:
             seen.append(loss.item() * ACCUMULATE)
 
     lightning_trainer(lightning, tmp_path, callback, Watch(), max_steps=4).fit(module, DataLoader(Samples(), 4))
-    assert noted == pytest.approx(seen[ACCUMULATE - 1 :: ACCUMULATE])
-    assert len(noted) == 4
+    assert losses == pytest.approx(seen[ACCUMULATE - 1 :: ACCUMULATE])
+    assert len(losses) == 4
     assert departures(server, "lightning") == [("left", "")]
 
 
-def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightning: Any, tmp_path: Path) -> None:
+def test_lightning_reports_an_exception_to_the_server(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     module = lightning_net(lightning)
     module.inner.fails_at = 20
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", filename="failed", save_on_exception=True)
@@ -322,7 +322,7 @@ def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightn
     with pytest.raises(ArithmeticError):
         trainer.fit(module, DataLoader(Samples(), 4))
     assert departures(server, "lightning") == [("failed", "ArithmeticError: the batch is broken")]
-    # What Lightning saves at an exception can be resumed from, too.
+    # The worker can also resume from the checkpoint that Lightning saves on an exception.
     module.inner.fails_at = None
     again = LoscarCallback(server.address)
     trainer = lightning_trainer(lightning, tmp_path, again, max_steps=10)
@@ -332,10 +332,10 @@ def test_lightning_tells_the_server_of_an_exception(processes: Processes, lightn
     assert again.session.steps == 10
 
 
-def test_lightning_checkpoints_bring_the_worker_back(processes: Processes, lightning: Any, tmp_path: Path) -> None:
+def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     module = lightning_net(lightning)
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", every_n_train_steps=5, filename="fifth")
     callback = LoscarCallback(server.address, name="returning", slot=3)
@@ -350,12 +350,12 @@ def test_lightning_checkpoints_bring_the_worker_back(processes: Processes, light
     session = callback.session
     assert session is not None
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
-    assert session.contributions["included"] > included_in(saved)
+    assert session.contributions["included"] > included_count(saved)
     assert resumed.optimizer_steps == 7
     assert [reason for reason, _ in departures(server, "returning", 2)] == ["left", "left"]
 
 
-def test_a_lightning_trainer_with_parts_of_the_model_is_refused(lightning: Any) -> None:
+def test_lightning_trainer_with_fsdp_is_rejected(lightning: Any) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
     callback = LoscarCallback("127.0.0.1:1")
@@ -369,18 +369,18 @@ def test_a_lightning_trainer_with_parts_of_the_model_is_refused(lightning: Any) 
 
 @pytest.fixture
 def huggingface(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """`transformers`, which must look nothing up elsewhere."""
+    """Return `transformers` in offline mode."""
     pytest.importorskip("accelerate", reason="accelerate is not installed")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     return pytest.importorskip("transformers", reason="transformers is not installed")
 
 
-def huggingface_trainer(transformers: Any, folder: Path, model: nn.Module, callback: Any, **options: Any) -> Any:
+def huggingface_trainer(transformers: Any, directory: Path, model: nn.Module, callback: Any, **options: Any) -> Any:
     settings: dict[str, Any] = {"num_train_epochs": 100_000, "save_strategy": "no", "logging_steps": 2}
     settings["disable_tqdm"] = True
     arguments = transformers.TrainingArguments(
         **(settings | options),
-        output_dir=str(folder),
+        output_dir=str(directory),
         gradient_accumulation_steps=ACCUMULATE,
         per_device_train_batch_size=4,
         learning_rate=0.01,
@@ -394,19 +394,19 @@ def huggingface_trainer(transformers: Any, folder: Path, model: nn.Module, callb
     return trainer
 
 
-def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
+def test_huggingface_trains_until_the_run_finishes(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "6")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "6")
     model, other = Net(), Net(1)
-    with beside(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
+    with second_worker(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
         trainer = huggingface_trainer(huggingface, tmp_path, model, callback)
         trainer.optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
         trainer.lr_scheduler = loscar.lr_scheduler(
             trainer.optimizer, callback, shape="linear", warmup_ratio=0, min_lr_ratio=0
         )
         trainer.train()
-        # 5 or 6 of the 6 rounds were over at the last optimizer step.
+        # At the last optimizer step, 5 or 6 of the 6 rounds had finished.
         assert trainer.lr_scheduler.get_last_lr()[0] in (0, pytest.approx(0.01 / 6))
     session = callback.session
     assert session is not None
@@ -415,51 +415,51 @@ def test_huggingface_trains_until_the_run_is_over(processes: Processes, huggingf
     assert model.forwards == ACCUMULATE * session.steps
     assert session.contributions["included"] == 7
     assert np.array_equal(model.vector(), other.vector())
-    noted = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    reported = session._properties.stats.make_report(
-        session._properties.status
-    ).loss  # the mean of those since the last heartbeat
+    losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+    reported = session._properties.stats.make_report(session._properties.status).loss  # Mean since the last heartbeat.
     assert reported is not None
-    assert min(noted) - 1e-6 <= reported <= max(noted) + 1e-6
+    assert min(losses) - 1e-6 <= reported <= max(losses) + 1e-6
     assert departures(server, "huggingface")[0][0] == "finished"
 
 
-def test_huggingface_shows_how_far_the_run_is(
+def test_huggingface_progress_bar_follows_the_run(
     processes: Processes, huggingface: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its bar would need 800,000 steps to fill."""
+    """The trainer's own progress bar would need 800,000 steps to fill."""
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1", "--rounds", "6")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", "--rounds", "6")
     with LoscarCallback(server.address) as callback:
         huggingface_trainer(huggingface, tmp_path, Net(), callback, disable_tqdm=False).train()
     steps = callback.session.steps
     assert f"100%|██████████| {steps}/{steps} [" in capsys.readouterr().err
 
 
-def test_huggingface_with_the_runs_own_number_of_steps(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
-    """The trainer stops by itself, before the final round."""
+def test_huggingface_with_the_same_max_steps_as_the_run_ends_with_the_global_model(
+    processes: Processes, huggingface: Any, tmp_path: Path
+) -> None:
+    """The trainer stops before the final round."""
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--max-steps", "40")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--max-steps", "40")
     model, other = Net(), Net(1)
     callback = LoscarCallback(server.address, name="huggingface", split_data=True)
-    with beside(server, other, other, step_s=0.03):
+    with second_worker(server, other, other, step_s=0.03):
         huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=40).train()
     assert model.vector().tobytes() == other.vector().tobytes()
-    assert 4 <= status_of(server.address).epochs <= 5, "the other one has data of its own"
+    assert 4 <= status_of(server.address).epochs <= 5, "the other worker does not use the split data"
 
 
 def test_huggingface_evaluates_saves_and_schedules_over_the_run(
     processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
-    """With the trainer's own schedule, whose steps would not end; its worst model counts as the best."""
+    """The trainer's own schedule spans far more steps than the run. The highest loss counts as the best."""
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "12")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "12")
     model, other = Net(), Net(1)
     evaluated: dict[int, np.ndarray] = {}
-    own: dict[int, np.ndarray] = {}
+    local_values: dict[int, np.ndarray] = {}
     rates: list[float] = []
 
     class Watch(huggingface.TrainerCallback):  # type: ignore[name-defined, misc]
@@ -467,7 +467,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
             evaluated[state.global_step] = model.vector()
 
         def on_step_begin(self, args: object, state: Any, *_: object, **kwargs: Any) -> None:
-            own[state.global_step] = model.vector()
+            local_values[state.global_step] = model.vector()
             rates.append(kwargs["optimizer"].param_groups[0]["lr"])
 
     def saved(step: int) -> np.ndarray:
@@ -476,7 +476,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
 
     steps = {"eval_strategy": "steps", "eval_steps": 3, "save_strategy": "steps", "save_steps": 3}
     best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
-    with beside(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
+    with second_worker(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
         trainer = huggingface_trainer(
             huggingface, tmp_path, model, callback, **steps, **best, lr_scheduler_type="cosine"
         )
@@ -491,22 +491,22 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
         assert values.tobytes() == saved(step).tobytes()
         if step != last:
             state = torch.load(tmp_path / f"checkpoint-{step}" / "loscar.pt", weights_only=True)
-            assert own[step].tobytes() == state["local_parameters"].numpy().tobytes()
-            assert own[step].tobytes() != values.tobytes()
-    assert evaluated[last].tobytes() == other.vector().tobytes(), "the run's final model"
+            assert local_values[step].tobytes() == state["local_parameters"].numpy().tobytes()
+            assert local_values[step].tobytes() != values.tobytes()
+    assert evaluated[last].tobytes() == other.vector().tobytes(), "the last evaluation sees the final global model"
     assert trainer.state.best_global_step != last
     assert model.vector().tobytes() == evaluated[trainer.state.best_global_step].tobytes()
 
 
 def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
-    """The first model counts as the best, so that the second evaluation stops the trainer, before the run's end."""
+    """The first model counts as the best, so the second evaluation stops the trainer before the run ends."""
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "2", "--rounds", "20")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "20")
     model, other = Net(), Net(1)
     epochs = {"eval_strategy": "epoch", "save_strategy": "epoch"}
     best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
-    with beside(server, other, other), LoscarCallback(server.address) as callback:
+    with second_worker(server, other, other), LoscarCallback(server.address) as callback:
         trainer = huggingface_trainer(huggingface, tmp_path, model, callback, **epochs, **best)
         trainer.add_callback(huggingface.EarlyStoppingCallback())
         trainer.train()
@@ -516,10 +516,10 @@ def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggi
     assert not np.array_equal(model.vector(), other.vector())
 
 
-def test_huggingface_tells_the_server_of_an_exception(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
+def test_huggingface_reports_an_exception_to_the_server(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     model = Net()
     model.fails_at = 20
     callback = LoscarCallback(server.address, name="inside")
@@ -528,7 +528,7 @@ def test_huggingface_tells_the_server_of_an_exception(processes: Processes, hugg
         trainer.train()
     assert departures(server, "inside") == [("failed", "ArithmeticError: the batch is broken")]
 
-    # Without the block it is left open, until the next training.
+    # Without a `with` block, the session stays open until the next training starts.
     model = Net()
     model.fails_at = 20
     callback = LoscarCallback(server.address, name="outside")
@@ -542,7 +542,7 @@ def test_huggingface_tells_the_server_of_an_exception(processes: Processes, hugg
     assert [reason for reason, _ in departures(server, "outside", 2)] == ["left", "left"]
 
 
-def test_huggingface_checkpoints_bring_the_worker_back(
+def test_huggingface_checkpoint_resumes_the_worker(
     processes: Processes, huggingface: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     from loscar.integrations.huggingface import LoscarCallback
@@ -561,11 +561,11 @@ def test_huggingface_checkpoints_bring_the_worker_back(
 
     def trainer(callback: Any, steps: int) -> Any:
         options = {"max_steps": steps, "save_strategy": "steps", "save_steps": 5}
-        made = huggingface_trainer(huggingface, tmp_path, model(), callback, **options)
-        made.train_dataset = Tokens()
-        return made
+        result = huggingface_trainer(huggingface, tmp_path, model(), callback, **options)
+        result.train_dataset = Tokens()
+        return result
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     with LoscarCallback(server.address, name="returning", slot=3) as callback:
         trainer(callback, 5).train()
     saved = torch.load(tmp_path / "checkpoint-5" / "loscar.pt", weights_only=True)
@@ -574,7 +574,7 @@ def test_huggingface_checkpoints_bring_the_worker_back(
     session = callback.session
     assert session is not None
     assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
-    assert session.contributions["included"] > included_in(saved)
+    assert session.contributions["included"] > included_count(saved)
     assert [reason for reason, _ in departures(server, "returning", 2)] == ["left", "left"]
 
     (tmp_path / "checkpoint-12" / "loscar.pt").unlink()
@@ -585,12 +585,10 @@ def test_huggingface_checkpoints_bring_the_worker_back(
     assert callback.session.steps == 2
 
 
-def test_huggingface_workers_shuffle_in_orders_of_their_own(
-    processes: Processes, huggingface: Any, tmp_path: Path
-) -> None:
+def test_huggingface_shuffle_order_depends_on_the_slot(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     seen: list[list[float]] = []
     for slot in (1, 2, 1):
         model = Net()
@@ -605,16 +603,16 @@ def test_huggingface_workers_shuffle_in_orders_of_their_own(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-def test_a_saved_model_is_what_from_pretrained_takes(huggingface: Any, tmp_path: Path, dtype: torch.dtype) -> None:
-    """With tied weights, and as the same file from the server's digits and from the worker's rounded ones."""
+def test_saved_model_loads_with_from_pretrained(huggingface: Any, tmp_path: Path, dtype: torch.dtype) -> None:
+    """The model has tied weights. The server's float32 values and the worker's rounded values give the same file."""
     config = huggingface.GPT2Config(n_layer=1, n_head=2, n_embd=8, vocab_size=11, n_positions=8, dtype=dtype)
     model = huggingface.GPT2LMHeadModel(config).to(dtype)
     view = FlatModel(model)
-    consensus = np.random.default_rng(1).normal(size=view.layout.num_parameters).astype(np.float32)
-    view.load_parameters(consensus)
+    global_model = np.random.default_rng(1).normal(size=view.layout.num_parameters).astype(np.float32)
+    view.load_parameters(global_model)
     model.config.save_pretrained(tmp_path)
     save_model(tmp_path / "worker", view.layout, view.read_parameters(), view.read_buffers())
-    save_model(tmp_path / "model.safetensors", view.layout, consensus, view.read_buffers())
+    save_model(tmp_path / "model.safetensors", view.layout, global_model, view.read_buffers())
     assert (tmp_path / "worker").read_bytes() == (tmp_path / "model.safetensors").read_bytes()
     loaded = huggingface.GPT2LMHeadModel.from_pretrained(tmp_path, dtype=dtype)
     for name, values in model.state_dict().items():

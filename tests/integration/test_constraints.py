@@ -1,4 +1,4 @@
-"""Training loops that clamp, normalize or restore weights after the optimizer's step."""
+"""Tests of training loops that clamp, normalize or restore weights after the optimizer's step."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def assign_data(variance: Tensor) -> None:
 
 
 class Variances:
-    """Fits variances, of which some would be smaller than the minimum, and fails if a step sees a smaller one."""
+    """Fits variances, some of whose optima lie below the minimum, and fails if a step sees a value below it."""
 
     def __init__(self, edit: Edit, seed: int) -> None:
         self.model = nn.ParameterDict({"variance": torch.full((64,), 0.02)})
@@ -54,7 +54,7 @@ class Variances:
 
 
 def train_two(processes: Processes, train: Callable[[str, int], Tensor], *flags: str) -> None:
-    """Run two workers with a low-precision wire type, and check their final variances."""
+    """Run two workers with a low-precision wire dtype, and check their final variances."""
     server = processes.server("--min-workers", "2", "--wire-dtype", "int4", "--linger", "0s", *flags)
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(train, [server.address] * 2, range(2))
@@ -72,7 +72,7 @@ def test_every_step_and_the_final_model_satisfy_the_clamp(edit: Edit, processes:
                 session.step()
                 steps += 1
             assert session.steps == steps
-            fit.step()  # as a library does that cannot stop at once
+            fit.step()  # Some libraries cannot stop immediately.
             session.step()
         return fit.variance
 
@@ -81,7 +81,7 @@ def test_every_step_and_the_final_model_satisfy_the_clamp(edit: Edit, processes:
 
 @pytest.mark.parametrize("mode", ["session.step", "optimizer", "project"])
 def test_loop_that_ends_before_the_run_gets_models_within_its_bounds(mode: str, processes: Processes) -> None:
-    """No step of the loop follows the final round, nor the start of `consensus()`."""
+    """No training step follows the final round or the start of `global_model()`."""
 
     def train(address: str, seed: int) -> Tensor:
         fit = Variances(clamp, seed)

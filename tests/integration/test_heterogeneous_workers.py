@@ -1,5 +1,4 @@
-"""Workers whose machines compute other last bits, and models with buffers that change in training: real servers and
-sessions."""
+"""Tests of workers whose machines round differently, and of buffers that change in training, with real servers."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ WIDTH = 16
 
 
 class Codebook(nn.Module):
-    """Codes that follow the data by running means, behind autograd's back, as in common implementations."""
+    """A codebook that tracks the data with running means outside autograd, as common implementations do."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,8 +42,8 @@ class Codebook(nn.Module):
         return x + (self.codes[nearest] - x).detach()
 
 
-class Unlike(nn.Module):
-    """As built on one machine of several: no seed in common, and tables with other last bits."""
+class MachineDependentModel(nn.Module):
+    """A model as one of several machines builds it, with its own seed and tables that differ in the last bits."""
 
     def __init__(self, machine: int, base: float = 1.0) -> None:
         super().__init__()
@@ -71,7 +70,7 @@ class Unlike(nn.Module):
 class Worker:
     def __init__(self, machine: int) -> None:
         self.name = f"w{machine}"
-        self.model = Unlike(machine)
+        self.model = MachineDependentModel(machine)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
         self.data = torch.Generator().manual_seed(machine)
 
@@ -84,7 +83,7 @@ class Worker:
         session.step(loss=loss)
 
     def train(self, server: str, gate: threading.Event | None = None, **options: Any) -> dict[str, Tensor]:
-        """Until the run is over; returns the final model, with the buffers that `state_dict` lacks."""
+        """Train until the run finishes and return the final state, including non-persistent buffers."""
         with loscar.join(server, self.model, name=self.name, **options) as session:
             if gate is not None:
                 gate.set()
@@ -93,38 +92,40 @@ class Worker:
         return {**self.model.state_dict(), **dict(self.model.named_buffers())}
 
 
-def require_equal(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
+def assert_equal_states(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
     for name, tensor in one.items():
         assert tensor.dtype == other[name].dtype, name
         assert tensor.numpy().tobytes() == other[name].numpy().tobytes(), name
 
 
-def test_unlike_machines_end_with_one_model(processes: Processes) -> None:
-    """So does a machine that comes in the middle of the run, after another server took over."""
+def test_heterogeneous_machines_end_with_the_same_model(processes: Processes) -> None:
+    """This includes a machine that joins in the middle of the run, after another server took over."""
     flags = ("--run-name", "unlike", "--min-workers", "2", "--recovery-timeout", "2s")
     server = processes.server(*flags)
     workers = [Worker(machine) for machine in range(3)]
-    begun = [threading.Event() for _ in workers]
+    started = [threading.Event() for _ in workers]
     with ThreadPoolExecutor(3) as pool:
-        ends = [pool.submit(w.train, server.address, gate) for w, gate in zip(workers[:2], begun, strict=False)]
-        for gate in begun[:2]:
+        futures = [pool.submit(w.train, server.address, gate) for w, gate in zip(workers[:2], started, strict=False)]
+        for gate in started[:2]:
             assert gate.wait(60)
-        given = {name: buffer.clone() for name, buffer in workers[0].model.named_buffers()}
-        wait_until(lambda: workers[0].model.book.started and workers[1].model.book.started, "both train")
+        initial = {name: buffer.clone() for name, buffer in workers[0].model.named_buffers()}
+        wait_until(lambda: workers[0].model.book.started and workers[1].model.book.started, "both workers train")
         server.popen.kill()
         server.wait()
         server = processes.server(*flags, listen=server.address)
-        ends.append(pool.submit(workers[2].train, server.address, begun[2]))
-        assert begun[2].wait(60)
-        wait_until(lambda: len(status_of(server.address).members) == 3, "all are back")
+        futures.append(pool.submit(workers[2].train, server.address, started[2]))
+        assert started[2].wait(60)
+        wait_until(lambda: len(status_of(server.address).members) == 3, "all workers are connected")
         server.end_run()
-        first, *others = (end.result(60) for end in ends)
+        first, *others = (end.result(60) for end in futures)
     assert len(others) == 2
     for other in others:
-        require_equal(first, other)
+        assert_equal_states(first, other)
     for name in ("table", "rotary", "mask", "order"):
-        assert first[name].numpy().tobytes() == given[name].numpy().tobytes(), f"{name} is as the first worker had it"
-    assert not torch.equal(first["book.codes"], given["book.codes"]), "what training changed was kept"
+        assert first[name].numpy().tobytes() == initial[name].numpy().tobytes(), (
+            f"{name} keeps the first worker's values"
+        )
+    assert not torch.equal(first["book.codes"], initial["book.codes"]), "the changes from training are kept"
     assert first["book.started"]
     weight = workers[0].model.eval().first.weight.detach()
     assert torch.linalg.matrix_norm(weight, 2) == pytest.approx(1, abs=0.2)
@@ -137,14 +138,14 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
     out = tmp_path / "model.safetensors"
     assert processes.loscar("fetch", "--server", server.address, "--output", str(out)).wait() == 0
     saved = load_file(out)
-    require_equal(saved, final)
-    lacking = worker.model.load_state_dict(saved, strict=False)
-    assert lacking.missing_keys == ["base"]
-    assert not lacking.unexpected_keys
+    assert_equal_states(saved, final)
+    load_result = worker.model.load_state_dict(saved, strict=False)
+    assert load_result.missing_keys == ["base"]
+    assert not load_result.unexpected_keys
 
 
-def test_a_saved_worker_comes_back_with_what_training_changed(processes: Processes) -> None:
-    """Also where that is a frozen parameter, as in a teacher that follows its student."""
+def test_resumed_worker_keeps_the_tensors_that_training_changed(processes: Processes) -> None:
+    """This includes a frozen parameter, as in a teacher model that follows its student."""
     server = processes.server("--run-name", "again", "--min-workers", "1")
     worker = Worker(0)
     with loscar.join(server.address, worker.model, name="w") as session:
@@ -154,28 +155,28 @@ def test_a_saved_worker_comes_back_with_what_training_changed(processes: Process
                 worker.model.base.lerp_(worker.model.first.weight, 0.1)
         state, model = session.state_dict(), worker.model.state_dict()
         session.close()
-    again = Worker(1)
-    again.model.load_state_dict(model)
-    with loscar.join(server.address, again.model, state_dict=state) as session:
+    resumed = Worker(1)
+    resumed.model.load_state_dict(model)
+    with loscar.join(server.address, resumed.model, state_dict=state) as session:
         assert session.steps == 20
-        assert again.model.book.started
-        again.step(session)
+        assert resumed.model.book.started
+        resumed.step(session)
         session.close()
     other = Worker(2)
     with pytest.raises(ModelMismatchError, match=r"frozen base float32\[16x16\] has other values"):
         loscar.join(server.address, other.model, state_dict=state)
 
 
-def test_another_base_model_is_refused_by_name(processes: Processes) -> None:
+def test_different_base_model_is_rejected_with_the_tensor_name(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(loscar.join, server.address, Unlike(0), name="first")
-        wait_until(lambda: status_of(server.address).members, "the first worker is there")
+        first = pool.submit(loscar.join, server.address, MachineDependentModel(0), name="first")
+        wait_until(lambda: status_of(server.address).members, "the first worker has joined")
         with pytest.raises(
             ModelMismatchError, match=r"frozen base float32\[16x16\] has other values: length"
         ) as raised:
-            loscar.join(server.address, Unlike(1, base=2.0))
+            loscar.join(server.address, MachineDependentModel(1, base=2.0))
         assert "pretrained weights" in raised.value.hint
-        second = loscar.join(server.address, Unlike(1), name="second")
+        second = loscar.join(server.address, MachineDependentModel(1), name="second")
         first.result(60).close()
         second.close()

@@ -1,4 +1,4 @@
-"""The arguments of `join`, what the server compares on joining, and what joining does to the process."""
+"""Tests of the arguments of `join`, the settings that the server compares, and the effects on the process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"run_name": b"short"},
         {"run_name": 7},
@@ -48,9 +48,9 @@ def test_run_name_is_a_name_or_the_id_of_a_session(processes: Processes) -> None
     ],
     ids=str,
 )
-def test_invalid_argument_is_named_before_connecting(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=next(iter(wrong))):
-        loscar.join("127.0.0.1:1", nn.Linear(2, 1), **wrong)
+def test_invalid_argument_is_named_before_connecting(invalid: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=next(iter(invalid))):
+        loscar.join("127.0.0.1:1", nn.Linear(2, 1), **invalid)
 
 
 def test_sync_interval_of_zero_overrides_the_servers() -> None:

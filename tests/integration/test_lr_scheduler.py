@@ -1,4 +1,4 @@
-"""The share of a run that is over, and learning rates that follow it."""
+"""Tests of `Session.progress` and of the learning rate scheduler that follows it."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from loscar_lab.simulator.result import Churn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
 
-BEAT_S = 2.0
-"""Between two heartbeats of a simulated worker."""
+HEARTBEAT_INTERVAL_S = 2.0
+"""Interval between the heartbeats of a simulated worker."""
 
 
 @pytest.mark.parametrize("end", [{"rounds": 60}, {"duration_s": 60.0}, {"max_steps": 300}], ids=str)
 def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
-    """Two fast workers and a slow one, some of which die and are replaced."""
+    """Two workers are fast and one is slow. Some of them die and are replaced."""
     config = RunConfig(local_steps=3, overlap_steps=2, density=0.3, **end)
     links, step_s = parse_links("rtt=20ms", 3), (0.2, 0.2, 0.5)
-    more: dict[str, Any] = {"churn": Churn(0.3, interval_s=15.0, downtime_s=2.0)}
+    options: dict[str, Any] = {"churn": Churn(0.3, interval_s=15.0, downtime_s=2.0)}
     seen: dict[object, list[float]] = defaultdict(list)
     spread: list[float] = []
 
-    def merged(index: int, *_: object) -> None:
+    def on_merge(index: int, *_: object) -> None:
         sessions = [w.session for w in simulation._workers if w.alive and w.session.started and not w.session.finished]
         for session in sessions:
             assert session.progress is not None
@@ -48,21 +48,25 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
         latest = [seen[session][-1] for session in sessions]
         spread.append(max(latest) - min(latest))
 
-    simulation = Simulation(SimulationPlan(load_task("tiny_task:Tiny"), config, 3, links, step_s, **more), None, merged)
+    simulation = Simulation(
+        SimulationPlan(load_task("tiny_task:Tiny"), config, 3, links, step_s, **options), None, on_merge
+    )
     before = [worker.session for worker in simulation._workers]
     assert [session.progress for session in before] == [0, 0, 0]
     result = simulation.run()
     assert result.deaths > 0
     assert [w.session.progress for w in simulation._workers if w.alive] == [1.0] * sum(result.per_worker.finished)
-    assert all(early <= late for shares in seen.values() for early, late in pairwise(shares))
-    # The others' steps are known two heartbeats later at most; rounds and times with the next message.
-    assert max(spread) <= (2 * BEAT_S / 0.2 / 300 if "max_steps" in end else 0.03)
-    assert min(shares[0] for session, shares in seen.items() if session not in before) > 0.1, "no newcomer begins at 0"
+    assert all(early <= late for values in seen.values() for early, late in pairwise(values))
+    # Other workers' steps are known within two heartbeats. Rounds and times arrive with the next message.
+    assert max(spread) <= (2 * HEARTBEAT_INTERVAL_S / 0.2 / 300 if "max_steps" in end else 0.03)
+    assert min(values[0] for session, values in seen.items() if session not in before) > 0.1, (
+        "no new worker starts at 0"
+    )
     assert max(seen[before[0]]) > 0.9 or before[0] is not simulation._workers[0].session
 
 
-def an_engine(**end: Any) -> WorkerEngine:
-    """As of round 3, 30 s after the run's beginning."""
+def make_engine(**end: Any) -> WorkerEngine:
+    """Create an engine 30 s after the start of its run."""
     view = FlatModel(nn.Linear(2, 2))
     engine = WorkerEngine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
     engine._run.config, engine._progress.elapsed_s = RunConfig(**end), 30.0
@@ -70,61 +74,61 @@ def an_engine(**end: Any) -> WorkerEngine:
     return engine
 
 
-def test_progress_stands_still_without_a_server_and_never_goes_back() -> None:
-    now, engine = 1000.0, an_engine(duration_s=100.0)
-    log = TrainingStats(lambda: now)
-    assert log.progress == 0
-    log.start_training(lambda: make_status(engine))
-    assert log.progress == pytest.approx(0.3)
+def test_progress_pauses_without_a_server_and_never_decreases() -> None:
+    now, engine = 1000.0, make_engine(duration_s=100.0)
+    stats = TrainingStats(lambda: now)
+    assert stats.progress == 0
+    stats.start_training(lambda: make_status(engine))
+    assert stats.progress == pytest.approx(0.3)
     now += 20
-    assert log.progress == pytest.approx(0.5), "also during a long round"
-    engine.plan = None  # the server is dead
+    assert stats.progress == pytest.approx(0.5), "progress advances during a long round"
+    engine.plan = None  # The server has died.
     now += 40
-    assert log.progress == pytest.approx(0.5)
+    assert stats.progress == pytest.approx(0.5)
     engine.plan, engine._progress.elapsed_s = SimpleNamespace(), 45.0  # type: ignore[assignment]
-    assert log.progress == pytest.approx(0.5), "the new server's clock is behind"
+    assert stats.progress == pytest.approx(0.5), "the new server's clock is behind"
     now += 10
-    assert log.progress == pytest.approx(0.55)
-    log.end_training()
-    assert log.progress == 1
+    assert stats.progress == pytest.approx(0.55)
+    stats.end_training()
+    assert stats.progress == 1
 
 
 def test_a_run_without_an_end_has_no_progress_and_no_schedule() -> None:
-    log = TrainingStats(lambda: 0.0)
-    log.start_training(lambda: make_status(an_engine()))
-    assert log.progress is None
+    stats = TrainingStats(lambda: 0.0)
+    stats.start_training(lambda: make_status(make_engine()))
+    assert stats.progress is None
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=1.0)
     with pytest.raises(ConfigError, match="no end") as caught:
-        loscar.lr_scheduler(optimizer, log)
+        loscar.lr_scheduler(optimizer, stats)
     assert "--duration" in (caught.value.hint or "")
 
 
 def rates(*progress: float, **options: Any) -> list[float]:
-    """Learning rates at these shares of a run; the highest is 2."""
+    """Return the learning rates at the given progress values, for a base rate of 2."""
     session = SimpleNamespace(progress=0.0)
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=2.0)
     scheduler = loscar.lr_scheduler(optimizer, session, **options)
-    found = []
+    result = []
     for session.progress in progress:
         optimizer.step()
         scheduler.step()
-        found.append(optimizer.param_groups[0]["lr"])
-    return found
+        result.append(optimizer.param_groups[0]["lr"])
+    return result
 
 
-def test_shapes() -> None:
+def test_schedule_shapes_give_the_expected_rates() -> None:
     assert rates(0, 0.05, 0.1, 0.55, 1, warmup_ratio=0.1) == pytest.approx([0.2, 1.1, 2, 1.1, 0.2])
     assert rates(0, 0.25, 1, warmup_ratio=0, min_lr_ratio=0) == pytest.approx([2, 1 + np.cos(np.pi / 4), 0])
     assert rates(0.2, 0.4, 1, shape="linear", warmup_ratio=0.2, min_lr_ratio=0) == pytest.approx([2, 1.5, 0])
-    assert rates(0.5, 0.75, 1, shape=lambda share: 3 * share, warmup_ratio=0.5) == pytest.approx([0, 3, 6])
-    for wrong in ({"shape": "round"}, {"warmup_ratio": 1}, {"min_lr_ratio": -1}):
+    assert rates(0.5, 0.75, 1, shape=lambda fraction: 3 * fraction, warmup_ratio=0.5) == pytest.approx([0, 3, 6])
+    for invalid in ({"shape": "round"}, {"warmup_ratio": 1}, {"min_lr_ratio": -1}):
         with pytest.raises(ConfigError):
-            rates(0, **wrong)
+            rates(0, **invalid)
 
 
-def test_a_late_worker_begins_at_the_others_learning_rate(processes: Processes) -> None:
+def test_late_worker_starts_at_the_learning_rate_of_the_others(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "120", "--local-steps", "2", "--density", "0.5")
-    half, joined = threading.Event(), threading.Event()
+    halfway, joined = threading.Event(), threading.Event()
     rates: dict[str, list[float]] = {"first": [], "late": []}
 
     def train(name: str) -> None:
@@ -144,19 +148,19 @@ def test_a_late_worker_begins_at_the_others_learning_rate(processes: Processes) 
                 if name == "late":
                     joined.set()
                 elif session.round >= 60:
-                    half.set()
-                    joined.wait(0.05)  # slow steps, so that the run is not over before the other one is here
+                    halfway.set()
+                    joined.wait(0.05)  # Slow down, so that the run lasts until the late worker has joined.
             assert session.progress == 1
 
-    def come_late() -> None:
-        assert half.wait(60)
+    def join_late() -> None:
+        assert halfway.wait(60)
         train("late")
 
     with ThreadPoolExecutor(1) as pool:
-        late = pool.submit(come_late)
+        late = pool.submit(join_late)
         train("first")
         late.result()
     assert rates["first"][0] == 0
     assert max(rates["first"]) > 0.099
-    assert min(rates["first"]) <= rates["late"][0] < 0.055, "not with a warm-up, and not at the full rate"
+    assert min(rates["first"]) <= rates["late"][0] < 0.055, "the late worker starts past the peak"
     assert rates["late"] == sorted(rates["late"], reverse=True)

@@ -1,4 +1,4 @@
-"""Local MixVR: its budget, its weights, and workers that come late."""
+"""Tests of Local MixVR: its budget, its step coefficients, and workers that join late."""
 
 from __future__ import annotations
 
@@ -32,15 +32,18 @@ from loscar_netem.link_spec import LinkSpec
 
 
 @pytest.mark.parametrize(
-    ("budget", "share", "local", "averaging"), [(16, 0.1, 14, 2), (10, 0.1, 9, 1), (2, 0.5, 1, 1), (100, 0.29, 71, 29)]
+    ("budget", "sync_fraction", "local", "averaging"),
+    [(16, 0.1, 14, 2), (10, 0.1, 9, 1), (2, 0.5, 1, 1), (100, 0.29, 71, 29)],
 )
-def test_the_budget_is_split(budget: int, share: float, local: int, averaging: int) -> None:
-    method = MixVr(budget, share)
+def test_budget_is_split_into_local_steps_and_averaging_batches(
+    budget: int, sync_fraction: float, local: int, averaging: int
+) -> None:
+    method = MixVr(budget, sync_fraction)
     assert (method.local_steps, method.averaging_batches) == (local, averaging)
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("mixvr:budget=4,sync_fraction=0.9", "leave 0 local steps and 4 minibatches"),
         ("mixvr:budget=1", "leave 0 local steps and 1 minibatches"),
@@ -53,8 +56,8 @@ def test_the_budget_is_split(budget: int, share: float, local: int, averaging: i
         ("mixvr:budget=-3", "is not in 1"),
     ],
 )
-def test_bad_options_are_refused(text: str, says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_options_are_rejected(text: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         parse_method(text)
 
 
@@ -63,14 +66,14 @@ def run_config(text: str, **values: object) -> RunConfig:
     return RunConfig(**apply_method_config(method, values | {"method": method.to_spec()}, ()))
 
 
-def test_its_local_steps_are_the_budget_s() -> None:
+def test_local_steps_follow_from_the_budget() -> None:
     config = run_config("mixvr:budget=8,sync_fraction=0.25")
     assert (config.local_steps, config.overlap_steps, config.selection) == (6, 0, SelectionKind.ALL)
     with pytest.raises(ConfigError, match="--local-steps 5 is not mixvr, which has 6"):
         apply_method_config(parse_method("mixvr:budget=8,sync_fraction=0.25"), {"local_steps": 5}, ["local_steps"])
 
 
-def test_weights() -> None:
+def test_step_coefficients_follow_the_schedule() -> None:
     theory = MixVr()
     assert theory.step_coefficients(1) == (1.0, 2 / 3, 1.0)
     assert theory.step_coefficients(8) == (8.0, 0.2, 0.125)
@@ -78,8 +81,8 @@ def test_weights() -> None:
     assert (fixed.step_coefficients(1), fixed.step_coefficients(8)) == ((1.0, 0.9, 1.0), (1.0, 0.9, 0.2))
 
 
-def test_alone_and_without_noise_it_finds_the_minimum() -> None:
-    """The theory's schedule on a quadratic, with η = 1/(8 L T)."""
+def test_single_worker_without_noise_finds_the_minimum() -> None:
+    """The schedule from the paper's theory runs on a quadratic, with η = 1/(8 L T)."""
     scales = torch.tensor([1.0, 0.5, 0.1])
     model = nn.Linear(3, 1, bias=False)
     with torch.no_grad():
@@ -90,7 +93,7 @@ def test_alone_and_without_noise_it_finds_the_minimum() -> None:
 
     steps = 400
     optimizer = MixVR(model, lr=1 / (8 * steps), minibatch=lambda: loss)
-    optimizer.state[model.weight]["d"].copy_(scales)  # the gradient at the start
+    optimizer.state[model.weight]["d"].copy_(scales)  # The initial gradient.
     losses = [float(optimizer.step(loss)) for _ in range(steps)]
     assert optimizer.param_groups[0]["t"] == steps + 1
     assert losses[-1] < 0.02 * losses[0]
@@ -98,71 +101,76 @@ def test_alone_and_without_noise_it_finds_the_minimum() -> None:
         optimizer.step()
 
 
-def half_at(round: int, text: str = "mixvr") -> Any:
-    """What an optimizer sees of a session that has begun in that round."""
+def model_sync_at(round: int, text: str = "mixvr") -> Any:
+    """Return a fake `ModelSync` of a worker that joined in the given round."""
     joined = {"joined_at_start": round == 0, "position": Position(1, round)}
     return SimpleNamespace(method=parse_method(text), round=0, **joined)
 
 
-def optimizer_of(model: nn.Module, loss: Any) -> MixVR:
+def make_optimizer(model: nn.Module, loss: Any) -> MixVR:
     return MixVR(model, lr=0.1, minibatch=lambda: loss)
 
 
-def test_the_run_s_options_count() -> None:
+def test_optimizer_adopts_the_method_options_of_the_run() -> None:
     model = nn.Linear(2, 1)
-    optimizer = optimizer_of(model, lambda: (model.weight.sum() + model.bias) ** 2)
-    optimizer.prepare_sync(half_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"))
+    optimizer = make_optimizer(model, lambda: (model.weight.sum() + model.bias) ** 2)
+    optimizer.prepare_sync(model_sync_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"))
     assert optimizer._method == parse_method("mixvr:budget=4,sync_fraction=0.5,schedule=fixed")
     with pytest.raises(ConfigError, match="the run's method is dppf, not mixvr"):
-        optimizer_of(model, lambda: model.weight.sum()).prepare_sync(half_at(0, "dppf"))
+        make_optimizer(model, lambda: model.weight.sum()).prepare_sync(model_sync_at(0, "dppf"))
 
 
 @pytest.mark.parametrize("round_", [0, 1, 2, 40])
-def test_a_newcomer_is_as_old_as_the_others(round_: int) -> None:
-    """Each round has ⌊(1 − α)K⌋ local steps and the synchronisation's. Only at the start there is something to average
-    at once."""
+def test_new_worker_starts_at_the_step_count_of_the_others(round_: int) -> None:
+    """Each round has ⌊(1 − α)K⌋ local steps and one synchronization step.
+
+    Only a worker that joins at the start has a vector to average immediately.
+    """
     model = nn.Linear(2, 1)
-    optimizer = optimizer_of(model, lambda: model.weight.sum())
-    vector = optimizer.prepare_sync(half_at(round_, "mixvr:budget=8,sync_fraction=0.25"))
+    optimizer = make_optimizer(model, lambda: model.weight.sum())
+    vector = optimizer.prepare_sync(model_sync_at(round_, "mixvr:budget=8,sync_fraction=0.25"))
     assert optimizer.param_groups[0]["t"] == 1 + round_ * 7
     assert (vector is None) == (round_ > 0)
 
 
-def test_a_synchronisation_moves_averages_and_corrects() -> None:
-    """Without noise the estimator is the gradient, at the average too; only a merged round has a synchronisation."""
+def test_synchronization_steps_averages_and_corrects() -> None:
+    """Without noise, the estimator equals the gradient, also at the average. Only a merged round synchronizes."""
     model = nn.Linear(3, 1, bias=False)
 
     def loss() -> torch.Tensor:
         return 0.5 * (model.weight**2).sum()
 
-    optimizer, half = optimizer_of(model, loss), half_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed")
-    own = optimizer.state[model.weight]
-    assert optimizer.prepare_sync(half) is not None
-    assert optimizer.prepare_sync(half) is None
+    optimizer, model_sync = (
+        make_optimizer(model, loss),
+        model_sync_at(0, "mixvr:budget=4,sync_fraction=0.5,schedule=fixed"),
+    )
+    state = optimizer.state[model.weight]
+    assert optimizer.prepare_sync(model_sync) is not None
+    assert optimizer.prepare_sync(model_sync) is None
     for _ in range(2):
         optimizer.take_step(loss)
-    assert optimizer.param_groups[0]["t"] == 4  # with the move of the synchronisation
-    assert not torch.equal(own["x_prev"], model.weight)
-    half.round = 1
+    assert optimizer.param_groups[0]["t"] == 4  # This includes the synchronization step.
+    assert not torch.equal(state["x_prev"], model.weight)
+    model_sync.round = 1
     average = torch.tensor([[2.0, -1.0, 0.5]])
     with torch.no_grad():
         model.weight.copy_(average)
-    vector = optimizer.prepare_sync(half)
+    vector = optimizer.prepare_sync(model_sync)
     assert vector is not None
-    torch.testing.assert_close(vector, torch.cat([own["w"][0], average[0]]))
+    torch.testing.assert_close(vector, torch.cat([state["w"][0], average[0]]))
     optimizer.load_average(torch.arange(6.0))
-    assert (own["w"].tolist(), own["d"].tolist()) == ([[0, 1, 2]], [[3, 4, 5]])
+    assert (state["w"].tolist(), state["d"].tolist()) == ([[0, 1, 2]], [[3, 4, 5]])
 
 
-def test_the_estimator_follows_a_model_that_was_moved() -> None:
-    """As by a catch-up after an absence, or by a recovery."""
+def test_estimator_follows_weights_that_were_overwritten() -> None:
+    """A catch-up after an absence or a recovery overwrites the weights."""
     model = nn.Linear(3, 1, bias=False)
 
     def loss() -> torch.Tensor:
         return (model.weight**4).sum()
 
-    optimizer = optimizer_of(model, loss)
-    optimizer.prepare_sync(half_at(6, "mixvr:schedule=fixed"))
+    optimizer = make_optimizer(model, loss)
+    optimizer.prepare_sync(model_sync_at(6, "mixvr:schedule=fixed"))
     for _ in range(3):
         with torch.no_grad():
             model.weight.copy_(torch.randn(1, 3))
@@ -170,55 +178,55 @@ def test_the_estimator_follows_a_model_that_was_moved() -> None:
         torch.testing.assert_close(optimizer.state[model.weight]["d"], 4 * model.weight.detach() ** 3)
 
 
-def test_parameters_that_are_not_float32_are_refused() -> None:
+def test_parameters_that_are_not_float32_are_rejected() -> None:
     model = nn.Linear(2, 1).to(torch.bfloat16)
     with pytest.raises(ConfigError, match="float32"):
-        optimizer_of(model, lambda: model.weight.sum())
+        make_optimizer(model, lambda: model.weight.sum())
 
 
-# --- methods whose workers have a place of their own --------------------------------------------------------
+# --- Methods whose workers keep their own weights -----------------------------------------------------------
 
 
 @pytest.mark.parametrize("text", ["dppf", "blend", "overlap-local-sgd"])
-def test_what_is_given_back_does_not_move_who_stays(text: str) -> None:
-    """Such a worker was never moved by the term that was given up."""
+def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> None:
+    """The abandoned term never moved such a worker, so there is nothing to undo."""
     model = nn.Linear(3, 1, bias=False)
     view = FlatModel(model)
     engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     session = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     engine._run.config = RunConfig(method=text)
-    [half] = session.model_syncs
-    before, anchor, gift = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
+    [model_sync] = session.model_syncs
+    before, anchor, correction = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (
-        CorrectionUpdate(None, gift),
-        CorrectionUpdate(np.array([0, 2]), -gift[:2]),
-        CatchUpUpdate(None, anchor, gift, None, long_absence=False),
+        CorrectionUpdate(None, correction),
+        CorrectionUpdate(np.array([0, 2]), -correction[:2]),
+        CatchUpUpdate(None, anchor, correction, None, long_absence=False),
     ):
         session.communicator.deliver([update])
-        half.merge_pending()
+        model_sync.merge_pending()
         np.testing.assert_array_equal(view.read_parameters(), before)
 
 
-def test_its_state_survives() -> None:
+def test_optimizer_state_survives_a_state_dict_round_trip() -> None:
     model = nn.Linear(3, 1)
-    optimizer = optimizer_of(model, lambda: model.weight.sum())
-    optimizer.prepare_sync(half_at(0))
+    optimizer = make_optimizer(model, lambda: model.weight.sum())
+    optimizer.prepare_sync(model_sync_at(0))
     for _ in range(3):
         optimizer.take_step(lambda: (model.weight**2).sum())
-    again = optimizer_of(model, lambda: model.weight.sum())
-    again.load_state_dict(optimizer.state_dict())
-    assert again.param_groups[0]["t"] == 4
-    assert str(again.state_dict()) == str(optimizer.state_dict())
-    assert again.prepare_sync(half_at(5, "mixvr:budget=8,sync_fraction=0.25")) is None
-    assert again.param_groups[0]["t"] == 36
-    torch.testing.assert_close(again.state[model.weight]["d"], optimizer.state[model.weight]["d"])
+    restored = make_optimizer(model, lambda: model.weight.sum())
+    restored.load_state_dict(optimizer.state_dict())
+    assert restored.param_groups[0]["t"] == 4
+    assert str(restored.state_dict()) == str(optimizer.state_dict())
+    assert restored.prepare_sync(model_sync_at(5, "mixvr:budget=8,sync_fraction=0.25")) is None
+    assert restored.param_groups[0]["t"] == 36
+    torch.testing.assert_close(restored.state[model.weight]["d"], optimizer.state[model.weight]["d"])
 
 
-def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
-    """The newcomers' estimators belong to the model that they were given."""
+def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
+    """A new worker's estimator must match the model that the worker received."""
     task = load_task("digits", batch_size=16)
     config = run_config("mixvr:budget=8,schedule=fixed", rounds=30, eval_every=10, seed=3)
-    found = []
+    results = []
     for churn in (0.0, 0.34):
         plan = SimulationPlan(
             task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=Churn(churn, interval_s=0.4, downtime_s=0.1)
@@ -226,16 +234,16 @@ def test_workers_that_die_and_come_back_learn_as_the_others() -> None:
         result = Simulation(plan).run()
         counts = result.contributions
         assert counts["sent"] == counts["included"] + counts["deferred"] + counts["outstanding"]
-        found.append((result.deaths, result.evaluations[-1].loss))
-    (no_deaths, in_peace), (deaths, disturbed) = found
+        results.append((result.deaths, result.evaluations[-1].loss))
+    (no_deaths, stable_loss), (deaths, churn_loss) = results
     assert no_deaths == 0
     assert deaths >= 3
-    assert disturbed < 1.5 * in_peace
+    assert churn_loss < 1.5 * stable_loss
 
 
 @pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_path: Path, shards: int) -> None:
-    """The server tells them the method. A run over two servers averages w and d at the first one."""
+    """The server sends the method to the workers. With two shards, the first server averages w and d."""
     common = (
         "--method",
         "mixvr:budget=4,schedule=fixed",
@@ -246,17 +254,17 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
         "--worker-timeout",
         "4s",
     )
-    common += ("--recovery-timeout", "1s")  # the end does not wait longer for the one that is lost
+    common += ("--recovery-timeout", "1s")  # This limits the wait for the killed worker at the end.
     servers = []
     for i in range(shards):
-        own = ("--shard", f"{i}/{shards}") if shards > 1 else ()
-        servers.append(processes.server(*common, *own, *(("--rounds", "25") if i == 0 else ())))
-    where = ("--server", ";".join(server.address for server in servers), "--task", "tiny_task:Tiny")
+        flags = ("--shard", f"{i}/{shards}") if shards > 1 else ()
+        servers.append(processes.server(*common, *flags, *(("--rounds", "25") if i == 0 else ())))
+    arguments = ("--server", ";".join(server.address for server in servers), "--task", "tiny_task:Tiny")
     workers = []
     for i in range(3):
-        own = ("--name", f"w{i}", "--step-time", "10ms", "--threads", "1", "--save-model", str(tmp_path / f"{i}"))
-        workers.append(processes.loscar("worker", *where, *own, cwd=HARNESS))
-    wait_until(lambda: status_of(servers[0].address).round >= 5, "rounds go on")
+        flags = ("--name", f"w{i}", "--step-time", "10ms", "--threads", "1", "--save-model", str(tmp_path / f"{i}"))
+        workers.append(processes.loscar("worker", *arguments, *flags, cwd=HARNESS))
+    wait_until(lambda: status_of(servers[0].address).round >= 5, "rounds advance")
     workers[2].signal(signal.SIGKILL)
     assert [worker.wait() for worker in workers[:2]] == [0, 0]
     assert (tmp_path / "0").read_bytes() == (tmp_path / "1").read_bytes()

@@ -1,4 +1,4 @@
-"""LoRA adapters in a run, and as the folders that PEFT and transformers load."""
+"""Tests of LoRA adapters in a run, and of the exported directories that PEFT and transformers load."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 
 @pytest.fixture(autouse=True)
 def offline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Imports take seconds, so tests and their helpers do them."""
+    """Use offline mode and skip without PEFT. The imports take seconds, so they are inside the functions."""
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     pytest.importorskip("peft", reason="peft is not installed")
 
 
-def base() -> Any:
+def make_base_model() -> Any:
     import transformers
 
     torch.manual_seed(0)
@@ -35,10 +35,10 @@ def base() -> Any:
     return transformers.GPT2ForSequenceClassification(config)
 
 
-def adapted(seed: int) -> Any:
+def make_lora_model(seed: int) -> Any:
     import peft
 
-    model = base()
+    model = make_base_model()
     torch.manual_seed(seed)
     options = {"task_type": "SEQ_CLS", "r": 2, "target_modules": ["c_attn"], "fan_in_fan_out": True}
     return peft.get_peft_model(model, peft.LoraConfig(**options))
@@ -56,8 +56,8 @@ def train(server: Server, model: nn.Module, name: str) -> None:
 
 
 def fetch(processes: Processes, server: Server, source: Path, out: Path) -> str:
-    done = processes.loscar("fetch", "--server", server.address, "--config-from", str(source), "--output", str(out))
-    return "" if done.wait() == 0 else done.err
+    process = processes.loscar("fetch", "--server", server.address, "--config-from", str(source), "--output", str(out))
+    return "" if process.wait() == 0 else process.err
 
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["both", "only B"])
@@ -67,16 +67,16 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
     from loscar.integrations.peft import freeze_lora_a
 
     server = processes.server("--min-workers", "2", "--rounds", "6", "--local-steps", "2", "--linger", "1h")
-    models = [adapted(1), adapted(2)]
-    before = base().state_dict()
+    models = [make_lora_model(1), make_lora_model(2)]
+    before = make_base_model().state_dict()
     if frozen:
         for model in models:
             freeze_lora_a(model)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(train, [server, server], models, ["first", "second"]))
-    ours, others = (peft.get_peft_model_state_dict(model) for model in models)
-    assert len(ours) == 3, "A, B and the classifier"
-    for name, value in ours.items():
+    expected, others = (peft.get_peft_model_state_dict(model) for model in models)
+    assert len(expected) == 3, "A, B and the classifier"
+    for name, value in expected.items():
         assert value.numpy().tobytes() == others[name].numpy().tobytes(), name
     for name, value in models[0].get_base_model().state_dict().items():
         if "lora" not in name and "score" not in name:
@@ -84,10 +84,10 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
 
     models[1].save_pretrained(tmp_path / "worker")
     assert fetch(processes, server, tmp_path / "worker", tmp_path / "fetched") == ""
-    loaded = peft.PeftModel.from_pretrained(base(), tmp_path / "fetched")
+    loaded = peft.PeftModel.from_pretrained(make_base_model(), tmp_path / "fetched")
     for name, value in peft.get_peft_model_state_dict(loaded).items():
-        assert torch.equal(value, ours[name]), name
-    # Without the worker's weights, only what the run trains is known.
+        assert torch.equal(value, expected[name]), name
+    # Without the worker's weights file, only the trained tensors are available.
     (tmp_path / "worker" / "adapter_model.safetensors").unlink()
     error = fetch(processes, server, tmp_path / "worker", tmp_path / "again")
     assert ("the run does not train" in error) == frozen, error
@@ -106,12 +106,12 @@ def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> N
         adapter = peft.PromptTuningConfig(task_type="SEQ_CLS", num_virtual_tokens=2)
     elif kind == "a computed prompt":
         adapter = peft.PromptEncoderConfig(task_type="SEQ_CLS", num_virtual_tokens=2, encoder_hidden_size=4)
-    elif kind == "VeRA":  # it has buffers, of which the file has one for all layers
+    elif kind == "VeRA":  # VeRA has buffers, and the file stores one copy for all layers.
         adapter = peft.VeraConfig(task_type="SEQ_CLS", r=2, target_modules=["c_attn"], fan_in_fan_out=True)
     else:
         more = {"lora_bias": True} if kind == "biases" else {"use_dora": True}
         adapter = peft.LoraConfig(task_type="SEQ_CLS", r=2, target_modules=["c_attn"], fan_in_fan_out=True, **more)
-    model = peft.get_peft_model(base(), adapter)
+    model = peft.get_peft_model(make_base_model(), adapter)
     if "frozen" in kind:
         freeze_lora_a(model)
     model.save_pretrained(tmp_path / "worker")
@@ -120,18 +120,18 @@ def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> N
             parameter += parameter.requires_grad
     view = FlatModel(model)
     save_pretrained(tmp_path / "worker", tmp_path / "fetched", view.layout, view.read_parameters(), view.read_buffers())
-    loaded = peft.PeftModel.from_pretrained(base(), tmp_path / "fetched")
-    ours, others = map(peft.get_peft_model_state_dict, (model, loaded))
-    assert ours.keys() == others.keys()
-    for name, value in ours.items():
+    loaded = peft.PeftModel.from_pretrained(make_base_model(), tmp_path / "fetched")
+    expected, others = map(peft.get_peft_model_state_dict, (model, loaded))
+    assert expected.keys() == others.keys()
+    for name, value in expected.items():
         assert torch.equal(value, others[name]), name
 
 
-def test_a_partly_frozen_model_is_fetched_whole(processes: Processes, tmp_path: Path) -> None:
+def test_partly_frozen_model_is_fetched_completely(processes: Processes, tmp_path: Path) -> None:
     import transformers
 
     server = processes.server("--min-workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "1h")
-    model = base().bfloat16()
+    model = make_base_model().bfloat16()
     model.save_pretrained(tmp_path / "base", max_shard_size="1KB")
     model.transformer.requires_grad_(False)
     train(server, model, "only")
@@ -149,32 +149,34 @@ def test_a_partly_frozen_model_is_fetched_whole(processes: Processes, tmp_path: 
 def test_new_adapters_get_the_same_a_and_trained_ones_keep_theirs() -> None:
     from loscar.integrations.peft import freeze_lora_a
 
-    one, two, trained = adapted(1), adapted(2), adapted(3)
-    own = {name: value.clone() for name, value in trained.state_dict().items()}
+    one, two, trained = make_lora_model(1), make_lora_model(2), make_lora_model(3)
+    initial = {name: value.clone() for name, value in trained.state_dict().items()}
     for name, parameter in trained.named_parameters():
         if "lora_B" in name:
             nn.init.ones_(parameter)
     for model in (one, two, trained):
         freeze_lora_a(model)
-        assert not any("lora_A" in segment.name for segment in FlatModel(model).layout.parameters)
+        assert not any("lora_A" in spec.name for spec in FlatModel(model).layout.parameters)
     for name, value in one.state_dict().items():
         if "lora_A" in name:
             assert torch.equal(value, two.state_dict()[name])
             assert 0.5 < value.std() * 3**0.5 * 8**0.5 < 1.5, "uniform within 1/√8"
-            assert torch.equal(trained.state_dict()[name], own[name])
+            assert torch.equal(trained.state_dict()[name], initial[name])
     with pytest.raises(ConfigError, match="no LoRA adapter"):
-        freeze_lora_a(base())
+        freeze_lora_a(make_base_model())
 
 
-def test_adapters_within_a_sentence_transformer(tmp_path: Path) -> None:
-    """Its files name them as PEFT does, without their place in the model."""
+def test_adapters_within_a_sentence_transformer_are_exported(tmp_path: Path) -> None:
+    """The adapter file uses PEFT's names, without the prefix of the enclosing module."""
     import peft
     from safetensors.torch import load_file, save_file
 
     from loscar_cli.export.huggingface import save_pretrained
 
-    body = peft.inject_adapter_in_model(peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True), base())
-    ours = {
+    body = peft.inject_adapter_in_model(
+        peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True), make_base_model()
+    )
+    expected = {
         f"base_model.model.{name.replace('.default', '')}": value.detach().clone()
         for name, value in body.named_parameters()
         if "lora" in name
@@ -182,42 +184,42 @@ def test_adapters_within_a_sentence_transformer(tmp_path: Path) -> None:
     source, out = tmp_path / "worker", tmp_path / "fetched"
     source.mkdir()
     (source / "modules.json").write_text('[{"name": "0", "path": ""}]')
-    save_file({name: torch.zeros_like(value) for name, value in ours.items()}, source / "adapter_model.safetensors")
+    save_file({name: torch.zeros_like(value) for name, value in expected.items()}, source / "adapter_model.safetensors")
     view = FlatModel(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
     save_pretrained(source, out, view.layout, view.read_parameters(), view.read_buffers())
     written = load_file(out / "adapter_model.safetensors")
-    assert all(torch.equal(written[name], value) for name, value in ours.items())
+    assert all(torch.equal(written[name], value) for name, value in expected.items())
 
 
-def test_a_sentence_transformer_of_another_size_is_refused(tmp_path: Path) -> None:
-    """Its further layers would keep their old weights."""
+def test_sentence_transformer_of_another_size_is_rejected(tmp_path: Path) -> None:
+    """Its additional layers would keep their old weights."""
     from safetensors.torch import load_file, save_file
 
     from loscar_cli.export.huggingface import save_pretrained
 
-    body = base()
+    body = make_base_model()
     view = FlatModel(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
-    ours = {name: value.detach().clone() for name, value in body.named_parameters()}
+    expected = {name: value.detach().clone() for name, value in body.named_parameters()}
     source = tmp_path / "source"
     source.mkdir()
     (source / "modules.json").write_text('[{"name": "0", "path": ""}]')
-    more = {name.replace("h.0", "h.1"): torch.zeros_like(value) for name, value in ours.items()}
-    assert more.keys() != ours.keys()
-    save_file(ours | more, source / "model.safetensors")
+    more = {name.replace("h.0", "h.1"): torch.zeros_like(value) for name, value in expected.items()}
+    assert more.keys() != expected.keys()
+    save_file(expected | more, source / "model.safetensors")
     fetched = view.layout, view.read_parameters(), view.read_buffers()
     with pytest.raises(ConfigError, match=r"the run's model has no 0\..*h\.1"):
         save_pretrained(source, tmp_path / "out", *fetched)
-    save_file({name: torch.zeros_like(value) for name, value in ours.items()}, source / "model.safetensors")
+    save_file({name: torch.zeros_like(value) for name, value in expected.items()}, source / "model.safetensors")
     save_pretrained(source, tmp_path / "out", *fetched)
     written = load_file(tmp_path / "out" / "model.safetensors")
-    assert all(torch.equal(written[name], value) for name, value in ours.items())
+    assert all(torch.equal(written[name], value) for name, value in expected.items())
 
 
 def test_settings_that_change_the_meaning_of_adapters_are_compared(processes: Processes) -> None:
     import peft
 
     def model(alpha: int = 8, dropout: float = 0.0, labels: str = "abc", **config: Any) -> nn.Module:
-        pretrained = base()
+        pretrained = make_base_model()
         pretrained.config.update({"id2label": dict(enumerate(labels)), **config})
         options: dict[str, Any] = {"r": 2, "target_modules": ["c_attn"], "fan_in_fan_out": True}
         return peft.get_peft_model(pretrained, peft.LoraConfig(lora_alpha=alpha, lora_dropout=dropout, **options))

@@ -1,4 +1,4 @@
-"""Several processes as one worker, with gloo on this machine's processors."""
+"""Tests of several ranks that form one worker, with Gloo on the CPU."""
 
 from __future__ import annotations
 
@@ -19,20 +19,24 @@ from loscar.session import Session
 
 pytestmark = pytest.mark.timeout(200)
 
-RUN = ["--density", "0.3", "--local-steps", "2", "--overlap-steps", "1"]
+SERVER_FLAGS = ["--density", "0.3", "--local-steps", "2", "--overlap-steps", "1"]
 WAIT_S = 100.0
 
 
-def ranks(processes: Processes, tmp_path: Path, part: str, server: str) -> list[Process]:
-    """The two processes of one worker."""
-    script, store = str(ROOT / "tests" / "harness" / "rank_script.py"), str(tmp_path / part)
-    return [processes.python(script, part, server, RANK=str(rank), LOSCAR_STORE=store) for rank in range(2)]
+def start_ranks(processes: Processes, tmp_path: Path, scenario: str, server: str) -> list[Process]:
+    """Start the two ranks of one worker."""
+    script, store = str(ROOT / "tests" / "harness" / "rank_script.py"), str(tmp_path / scenario)
+    return [processes.python(script, scenario, server, RANK=str(rank), LOSCAR_STORE=store) for rank in range(2)]
 
 
 @pytest.mark.slow
 def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "3", "--rounds", "8")
-    started = [p for part in ("wrap_first", "join_first") for p in ranks(processes, tmp_path, part, server.address)]
+    started = [
+        p
+        for scenario in ("wrap_first", "join_first")
+        for p in start_ranks(processes, tmp_path, scenario, server.address)
+    ]
     with loscar.join(server.address, model_of(9)) as session:
         assert torch.equal(session.all_reduce(torch.tensor([1.0, 3.0])), torch.tensor([1.0, 3.0]))
         while not session.finished:
@@ -44,20 +48,20 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
 
 @pytest.mark.slow
 def test_errors_are_raised_on_all_ranks(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server(*RUN, "--min-workers", "1", "--rounds", "100000")
-    for process in ranks(processes, tmp_path, "errors", server.address):
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", "--rounds", "100000")
+    for process in start_ranks(processes, tmp_path, "errors", server.address):
         assert process.wait(WAIT_S) == 0, process.err
 
 
 @pytest.mark.slow
 def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--method", "mixvr:budget=4,sync_fraction=0.5", "--min-workers", "1", "--rounds", "5")
-    started = ranks(processes, tmp_path, "mixvr", server.address)
+    started = start_ranks(processes, tmp_path, "mixvr", server.address)
     assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
     assert started[0].out == started[1].out
 
 
-def test_all_ranks_know_every_figure_of_a_session() -> None:
+def test_every_session_property_is_available_on_all_ranks() -> None:
     public = {name for name, value in vars(Session).items() if isinstance(value, property) and name[0] != "_"}
     assert public == {*BROADCAST_PROPERTIES, "closed", "layout"}
 
@@ -67,14 +71,16 @@ def test_several_ranks_need_no_subclass_of_session() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["pieces", "shares"])
-def test_what_a_group_cannot_do_is_refused(processes: Processes, tmp_path: Path, part: str) -> None:
-    """To train a model in pieces, or to share the run's data."""
-    for process in ranks(processes, tmp_path, part, "127.0.0.1:1"):
+@pytest.mark.parametrize("scenario", ["pieces", "shares"])
+def test_unsupported_features_are_rejected_for_a_process_group(
+    processes: Processes, tmp_path: Path, scenario: str
+) -> None:
+    """A process group supports neither sharded parameters nor split data."""
+    for process in start_ranks(processes, tmp_path, scenario, "127.0.0.1:1"):
         assert process.wait(WAIT_S) == 0, process.err
 
 
-def test_processes_of_torchrun_have_to_know_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torchrun_without_a_process_group_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "a run")
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(loscar.ConfigError, match="there is no process group"):
@@ -82,30 +88,30 @@ def test_processes_of_torchrun_have_to_know_each_other(monkeypatch: pytest.Monke
 
 
 def torchrun(processes: Processes, script: Path, *arguments: str) -> Process:
-    """Two ranks, which are started again once."""
+    """Start two ranks with torchrun, which restarts them at most once."""
     flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "--monitor-interval", "0.1"]
     command = ["-m", "torch.distributed.run", *flags, str(script), *arguments]
     return processes.python(*command, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
 
 
 @pytest.mark.slow
-def test_torchrun_brings_a_killed_rank_back(processes: Processes, tmp_path: Path) -> None:
-    """With the script of docs/own-model.md: both ranks are started again, and join as one worker."""
+def test_worker_rejoins_after_torchrun_restarts_a_killed_rank(processes: Processes, tmp_path: Path) -> None:
+    """The script comes from docs/own-model.md. Both ranks restart and join as one worker."""
     script = tmp_path / "train.py"
     script.write_text(next(body for _, body in fences(ROOT / "docs" / "own-model.md") if "init_process_group" in body))
-    server = processes.server(*RUN, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     run = torchrun(processes, script, server.address)
 
     def ranks_after(round_: int) -> dict[str, psutil.Process]:
-        """The ranks, once a later round is closed."""
-        wait_until(lambda: status_of(server.address).round > round_, "rounds are closed", WAIT_S)
+        """Wait for a round after `round_` and return the processes by rank."""
+        wait_until(lambda: status_of(server.address).round > round_, "rounds advance", WAIT_S)
         return {p.environ()["RANK"]: p for p in descendants(run.pid) if "RANK" in p.environ()}
 
     first = ranks_after(0)
     first["1"].kill()
     psutil.wait_procs(first.values(), WAIT_S)
-    again = ranks_after(status_of(server.address).round + 1)
-    assert again.keys() == first.keys() == {"0", "1"}
+    restarted = ranks_after(status_of(server.address).round + 1)
+    assert restarted.keys() == first.keys() == {"0", "1"}
     server.end_run()
     assert run.wait(WAIT_S) == 0, run.err
     assert run.out.count("the run is over") == 2
@@ -121,7 +127,7 @@ def test_a_trainer_of_two_processes_is_one_worker(
     processes: Processes, tmp_path: Path, framework: str, end: list[str]
 ) -> None:
     pytest.importorskip({"huggingface": "accelerate"}.get(framework, framework))
-    server = processes.server(*RUN, "--min-workers", "1", *end)
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", *end)
     script = ROOT / "tests" / "harness" / "trainer_script.py"
     run = torchrun(processes, script, framework, server.address, str(tmp_path / "saved"))
     assert run.wait(WAIT_S) == 0, run.err

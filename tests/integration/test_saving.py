@@ -1,4 +1,4 @@
-"""What others write to a file of a model that is in a run: all its weights, each once."""
+"""Tests that other libraries save every weight of a flattened model exactly once."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from loscar_core.protocol.layout import Shard
 
 
 class Net(nn.Module):
-    """An odd-sized parameter before others, as CLIP has it, one that is tied, and statistics."""
+    """A model with a scalar parameter before the others (as in CLIP), tied weights, and buffers."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
@@ -34,8 +34,8 @@ class Net(nn.Module):
         self.head.weight = self.body.weight
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.head(self.norm(self.body(x)) * self.scale)
-        return found
+        output: Tensor = self.head(self.norm(self.body(x)) * self.scale)
+        return output
 
 
 @pytest.fixture(params=[torch.float32, torch.bfloat16], ids=str)
@@ -45,7 +45,7 @@ def net(request: pytest.FixtureRequest) -> Net:
 
 
 @pytest.fixture
-def alone(tmp_path: Path) -> Iterator[None]:
+def single_rank_group(tmp_path: Path) -> Iterator[None]:
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     yield
     dist.destroy_process_group()
@@ -71,44 +71,49 @@ def join_and_copy(model: nn.Module) -> nn.Module:
     return copy.deepcopy(model)
 
 
-def with_safetensors(model: nn.Module, folder: Path) -> None:
-    save_model(model, str(folder / "model.safetensors"))
+def with_safetensors(model: nn.Module, directory: Path) -> None:
+    save_model(model, str(directory / "model.safetensors"))
 
 
-def with_the_hub(model: nn.Module, folder: Path) -> None:
-    pytest.importorskip("huggingface_hub", reason="huggingface_hub is not installed").save_torch_model(model, folder)
+def with_huggingface_hub(model: nn.Module, directory: Path) -> None:
+    pytest.importorskip("huggingface_hub", reason="huggingface_hub is not installed").save_torch_model(model, directory)
 
 
-def with_accelerate(model: nn.Module, folder: Path) -> None:
+def with_accelerate(model: nn.Module, directory: Path) -> None:
     accelerate = pytest.importorskip("accelerate", reason="accelerate is not installed")
-    accelerate.Accelerator(cpu=True).save_model(model, folder)
+    accelerate.Accelerator(cpu=True).save_model(model, directory)
 
 
-def with_a_state_of_accelerate(model: nn.Module, folder: Path) -> None:
+def with_accelerate_state(model: nn.Module, directory: Path) -> None:
     accelerator = pytest.importorskip("accelerate", reason="accelerate is not installed").Accelerator(cpu=True)
     accelerator.prepare(model)
-    accelerator.save_state(str(folder))
-    kept = copy.deepcopy(model.state_dict())
+    accelerator.save_state(str(directory))
+    expected = copy.deepcopy(model.state_dict())
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.zero_()
-    accelerator.load_state(str(folder))
-    assert all(torch.equal(value, kept[name]) for name, value in model.state_dict().items())
+    accelerator.load_state(str(directory))
+    assert all(torch.equal(value, expected[name]) for name, value in model.state_dict().items())
 
 
-WAYS = [
+SAVE_FUNCTIONS = [
     with_safetensors,
-    *(pytest.param(way, marks=pytest.mark.slow) for way in (with_the_hub, with_accelerate, with_a_state_of_accelerate)),
+    *(
+        pytest.param(function, marks=pytest.mark.slow)
+        for function in (with_huggingface_hub, with_accelerate, with_accelerate_state)
+    ),
 ]
 
 
-@pytest.mark.parametrize("save", WAYS, ids=lambda way: way.__name__)
-@pytest.mark.parametrize("joined", [join, join_wrapped, join_compiled, join_and_copy], ids=lambda how: how.__name__)
-@pytest.mark.usefixtures("alone")
+@pytest.mark.parametrize("save", SAVE_FUNCTIONS, ids=lambda function: function.__name__)
+@pytest.mark.parametrize(
+    "joined", [join, join_wrapped, join_compiled, join_and_copy], ids=lambda prepare: prepare.__name__
+)
+@pytest.mark.usefixtures("single_rank_group")
 def test_every_library_saves_the_whole_model(
     net: Net, joined: Callable[[nn.Module], nn.Module], save: Callable[[nn.Module, Path], None], tmp_path: Path
 ) -> None:
-    """They tell tied weights by their memory, and save only one of them."""
+    """The libraries detect tied weights by their shared memory and save only one of them."""
     expected = copy.deepcopy(net.state_dict())
     model: Any = joined(net)
     save(model, tmp_path)
@@ -120,7 +125,7 @@ def test_every_library_saves_the_whole_model(
     assert all(torch.equal(value, expected[name]) for name, value in other.state_dict().items())
 
 
-def test_one_weight_takes_only_its_own_bytes(net: Net) -> None:
+def test_saving_one_weight_writes_only_its_own_bytes(net: Net) -> None:
     net.wide = nn.Linear(1000, 1000)
     FlatModel(net)
     file = io.BytesIO()
@@ -138,23 +143,23 @@ def test_tied_weights_stay_tied(net: Net) -> None:
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_after_the_run_each_weight_can_be_freed_by_itself(net: Net, shards: int) -> None:
-    """Otherwise a model that is quantised afterwards would keep its old weights in memory."""
+def test_unflatten_gives_each_weight_its_own_storage(net: Net, shards: int) -> None:
+    """Otherwise a model that is quantized after the run would keep its old weights in memory."""
     view = FlatModel(net)
-    parts = [view.shard_view(Shard(index, shards)) for index in range(shards)]
+    shard_views = [view.shard_view(Shard(index, shards)) for index in range(shards)]
     values = view.read_parameters()
     addresses = {parameter.data_ptr() for parameter in net.parameters()}
-    common = [weakref.ref(storage) for storage in view.storages]
+    storages = [weakref.ref(storage) for storage in view.storages]
     view.unflatten()
     assert addresses.isdisjoint(parameter.data_ptr() for parameter in net.parameters())
-    assert not any(storage() is not None for storage in common)
-    assert np.array_equal(np.concatenate([part.read_parameters() for part in parts]), values)
+    assert not any(storage() is not None for storage in storages)
+    assert np.array_equal(np.concatenate([shard_view.read_parameters() for shard_view in shard_views]), values)
     assert net.head.weight is net.body.weight
     sizes = [parameter.untyped_storage().nbytes() for parameter in net.parameters()]
     assert sizes == [parameter.nbytes for parameter in net.parameters()]
 
 
-def test_a_model_that_was_moved_stays_where_it_is(net: Net) -> None:
+def test_unflatten_keeps_the_dtype_of_a_converted_model(net: Net) -> None:
     view = FlatModel(net)
     net.double()
     view.unflatten()

@@ -1,4 +1,4 @@
-"""Sessions in this process against a server in another: whole runs, wrong uses, and what must never block."""
+"""Tests of sessions against a server process: complete runs, misuse, and calls that must never block."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ pytestmark = pytest.mark.timeout(100)
 
 
 class Trainer:
-    """A model on noisy linear data; `step` is one optimizer step and one `session.step`."""
+    """Trains a model on random linear data. `step` takes one optimizer step and calls `session.step`."""
 
     def __init__(self, seed: int = 0, model: nn.Module | None = None, lr: float = 0.05) -> None:
         torch.manual_seed(seed)
@@ -84,49 +84,51 @@ class Trainer:
         return torch.cat([p.detach().float().reshape(-1) for p in self.model.parameters()]).numpy()
 
 
-QUICK = ["--density", "0.5", "--local-steps", "2", "--min-workers", "1"]
+SERVER_FLAGS = ["--density", "0.5", "--local-steps", "2", "--min-workers", "1"]
 
 
-def test_a_busy_loop_does_not_end_a_training_that_saves_its_state(
+def test_busy_event_loop_does_not_fail_state_dict_or_global_model(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a large model on a slow machine it may be busy for long."""
-    server, trainer = processes.server(*QUICK), Trainer()
+    """With a large model on a slow machine, the event loop can be busy for a long time."""
+    server, trainer = processes.server(*SERVER_FLAGS), Trainer()
     with join(server, trainer) as session:
         monkeypatch.setattr(background, "CLOSE_TIMEOUT_S", 0.05)
-        for ask in (session.state_dict, lambda: session.global_model().__enter__()):
+        for call in (session.state_dict, lambda: session.global_model().__enter__()):
             session._properties.primary_runner._loop.call_soon_threadsafe(time.sleep, 0.3)
-            ask()
+            call()
         monkeypatch.undo()
         session.close()
 
 
 class Callback:
-    """What libraries keep with a model, and save or copy with it."""
+    """An object that libraries keep with a model, and save or copy together with it."""
 
     def __init__(self, session: Session, model: nn.Module) -> None:
         self.session, self.model = session, model
 
 
-@pytest.mark.parametrize("copied", [copy.deepcopy, lambda callback: pickle.loads(pickle.dumps(callback))])
-def test_what_holds_a_session_can_be_saved_and_copied(processes: Processes, copied: Callable[[Callback], Any]) -> None:
-    server, trainer = processes.server(*QUICK), Trainer()
+@pytest.mark.parametrize("make_copy", [copy.deepcopy, lambda callback: pickle.loads(pickle.dumps(callback))])
+def test_object_that_holds_a_session_can_be_pickled_and_copied(
+    processes: Processes, make_copy: Callable[[Callback], Any]
+) -> None:
+    server, trainer = processes.server(*SERVER_FLAGS), Trainer()
     with join(server, trainer) as session:
         for _ in range(4):
             trainer.step(session)
-        found = copied(Callback(session, trainer.model))
-        assert (found.session.name, found.session.steps, found.session.finished) == ("w", 4, False)
-        assert all(map(torch.equal, found.model.parameters(), trainer.model.parameters()))
+        duplicate = make_copy(Callback(session, trainer.model))
+        assert (duplicate.session.name, duplicate.session.steps, duplicate.session.finished) == ("w", 4, False)
+        assert all(map(torch.equal, duplicate.model.parameters(), trainer.model.parameters()))
         with pytest.raises(SessionFailedError, match="join again"):
-            found.session.step()
-        del found
+            duplicate.session.step()
+        del duplicate
         server.end_run()
         trainer.run(session)
-    assert copied(Callback(session, trainer.model)).session.finished
+    assert make_copy(Callback(session, trainer.model)).session.finished
 
 
-def test_a_worker_that_is_told_of_further_addresses_says_so() -> None:
-    """Otherwise a server that lost its state would go on with a few workers, while the others train elsewhere (R9)."""
+def test_hello_reports_other_servers_after_set_address() -> None:
+    """Otherwise a server that lost its state could resume with a few workers while the rest train elsewhere (R9)."""
     view, (first, second) = FlatModel(nn.Linear(2, 2)), (free_address(), free_address())
     options = ConnectionOptions((first,), connect_timeout_s=0.2)
     client = ShardedClient(view, JoinRequest("w", b"", bytes(16)), [options], SyncOverrides(), SessionHooks())
@@ -145,17 +147,19 @@ def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> S
     return loscar.join(server.address, trainer.model, name=name, **options)
 
 
-def departed(server: Server, name: str) -> str:
-    """Why a member left, once it has."""
-    found = wait_until(lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left")
-    return str(found[-1].reason)
+def departure_reason(server: Server, name: str) -> str:
+    """Wait until worker `name` has left and return the reason."""
+    departures = wait_until(
+        lambda: [d for d in status_of(server.address).departures if d.name == name], f"{name} has left"
+    )
+    return str(departures[-1].reason)
 
 
-# --- whole runs ---------------------------------------------------------------------------------------------
+# --- Complete runs ------------------------------------------------------------------------------------------
 
 
 def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
-    """Different initial models, one of them is taken over; in the end both hold the consensus."""
+    """The workers start with different models, and the run adopts one of them. Both end with the global model."""
     server = processes.server("--density", "0.3", "--local-steps", "2", "--min-workers", "2", "--rounds", "6")
     trainers = [Trainer(0), Trainer(1)]
     rounds: list[list[RoundRecord]] = [[], []]
@@ -178,15 +182,15 @@ def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
         assert all(r.included for r in rounds[i])
         assert all(r.local_steps >= 2 for r in rounds[i][:-1])
         assert sum(r.local_steps + r.overlap_steps for r in rounds[i]) == session.steps
-        assert departed(server, f"w{i}") == "finished"
-    reports = status_of(server.address)
-    assert reports.phase == "finished"
-    assert not reports.rejection_counts
+        assert departure_reason(server, f"w{i}") == "finished"
+    status = status_of(server.address)
+    assert status.phase == "finished"
+    assert not status.rejection_counts
 
 
 def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
-    """Some libraries cannot stop at once. What is done after the block stays."""
-    server = processes.server(*QUICK, "--rounds", "3")
+    """Some libraries cannot stop immediately. Steps after the `with` block are kept."""
+    server = processes.server(*SERVER_FLAGS, "--rounds", "3")
     trainer = Trainer(model=nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 2)))
     with join(server, trainer) as session:
         trainer.run(session)
@@ -206,29 +210,29 @@ def test_steps_after_the_runs_end_are_undone(processes: Processes, caplog: pytes
         trainer.train()
         assert not is_final()
         addresses = {p.data_ptr() for p in trainer.model.parameters()}
-        known = weakref.ref(session._engine.anchor.vector)
+        anchor_ref = weakref.ref(session._engine.anchor.vector)
     assert is_final()
-    assert known() is None, "the copy of the run's model is gone"
-    assert addresses.isdisjoint(p.data_ptr() for p in trainer.model.parameters()), "each has memory of its own again"
+    assert anchor_ref() is None, "the copy of the global model is freed"
+    assert addresses.isdisjoint(p.data_ptr() for p in trainer.model.parameters()), "parameters are unflattened"
     assert [r.getMessage() for r in caplog.records if "after the run's end are undone" in r.getMessage()] != []
     assert len(caplog.records) == 1
     trainer.step(session)
     assert not is_final()
 
 
-def test_a_notebooks_cell_is_run_again(processes: Processes) -> None:
-    """Without a `with` block the interrupted one has left its session open."""
+def test_second_join_closes_an_abandoned_session(processes: Processes) -> None:
+    """An interrupted notebook cell without a `with` block leaves its session open."""
     server = processes.server("--min-workers", "1", "--duration", "1h", "--worker-timeout", "1000s")
     left = loscar.join(server.address, nn.Linear(2, 1))
     again = loscar.join(server.address, nn.Linear(2, 1), connect_timeout_s=20)
     with pytest.raises(loscar.SessionFailedError, match="closed"):
         left.step()
-    again.finish()  # nobody else is waited for
+    again.finish()  # The run does not wait for the abandoned session.
     again.close()
 
 
-def test_sessions_one_after_the_other_and_at_once(processes: Processes) -> None:
-    servers = [processes.server(*QUICK, "--rounds", "3", wait=False) for _ in range(4)]
+def test_sessions_run_sequentially_and_concurrently(processes: Processes) -> None:
+    servers = [processes.server(*SERVER_FLAGS, "--rounds", "3", wait=False) for _ in range(4)]
     for server in servers:
         server.wait_listening()
     for server in servers[:2]:
@@ -236,7 +240,7 @@ def test_sessions_one_after_the_other_and_at_once(processes: Processes) -> None:
         with join(server, trainer) as session:
             trainer.run(session)
         assert session.contributions["included"] == 4
-    # Two at once in one thread: overlapped, so neither waits for the other.
+    # Two sessions share this thread. Their rounds overlap with training, so neither waits for the other.
     trainers = [Trainer(0), Trainer(1)]
     with join(servers[2], trainers[0]) as first, join(servers[3], trainers[1]) as second:
         end = time.monotonic() + DEADLINE_S
@@ -249,8 +253,8 @@ def test_sessions_one_after_the_other_and_at_once(processes: Processes) -> None:
     assert sum(t.name == "loscar" for t in threading.enumerate()) == 1, "all sessions share one background thread"
 
 
-class Odd(nn.Module):
-    """Tied weights, a frozen layer, a scalar, two dtypes and running statistics."""
+class UnusualModel(nn.Module):
+    """A model with tied weights, a frozen layer, a scalar, two dtypes and running statistics."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -270,12 +274,12 @@ class Odd(nn.Module):
 
 
 @pytest.mark.parametrize("wire", ["float32", "bfloat16"])
-def test_an_odd_model(processes: Processes, wire: str) -> None:
-    server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "5", "--wire-dtype", wire)
+def test_unusual_model_ends_equal_on_all_workers(processes: Processes, wire: str) -> None:
+    server = processes.server(*SERVER_FLAGS[:4], "--min-workers", "2", "--rounds", "5", "--wire-dtype", wire)
 
     def trainer(seed: int) -> Trainer:
         torch.manual_seed(7)
-        return Trainer(seed, Odd())
+        return Trainer(seed, UnusualModel())
 
     trainers = [trainer(0), trainer(1)]
     frozen = trainers[0].model.get_parameter("frozen.weight").clone()
@@ -300,10 +304,10 @@ def test_an_odd_model(processes: Processes, wire: str) -> None:
     assert not np.array_equal(trainers[0].vector(), before)
 
 
-def test_the_runs_model_for_a_while(processes: Processes) -> None:
-    """Every second step ends with a merge of all weights; what a third one learns is this worker's alone."""
+def test_global_model_swaps_and_restores_the_local_weights(processes: Processes) -> None:
+    """Every second step ends with a merge of all weights, so the progress of the third step is only local."""
     server = processes.server("--density", "1", "--local-steps", "2", "--overlap-steps", "0", "--min-workers", "1")
-    trainer = Trainer(0, Odd())
+    trainer = Trainer(0, UnusualModel())
 
     def state() -> dict[str, Tensor]:
         return {name: value.clone() for name, value in trainer.model.state_dict().items()}
@@ -313,33 +317,35 @@ def test_the_runs_model_for_a_while(processes: Processes) -> None:
             trainer.step(session)
         merged, steps = state(), session.steps
         trainer.step(session)
-        own = state()
+        local = state()
         with session.global_model():
-            learned = state()
+            global_state = state()
             for call in (session.step, session.state_dict, session.finish, session.global_model().__enter__):
                 with pytest.raises(SessionFailedError, match="not allowed within global_model"):
                     call()
-        counted = "norm.num_batches_tracked"  # which is not averaged
-        torch.testing.assert_close({**learned, counted: 0}, {**merged, counted: 0})
-        assert not torch.equal(own["first.weight"], merged["first.weight"])
-        assert all(torch.equal(value, own[name]) for name, value in state().items())
+        counter = "norm.num_batches_tracked"  # This buffer is not averaged.
+        torch.testing.assert_close({**global_state, counter: 0}, {**merged, counter: 0})
+        assert not torch.equal(local["first.weight"], merged["first.weight"])
+        assert all(torch.equal(value, local[name]) for name, value in state().items())
         trainer.step(session)
         assert session.steps == steps + 2
         server.end_run()
 
 
-# --- wrong uses ---------------------------------------------------------------------------------------------
+# --- Misuse -------------------------------------------------------------------------------------------------
 
 
-def renew(model: nn.Module) -> None:
-    """As a layer that grows, or `load_state_dict(assign=True)`."""
+def replace_parameter(model: nn.Module) -> None:
+    """Replace a parameter, as a growing layer or `load_state_dict(assign=True)` does."""
     first = model.get_submodule("0")
     first.weight = nn.Parameter(first.get_parameter("weight").detach().clone())
 
 
-@pytest.mark.parametrize("change", [nn.Module.half, nn.Module.double, renew])
-def test_changing_the_model_after_joining(processes: Processes, change: Callable[[nn.Module], object]) -> None:
-    server = processes.server(*QUICK)
+@pytest.mark.parametrize("change", [nn.Module.half, nn.Module.double, replace_parameter])
+def test_changing_the_model_after_joining_fails_the_session(
+    processes: Processes, change: Callable[[nn.Module], object]
+) -> None:
+    server = processes.server(*SERVER_FLAGS)
     trainer = Trainer()
 
     def change_and_step(session: Session) -> None:
@@ -350,14 +356,14 @@ def test_changing_the_model_after_joining(processes: Processes, change: Callable
 
     with pytest.raises(ModelChangedError, match=r"0\.weight was"), join(server, trainer) as session:
         change_and_step(session)
-    assert departed(server, "w") == "failed"
+    assert departure_reason(server, "w") == "failed"
 
 
-def test_not_a_number_is_never_sent(processes: Processes) -> None:
-    server = processes.server(*QUICK)
+def test_nan_is_never_sent(processes: Processes) -> None:
+    server = processes.server(*SERVER_FLAGS)
     trainer = Trainer()
 
-    def spoil_and_step(session: Session) -> None:
+    def corrupt_and_step(session: Session) -> None:
         with torch.no_grad():
             next(trainer.model.parameters()).fill_(float("nan"))
         end = time.monotonic() + DEADLINE_S
@@ -365,44 +371,44 @@ def test_not_a_number_is_never_sent(processes: Processes) -> None:
             session.step()
 
     with pytest.raises(NonFiniteError, match="nothing was sent"), join(server, trainer) as session:
-        spoil_and_step(session)
-    assert departed(server, "w") == "failed"
+        corrupt_and_step(session)
+    assert departure_reason(server, "w") == "failed"
     assert not status_of(server.address).rejection_counts
     assert session.contributions["sent"] == session.contributions["included"]
 
 
-def test_a_pace_that_never_trains_is_refused_and_leaves(processes: Processes) -> None:
+def test_schedule_without_any_steps_is_rejected_and_the_worker_leaves(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--local-steps", "0")
     with pytest.raises(ConfigError, match="without ever training"):
         join(server, Trainer(), overlap_steps=0)
-    assert departed(server, "w") == "failed"
-    for wrong in ({"local_steps": -1}, {"overlap_steps": "soon"}):
+    assert departure_reason(server, "w") == "failed"
+    for invalid in ({"local_steps": -1}, {"overlap_steps": "soon"}):
         with pytest.raises(ConfigError, match="must be an integer >= 0 or 'auto'"):
-            join(server, Trainer(), **wrong)
+            join(server, Trainer(), **invalid)
 
 
-def test_a_step_after_the_end_of_the_session(processes: Processes) -> None:
-    server = processes.server(*QUICK, "--overlap-steps", "0")
+def test_step_after_close_raises(processes: Processes) -> None:
+    server = processes.server(*SERVER_FLAGS, "--overlap-steps", "0")
     trainer = Trainer()
     session = join(server, trainer)
     trainer.step(session)
     session.close()
     session.close()
-    assert departed(server, "w") == "left"
+    assert departure_reason(server, "w") == "left"
     with pytest.raises(SessionFailedError, match="closed"):
         session.step()
 
 
-def test_a_taken_slot_and_a_full_server_are_said_as_they_are(processes: Processes) -> None:
-    server = processes.server(*QUICK)
+def test_taken_slot_is_rejected_with_the_name_of_its_owner(processes: Processes) -> None:
+    server = processes.server(*SERVER_FLAGS)
     trainer = Trainer()
     with join(server, trainer, "first", slot=0), pytest.raises(RejectedError, match="slot 0 belongs to 'first'"):
         join(server, Trainer(), "second", slot=0, connect_timeout_s=0.6)
 
 
-def test_a_run_that_is_over_is_not_joined(processes: Processes) -> None:
-    """Its server still serves the model; who was in the run and missed its end gets that."""
-    server = processes.server(*QUICK, "--rounds", "3")
+def test_finished_run_rejects_new_workers(processes: Processes) -> None:
+    """The server still serves the final model to a participant that missed the end of the run."""
+    server = processes.server(*SERVER_FLAGS, "--rounds", "3")
     trainer, late = Trainer(), Trainer(1)
     with join(server, trainer) as session:
         state = session.state_dict()
@@ -414,8 +420,8 @@ def test_a_run_that_is_over_is_not_joined(processes: Processes) -> None:
     assert np.array_equal(late.vector(), trainer.vector())
 
 
-def test_a_silent_address_is_given_up_in_time() -> None:
-    """Something listens there and never answers: the time-out counts all the same."""
+def test_connect_timeout_applies_to_an_unresponsive_address() -> None:
+    """The socket accepts connections but never replies."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
         started = time.monotonic()
@@ -424,12 +430,12 @@ def test_a_silent_address_is_given_up_in_time() -> None:
         assert time.monotonic() - started < 8
 
 
-# --- waiting and not waiting --------------------------------------------------------------------------------
+# --- Blocking and non-blocking calls ------------------------------------------------------------------------
 
 
 @pytest.fixture
-def frozen() -> Iterator[Callable[[Server], None]]:
-    """Stops a server process; it goes on at the test's end at the latest."""
+def freeze_server() -> Iterator[Callable[[Server], None]]:
+    """Yield a function that sends SIGSTOP to a server. The server resumes at the end of the test at the latest."""
     stopped: list[Server] = []
 
     def freeze(server: Server) -> None:
@@ -442,12 +448,12 @@ def frozen() -> Iterator[Callable[[Server], None]]:
             server.signal(signal.SIGCONT)
 
 
-def test_an_overlapped_step_never_blocks(processes: Processes, frozen: Callable[[Server], None]) -> None:
+def test_an_overlapped_step_never_blocks(processes: Processes, freeze_server: Callable[[Server], None]) -> None:
     server = processes.server("--min-workers", "1")
     trainer = Trainer()
     with join(server, trainer) as session:
-        wait_until(lambda: trainer.step(session) or session.contributions["included"] >= 3, "rounds are closed")
-        frozen(server)
+        wait_until(lambda: trainer.step(session) or session.contributions["included"] >= 3, "rounds advance")
+        freeze_server(server)
         slowest, steps = 0.0, 0
         end = time.monotonic() + 1.0
         while time.monotonic() < end:
@@ -462,39 +468,41 @@ def test_an_overlapped_step_never_blocks(processes: Processes, frozen: Callable[
         assert session.contributions["outstanding"] <= 1
         before = session.contributions["included"]
         server.signal(signal.SIGCONT)
-        wait_until(lambda: trainer.step(session) or session.contributions["included"] > before + 2, "it goes on")
+        wait_until(lambda: trainer.step(session) or session.contributions["included"] > before + 2, "rounds resume")
         assert session.reconnects == 0
         assert session.idle_fraction == 0
-    assert departed(server, "w") == "left"
+    assert departure_reason(server, "w") == "left"
 
 
-def test_a_worker_says_how_far_the_run_is(
+def test_worker_logs_the_progress_of_the_run(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("loscar._sync.progress_log.INITIAL_LOG_INTERVAL_S", 0.0)  # after every step
-    server, trainer = processes.server(*QUICK, "--rounds", "4"), Trainer()
+    monkeypatch.setattr("loscar._sync.progress_log.INITIAL_LOG_INTERVAL_S", 0.0)  # Log after every step.
+    server, trainer = processes.server(*SERVER_FLAGS, "--rounds", "4"), Trainer()
     with caplog.at_level(logging.INFO, "loscar.worker"), join(server, trainer) as session:
         trainer.run(session)
-    found = [
+    matches = [
         re.fullmatch(r"w: round (\d), step (\d+)(?:, loss [\d.]+)?, (\d+)% of the run, 0:00:\d\d left", text)
         for text in caplog.messages
     ]
-    shown = [tuple(map(int, match.groups())) for match in found if match]
+    shown = [tuple(map(int, match.groups())) for match in matches if match]
     assert shown == sorted(shown)
     assert {round_ for round_, _, _ in shown} >= {1, 2, 3}
-    # A round counts for the run when it is committed, a step or more before its average is merged here.
-    assert all(25 * round_ <= share <= 25 * (round_ + 1) for round_, _, share in shown if round_ < 4)
+    # A round counts as progress when it is committed, at least one step before this worker merges it.
+    assert all(25 * round_ <= percent <= 25 * (round_ + 1) for round_, _, percent in shown if round_ < 4)
 
 
-def test_a_blocking_step_waits_and_counts_it(processes: Processes, frozen: Callable[[Server], None]) -> None:
-    server = processes.server(*QUICK, "--overlap-steps", "0")
+def test_blocking_step_waits_and_counts_idle_time(
+    processes: Processes, freeze_server: Callable[[Server], None]
+) -> None:
+    server = processes.server(*SERVER_FLAGS, "--overlap-steps", "0")
     trainer = Trainer()
     with join(server, trainer) as session:
         for _ in range(6):
             trainer.step(session)
         assert session.idle_s > 0
         before = session.idle_s
-        frozen(server)
+        freeze_server(server)
         release = threading.Timer(0.6, server.signal, [signal.SIGCONT])
         release.start()
         for _ in range(4):
@@ -502,8 +510,8 @@ def test_a_blocking_step_waits_and_counts_it(processes: Processes, frozen: Calla
         release.join()
         assert session.idle_s - before >= 0.5
         assert 0 < session.idle_fraction <= 1
-        # A signal handler can end the waiting, so that the loop can end.
-        frozen(server)
+        # A signal handler can interrupt the wait, so that the loop can exit.
+        freeze_server(server)
         threading.Timer(0.2, session.interrupt).start()
         started = time.monotonic()
         for _ in range(4):
@@ -512,30 +520,30 @@ def test_a_blocking_step_waits_and_counts_it(processes: Processes, frozen: Calla
         server.signal(signal.SIGCONT)
 
 
-def test_who_waits_says_what_for_and_how_far_it_is(
+def test_waiting_worker_logs_the_reason_and_the_progress(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("loscar._sync.wait_log.INITIAL_LOG_INTERVAL_S", 0.2)
     monkeypatch.setattr("loscar._sync.participant.WAIT_POLL_INTERVAL_S", 0.1)
-    server = processes.server(*QUICK[:4], "--min-workers", "2", "--rounds", "1000")
+    server = processes.server(*SERVER_FLAGS[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
-        coming = pool.submit(join, server, Trainer(), "early")
-        wait_until(lambda: " s for the run's start (workers missing: 1)" in caplog.text, "a line")
+        joining = pool.submit(join, server, Trainer(), "early")
+        wait_until(lambda: " s for the run's start (workers missing: 1)" in caplog.text, "the wait is logged")
         other = join(server, Trainer(1), "other")
-        with coming.result() as session:
+        with joining.result() as session:
             assert not session.finish(timeout_s=1.0)
             assert " s for the run's end (round 0 of 1000, workers still training: 1)" in caplog.text
             threading.Timer(0.3, session.interrupt).start()
             assert not session.finish()
-            caplog.clear()  # after that it leaves at once
+            caplog.clear()  # After the interrupt, the worker leaves immediately.
         assert caplog.messages == ["early has left before the run's end: it keeps its local model, not the global one"]
         with other:
-            pass  # nobody else is there, so this is the run's end
-    assert [departed(server, name) for name in ("early", "other")] == ["left", "finished"]
+            pass  # This is the last worker, so the run ends.
+    assert [departure_reason(server, name) for name in ("early", "other")] == ["left", "finished"]
 
 
 def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    server = processes.server(*QUICK, "--overlap-steps", "0")
+    server = processes.server(*SERVER_FLAGS, "--overlap-steps", "0")
     trainer = Trainer()
     session = join(server, trainer)
     trainer.step(session)
@@ -550,14 +558,14 @@ def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkey
     with pytest.raises(SessionFailedError):
         session.step()
     session.close()
-    assert departed(server, "w") in ("left", "failed", "stream-closed")
+    assert departure_reason(server, "w") in ("left", "failed", "stream-closed")
 
 
-# --- between the two threads --------------------------------------------------------------------------------
+# --- Races between the training thread and the event loop ---------------------------------------------------
 
 
-def test_the_end_comes_with_the_last_update(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever the scheduling of the threads, nobody trains on after the last round, or for ever."""
+def test_run_end_is_delivered_with_the_last_update(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """However the threads are scheduled, the worker takes no step after the last round."""
     deliver = Communicator.deliver
 
     def slow(self: Communicator, effects: Sequence[WorkerEffect]) -> None:
@@ -566,16 +574,18 @@ def test_the_end_comes_with_the_last_update(processes: Processes, monkeypatch: p
         deliver(self, effects)
 
     monkeypatch.setattr(Communicator, "deliver", slow)
-    pace = ["--local-steps", "2", "--overlap-steps", "1"]
-    server = processes.server("--density", "0.5", *pace, "--min-workers", "1", "--rounds", "4", "--final-round", "none")
+    schedule = ["--local-steps", "2", "--overlap-steps", "1"]
+    server = processes.server(
+        "--density", "0.5", *schedule, "--min-workers", "1", "--rounds", "4", "--final-round", "none"
+    )
     trainer = Trainer()
     with join(server, trainer) as session:
         trainer.run(session, 15)
     assert session.steps == 4 * 3
 
 
-def test_a_newcomer_starts_at_its_anchor(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rounds that are closed while a newcomer still loads its first model count once, not twice."""
+def test_new_worker_starts_at_its_anchor(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rounds that are committed while a new worker loads its first model are applied exactly once."""
     load = FlatModel.load_parameters
 
     def slow(self: FlatModel, values: np.ndarray) -> None:
@@ -586,40 +596,43 @@ def test_a_newcomer_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
     sent: list[float] = []
     snapshot = WorkerEngine.make_contribution
 
-    def weighed(self: WorkerEngine, opened: RoundOpened, *args: Any) -> Any:
+    def recording(self: WorkerEngine, opened: RoundOpened, *args: Any) -> Any:
         effects = snapshot(self, opened, *args)
         if self.name == "late" and effects:
             sent.append(float(np.abs(self.contribution_log.records[opened.plan.round].sent).max()))
         return effects
 
     monkeypatch.setattr(FlatModel, "load_parameters", slow)
-    monkeypatch.setattr(WorkerEngine, "make_contribution", weighed)
+    monkeypatch.setattr(WorkerEngine, "make_contribution", recording)
     server = processes.server("--density", "1", "--local-steps", "2", "--min-workers", "1", "--final-round", "none")
     first, late = Trainer(0), Trainer(1)
     done = threading.Event()
 
-    def newcomer() -> None:
+    def run_new_worker() -> None:
         with join(server, late, "late") as session:
-            wait_until(lambda: session.step() or session.contributions["included"] >= 3, "the newcomer takes part")
+            wait_until(lambda: session.step() or session.contributions["included"] >= 3, "the new worker contributes")
         done.set()
 
     with join(server, first, "first") as session:
-        wait_until(lambda: first.step(session) or session.contributions["included"] >= 2, "rounds are closed")
-        thread = threading.Thread(target=newcomer, name="late")
+        wait_until(lambda: first.step(session) or session.contributions["included"] >= 2, "rounds advance")
+        thread = threading.Thread(target=run_new_worker, name="late")
         thread.start()
-        wait_until(lambda: first.step(session) or done.is_set(), "the newcomer is through")
+        wait_until(lambda: first.step(session) or done.is_set(), "the new worker is done")
         thread.join()
     assert len(sent) >= 3
     assert max(sent) < 1e-6, "a worker that never trains has nothing to contribute"
 
 
-# --- beside forked processes --------------------------------------------------------------------------------
+# --- Forked processes ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None:
-    """40 epochs with forked workers; in a process of its own, since a crash would take the tests with it. None of them
-    keeps the connection: the server would not notice the death of their parent before the lease is over."""
+def test_forked_data_loaders_work_during_a_session(processes: Processes) -> None:
+    """Train 40 epochs with forked loader workers, in a subprocess so that a crash does not end pytest.
+
+    No child may keep the connection. Otherwise the server would notice the parent's death only when the lease
+    expires.
+    """
     server = processes.server("--density", "0.5", "--local-steps", "2", "--min-workers", "1")
     script = textwrap.dedent(
         f"""
@@ -630,7 +643,7 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
         import warnings
         from torch.utils.data import DataLoader, TensorDataset
 
-        warnings.filterwarnings("ignore", "This DataLoader will create")  # on a single core
+        warnings.filterwarnings("ignore", "This DataLoader will create")  # PyTorch warns on a single core.
         model = nn.Linear(6, 2)
         data = TensorDataset(torch.randn(24, 6), torch.randn(24, 2))
         loader = DataLoader(data, batch_size=4, num_workers=2, multiprocessing_context="fork")
@@ -639,15 +652,15 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
         port = {server.address.split(":")[1]}
 
         def connections():
-            found = 0
+            count = 0
             for number in os.listdir("/dev/fd"):
                 try:
-                    found += socket.socket(fileno=os.dup(int(number))).getpeername()[1] == port
+                    count += socket.socket(fileno=os.dup(int(number))).getpeername()[1] == port
                 except (OSError, IndexError):
                     pass
-            return found
+            return count
 
-        class Left:
+        class Garbage:
             parent = os.getpid()
 
             def __del__(self):
@@ -657,15 +670,15 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
         with loscar.join("{server.address}", model, name="forking") as session:
             assert connections() == 1
             gc.disable()
-            left = Left()
-            left.itself = left
-            del left
+            garbage = Garbage()
+            garbage.itself = garbage
+            del garbage
             child = os.fork()
             if child == 0:
                 gc.collect()
                 os._exit(connections())
             gc.enable()
-            assert os.waitpid(child, 0)[1] == 0, "the child holds the connection, or frees what its parent has left"
+            assert os.waitpid(child, 0)[1] == 0, "the child holds the connection or frees its parent's garbage"
             for epoch in range(40):
                 batches = 0
                 for x, y in loader:
@@ -683,16 +696,16 @@ def test_forked_data_loaders_beside_a_live_session(processes: Processes) -> None
     process = processes.python("-c", script)
     assert process.wait(80) == 0, process.err
     assert "all epochs done" in process.out
-    # The run has no end, so the worker does not wait for it: that is said, also where no logging is configured.
+    # The run has no end, so the worker does not wait for it. It says so even if logging is not configured.
     first, second = process.err.splitlines()
     assert first.startswith("the run has no --rounds, --duration or --max-steps: forking hands over")
     assert second == "forking has left before the run's end: it keeps its local model, not the global one"
-    assert departed(server, "forking") == "left"
+    assert departure_reason(server, "forking") == "left"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["loscar.session", "loscar_cli.main"])
-def test_grpc_is_told_about_forks_before_it_is_imported(processes: Processes, first: str) -> None:
+def test_grpc_fork_support_is_disabled_before_grpc_is_imported(processes: Processes, first: str) -> None:
     script = textwrap.dedent(
         f"""
         import os, sys
@@ -710,8 +723,8 @@ def test_grpc_is_told_about_forks_before_it_is_imported(processes: Processes, fi
     assert process.out.strip() == "fork support: 0"
 
 
-def test_reconnecting_leaves_the_training_loops_randomness_alone() -> None:
-    """Its pauses are random, and a seeded loop goes on as if nothing had been tried."""
+def test_reconnecting_does_not_change_the_global_random_state() -> None:
+    """The backoff is random, but it must not affect a seeded training loop."""
     before = random.getstate()
     with pytest.raises(ConnectError):
         loscar.join("127.0.0.1:1", nn.Linear(2, 2), connect_timeout_s=0.8)

@@ -1,7 +1,7 @@
-"""Training loops as people write them: the session changes nothing of what they compute.
+"""Tests that a session does not change what typical training loops compute.
 
-A run of one worker averages that worker with itself, so its loop must end where the same loop ends without a session,
-up to the rounding of the merges. Runs of two must end in one model.
+A run with one worker averages that worker with itself, so the result must equal that of the same loop without a
+session, up to rounding in the merges. Runs with two workers must end with the same model on both.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from loscar.session import Session
 pytestmark = pytest.mark.timeout(150)
 
 ROUNDS = 10
-RUN = ["--density", "0.3", "--local-steps", "2", "--overlap-steps", "1", "--rounds", str(ROUNDS)]
+SERVER_FLAGS = ["--density", "0.3", "--local-steps", "2", "--overlap-steps", "1", "--rounds", str(ROUNDS)]
 STEPS = ROUNDS * 3
-"""At least; how many more there are before the final round is up to the scheduling of the threads."""
+"""Minimum number of steps. The number of further steps before the final round depends on thread scheduling."""
 
 
 class Net(nn.Module):
-    """Tied embeddings, as language models have them, around two layers and a normalisation."""
+    """Two layers and a normalization between tied embeddings, as in a language model."""
 
     def __init__(self, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class Net(nn.Module):
 
 
 def batches(seed: int, size: int = 8) -> Iterator[tuple[Tensor, Tensor]]:
-    """Pairs of a token and the one that comes next, without an end."""
+    """Yield endless batches of tokens and their successors."""
     generator = torch.Generator().manual_seed(seed)
     while True:
         tokens = torch.randint(0, 12, (size,), generator=generator)
@@ -64,14 +64,14 @@ def loss_of(model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
     return functional.cross_entropy(model(batch[0]).float(), batch[1])
 
 
-Boundary = Callable[[Tensor], bool]
-"""What a loop calls after each optimizer step, with its loss; whether it is to stop."""
+StepCallback = Callable[[Tensor], bool]
+"""Callback that a loop calls with the loss after each optimizer step. It returns whether the loop must stop."""
 
 
-# --- the loops ----------------------------------------------------------------------------------------------
+# --- Training loops -----------------------------------------------------------------------------------------
 
 
-def adam_with_a_scheduler(model: nn.Module, seed: int, boundary: Boundary) -> None:
+def adam_with_a_scheduler(model: nn.Module, seed: int, after_step: StepCallback) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=20)
     for batch in batches(seed):
@@ -80,25 +80,25 @@ def adam_with_a_scheduler(model: nn.Module, seed: int, boundary: Boundary) -> No
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         scheduler.step()
-        if boundary(loss):
+        if after_step(loss):
             return
 
 
-def accumulation_and_clipping(model: nn.Module, seed: int, boundary: Boundary) -> None:
+def accumulation_and_clipping(model: nn.Module, seed: int, after_step: StepCallback) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9, nesterov=True)
     for number, batch in enumerate(batches(seed, 4), 1):
         loss = loss_of(model, batch)
         (loss / 3).backward()  # type: ignore[no-untyped-call]
         if number % 3 == 0:
             norm = nn.utils.clip_grad_norm_(model.parameters(), 0.05)
-            assert norm > 0.05, "the clipping is meant to do something"
+            assert norm > 0.05, "the clipping must take effect"
             optimizer.step()
             optimizer.zero_grad()
-            if boundary(loss):
+            if after_step(loss):
                 return
 
 
-def bfloat16_autocast(model: nn.Module, seed: int, boundary: Boundary) -> None:
+def bfloat16_autocast(model: nn.Module, seed: int, after_step: StepCallback) -> None:
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     for batch in batches(seed):
         with torch.autocast("cpu", dtype=torch.bfloat16):
@@ -107,12 +107,12 @@ def bfloat16_autocast(model: nn.Module, seed: int, boundary: Boundary) -> None:
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         optimizer.zero_grad()
-        if boundary(loss):
+        if after_step(loss):
             return
 
 
-def gradient_scaler(model: nn.Module, seed: int, boundary: Boundary) -> None:
-    """Its first scale is too large for float32 with such a loss, so that some steps are skipped."""
+def gradient_scaler(model: nn.Module, seed: int, after_step: StepCallback) -> None:
+    """Use an initial scale that overflows float32 with this loss, so that some steps are skipped."""
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, growth_interval=5)
     scales = []
@@ -126,14 +126,14 @@ def gradient_scaler(model: nn.Module, seed: int, boundary: Boundary) -> None:
         scaler.update()
         optimizer.zero_grad()
         scales.append(scaler.get_scale())
-        if boundary(loss):
+        if after_step(loss):
             assert scales[0] == 2.0**126, "no step was skipped"
             assert any(late > early for early, late in pairwise(scales))
             return
 
 
-def frozen_but_the_last_layer(model: nn.Module, seed: int, boundary: Boundary) -> None:
-    """Parameter groups, and gradients for the unfrozen ones only."""
+def frozen_but_the_last_layer(model: nn.Module, seed: int, after_step: StepCallback) -> None:
+    """Use parameter groups, with gradients only for the trainable parameters."""
     assert isinstance(model, Net)
     groups = [{"params": [model.out.weight], "weight_decay": 0.1}, {"params": [model.out.bias], "weight_decay": 0.0}]
     optimizer = torch.optim.AdamW(groups, lr=0.01)
@@ -142,12 +142,12 @@ def frozen_but_the_last_layer(model: nn.Module, seed: int, boundary: Boundary) -
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         optimizer.zero_grad()
-        if boundary(loss):
+        if after_step(loss):
             assert model.tokens.weight.grad is None
             return
 
 
-def data_loader_workers(model: nn.Module, seed: int, boundary: Boundary) -> None:
+def data_loader_workers(model: nn.Module, seed: int, after_step: StepCallback) -> None:
     tokens = torch.arange(24) % 12
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     generator = torch.Generator().manual_seed(seed)
@@ -166,16 +166,16 @@ def data_loader_workers(model: nn.Module, seed: int, boundary: Boundary) -> None
             loss.backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             optimizer.zero_grad()
-            if boundary(loss):
+            if after_step(loss):
                 return
 
 
-Loop = Callable[[nn.Module, int, Boundary], None]
+Loop = Callable[[nn.Module, int, StepCallback], None]
 
 
 @dataclass(frozen=True)
 class Case:
-    """A loop, the model it is for, and how far merging in float32 may lead away from it."""
+    """A loop, the dtype of its model, and the relative error that merging in float32 may cause."""
 
     loop: Loop
     dtype: torch.dtype = torch.float32
@@ -206,23 +206,23 @@ def vector(model: nn.Module) -> np.ndarray:
     return torch.cat([p.detach().float().reshape(-1) for p in model.parameters()]).numpy()
 
 
-def in_a_run(server: Server, model: nn.Module, seed: int, loop: Loop, name: str, joined: nn.Module) -> Session:
-    """The loop as a worker until the run is over."""
+def train_in_run(server: Server, model: nn.Module, seed: int, loop: Loop, name: str, joined: nn.Module) -> Session:
+    """Run `loop` as a worker until the run finishes. The session joins with the module `joined`."""
     rounds: list[loscar.RoundRecord] = []
 
-    def boundary(loss: Tensor) -> bool:
+    def after_step(loss: Tensor) -> bool:
         session.step(loss=loss)
         return session.finished
 
-    times = {"connect_timeout_s": 20.0, "server_timeout_s": 10.0}
-    with loscar.join(server.address, joined, name=name, on_round=rounds.append, **times) as session:
-        loop(model, seed, boundary)
+    timeouts = {"connect_timeout_s": 20.0, "server_timeout_s": 10.0}
+    with loscar.join(server.address, joined, name=name, on_round=rounds.append, **timeouts) as session:
+        loop(model, seed, after_step)
     assert rounds[-1].kind == "final"
     return session
 
 
-def together(server: Server, *workers: Callable[[], Session]) -> list[Session]:
-    """Each in a thread of its own; when one fails the server goes, so that the others end too."""
+def run_concurrently(server: Server, *workers: Callable[[], Session]) -> list[Session]:
+    """Run each worker in a thread. If one fails, kill the server so that the others exit too."""
     with ThreadPoolExecutor(len(workers)) as pool:
         running = [pool.submit(worker) for worker in workers]
         ended = wait(running, 300, FIRST_EXCEPTION).done
@@ -235,43 +235,45 @@ def together(server: Server, *workers: Callable[[], Session]) -> list[Session]:
     return [r.result() for r in running]
 
 
-def alone(model: nn.Module, seed: int, loop: Loop, steps: int) -> list[float]:
-    """The loop without a session; its losses."""
+def train_without_session(model: nn.Module, seed: int, loop: Loop, steps: int) -> list[float]:
+    """Run `loop` for `steps` steps without a session and return its losses."""
     losses: list[float] = []
 
-    def boundary(loss: Tensor) -> bool:
+    def after_step(loss: Tensor) -> bool:
         losses.append(loss.item())
         return len(losses) == steps
 
-    loop(model, seed, boundary)
+    loop(model, seed, after_step)
     return losses
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_a_run_of_one_trains_as_the_loop_alone(processes: Processes, case: Case) -> None:
+def test_single_worker_run_matches_the_loop_without_a_session(processes: Processes, case: Case) -> None:
     expected, model = case.model(0), case.model(0)
     before = vector(model)
-    server = processes.server(*RUN, "--min-workers", "1")
-    session = in_a_run(server, model, 1, case.loop, "w", model)
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
+    session = train_in_run(server, model, 1, case.loop, "w", model)
     assert session.steps >= STEPS
     assert session.contributions["included"] == ROUNDS + 1
-    losses = alone(expected, 1, case.loop, session.steps)
-    assert min(losses[-5:]) < losses[0], "the loop is meant to learn something"
+    losses = train_without_session(expected, 1, case.loop, session.steps)
+    assert min(losses[-5:]) < losses[0], "the loop must learn something"
     moved = np.linalg.norm(vector(expected) - before)
-    away = np.linalg.norm(vector(model) - vector(expected))
+    error = np.linalg.norm(vector(model) - vector(expected))
     assert moved > 0
-    assert away < case.tolerance * moved
+    assert error < case.tolerance * moved
     assert model.head.weight is model.tokens.weight
 
 
 @pytest.mark.parametrize("name", ["adam", "accumulation", "scaler", "frozen", "bfloat16"])
-def test_two_workers_with_such_loops_end_in_one_model(processes: Processes, name: str) -> None:
+def test_two_workers_end_with_the_same_model(processes: Processes, name: str) -> None:
     case = CASES[name]
-    server = processes.server(*RUN, "--min-workers", "2")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2")
     models = [case.model(0), case.model(1)]
     before = vector(models[0])
-    sessions = together(server, *(partial(in_a_run, server, m, i, case.loop, f"w{i}", m) for i, m in enumerate(models)))
+    sessions = run_concurrently(
+        server, *(partial(train_in_run, server, m, i, case.loop, f"w{i}", m) for i, m in enumerate(models))
+    )
     assert np.array_equal(vector(models[0]), vector(models[1]))
     assert np.isfinite(vector(models[0])).all()
     assert not np.array_equal(vector(models[0]), before)
@@ -279,13 +281,13 @@ def test_two_workers_with_such_loops_end_in_one_model(processes: Processes, name
     assert all(m.head.weight is m.tokens.weight for m in models)
 
 
-# --- loops that end before the run does -------------------------------------------------------------------------
+# --- Loops that end before the run ------------------------------------------------------------------------------
 
 README = Path(__file__).resolve().parents[2] / "README.md"
 
 
-def readmes_loop(server: Server, model: nn.Module, name: str, count: int) -> None:
-    """The README's own lines, with a loader of so many batches."""
+def run_readme_loop(server: Server, model: nn.Module, name: str, count: int) -> None:
+    """Execute the README's training loop with a loader of `count` batches."""
     text = README.read_text(encoding="utf-8").partition("## Your own training")[2]
     code = text.partition("```python\n")[2].partition("```")[0]
     assert "server:50051" in code
@@ -300,12 +302,12 @@ def readmes_loop(server: Server, model: nn.Module, name: str, count: int) -> Non
 
 
 @pytest.mark.parametrize("end", ["--rounds 20", "--duration 1h", "--max-steps 1000"])
-def test_the_readmes_loop_with_data_that_end_ends_in_the_runs_model(processes: Processes, end: str) -> None:
+def test_readme_loop_with_finite_data_ends_with_the_global_model(processes: Processes, end: str) -> None:
     """Neither worker has data for the whole run, and one has less than the other."""
     server = processes.server("--min-workers", "2", *end.split())
     models = [Net(), Net()]
     with ThreadPoolExecutor(2) as pool:
-        loops = [pool.submit(readmes_loop, server, m, f"w{i}", 10 + 30 * i) for i, m in enumerate(models)]
+        loops = [pool.submit(run_readme_loop, server, m, f"w{i}", 10 + 30 * i) for i, m in enumerate(models)]
         for loop in loops:
             loop.result(60)
     assert vector(models[0]).tobytes() == vector(models[1]).tobytes()
@@ -317,7 +319,7 @@ def test_the_readmes_loop_with_data_that_end_ends_in_the_runs_model(processes: P
 
 @pytest.fixture
 def compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[nn.Module, str], Any]]:
-    """`torch.compile` with a backend, in this process and with a cache of its own."""
+    """Yield a function that compiles a model with a given backend, in this process and with a private cache."""
 
     def compile_(model: nn.Module, backend: str) -> Any:
         if backend == "inductor" and not any(map(shutil.which, ("g++", "clang++", "c++"))):
@@ -333,35 +335,34 @@ def compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)  # the compiler takes its time on a loaded machine
+@pytest.mark.timeout(400)  # Compiling is slow on a loaded machine.
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
 @pytest.mark.parametrize(
     ("backend", "joins", "traced"),
     [
         pytest.param("inductor", "the module", "before joining", marks=pytest.mark.long),
         ("aot_eager", "the module", "after joining"),
-        pytest.param("aot_eager", "the compiled one", "before joining", marks=pytest.mark.long),
-        pytest.param("aot_eager", "the compiled one", "after joining", marks=pytest.mark.long),
+        pytest.param("aot_eager", "the compiled module", "before joining", marks=pytest.mark.long),
+        pytest.param("aot_eager", "the compiled module", "after joining", marks=pytest.mark.long),
     ],
 )
-def test_compiled_models(
+def test_compiled_and_uncompiled_workers_end_with_the_same_model(
     processes: Processes, compiled: Callable[[nn.Module, str], Any], backend: str, joins: str, traced: str
 ) -> None:
-    """Beside a worker that does not compile: both take part in one run, and end in one model."""
     case = CASES["accumulation"]
     models = [case.model(0), case.model(1)]
     fast = compiled(models[0], backend)
     if traced == "before joining":
         loss_of(fast, next(batches(0, 4))).backward()  # type: ignore[no-untyped-call]
         models[0].zero_grad()
-    server = processes.server(*RUN, "--min-workers", "2")
-    sessions = together(
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "2")
+    sessions = run_concurrently(
         server,
-        partial(in_a_run, server, fast, 0, case.loop, "compiled", models[0] if joins == "the module" else fast),
-        partial(in_a_run, server, models[1], 1, case.loop, "plain", models[1]),
+        partial(train_in_run, server, fast, 0, case.loop, "compiled", models[0] if joins == "the module" else fast),
+        partial(train_in_run, server, models[1], 1, case.loop, "plain", models[1]),
     )
     assert np.array_equal(vector(models[0]), vector(models[1]))
     assert [s.contributions["included"] for s in sessions] == [ROUNDS + 1] * 2
-    # What was compiled computes with the averaged parameters.
+    # The compiled module computes with the averaged parameters.
     tokens, _ = next(batches(9, 4))
     assert torch.allclose(fast(tokens), models[1](tokens), atol=1e-5)

@@ -1,4 +1,4 @@
-"""Equal adapters on bases that each worker holds in its own way."""
+"""Tests of `sync_frozen=False`: workers train one adapter on base models that they store differently."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.errors import ModelMismatchError
 
 
 class Adapted(nn.Module):
-    """A layer with a low-rank adapter; the base may be 16 bits wide, or whole numbers with their scale."""
+    """A layer with a low-rank adapter. The base weight is either 16-bit floats or integers with a scale."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
@@ -34,33 +34,33 @@ class Adapted(nn.Module):
         return out
 
 
-def test_bases_of_other_types_train_one_adapter(processes: Processes) -> None:
+def test_bases_with_different_dtypes_train_the_same_adapter(processes: Processes) -> None:
     server = processes.server("--min-workers", "3", "--max-steps", "200", "--linger", "0s")
 
     def work(number: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
-        model, draw = Adapted(dtype), torch.Generator().manual_seed(number)
+        model, generator = Adapted(dtype), torch.Generator().manual_seed(number)
         before = model.base.clone()
         optimizer = SGD([p for p in model.parameters() if p.requires_grad], 0.01)
         with loscar.join(server.address, model, name=f"w{number}", sync_frozen=False, optimizer=optimizer) as session:
             while not session.finished:
                 optimizer.zero_grad()
-                model(torch.randn(4, 16, generator=draw)).square().mean().backward()
+                model(torch.randn(4, 16, generator=generator)).square().mean().backward()
                 optimizer.step()
         adapter = nn.utils.parameters_to_vector([model.down.weight, model.up.weight]).detach()
         return adapter, before, model.base
 
     with ThreadPoolExecutor(3) as pool:
-        found = list(pool.map(work, range(3), [torch.float16, torch.bfloat16, torch.int8]))
-    for adapter, before, after in found:
-        assert torch.equal(adapter, found[0][0])
+        results = list(pool.map(work, range(3), [torch.float16, torch.bfloat16, torch.int8]))
+    for adapter, before, after in results:
+        assert torch.equal(adapter, results[0][0])
         assert torch.equal(before, after)
         assert before.dtype == after.dtype
 
 
-@pytest.mark.parametrize("late", [True, False], ids=["only the later one", "only the first one"])
-def test_all_have_to_say_so(processes: Processes, late: bool) -> None:
+@pytest.mark.parametrize("first_syncs", [True, False], ids=["first worker syncs", "second worker syncs"])
+def test_workers_that_disagree_on_sync_frozen_are_rejected(processes: Processes, first_syncs: bool) -> None:
     server = processes.server("--min-workers", "1")
-    refused = pytest.raises(ModelMismatchError, match="base float16")
-    with loscar.join(server.address, Adapted(torch.float16), sync_frozen=late), refused as raised:
-        loscar.join(server.address, Adapted(torch.float16), sync_frozen=not late)
+    rejected = pytest.raises(ModelMismatchError, match="base float16")
+    with loscar.join(server.address, Adapted(torch.float16), sync_frozen=first_syncs), rejected as raised:
+        loscar.join(server.address, Adapted(torch.float16), sync_frozen=not first_syncs)
     assert "sync_frozen" in raised.value.hint

@@ -1,4 +1,4 @@
-"""Data for the tests of the worker: the real sets where they are at hand, tiny ones in the same formats."""
+"""Datasets for the worker tests: the real ones if available, and tiny ones in the same formats."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import pytest
 import torch
 
 SHARED = Path(__file__).resolve().parents[4] / "shared" / "data"
-# A file of each set, whose presence says that the set is there.
-MARKS = {
+# For each dataset, a file whose presence shows that the dataset is available.
+MARKER_FILES = {
     "a9a": "a9a.t",
     "mnist": "mnist/t10k-labels-idx1-ubyte",
     "cifar10": "cifar-10-batches-bin/test_batch.bin",
@@ -27,20 +27,22 @@ MARKS = {
 
 @pytest.fixture(scope="session")
 def real_data(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """A function from a set's name in `MARKS` to a data folder that holds it; skips where there is none."""
-    own = os.environ.get("LOSCAR_DATA_DIR")
-    folder = Path(own) if own else tmp_path_factory.mktemp("data")
+    """Return a function that maps a name in `MARKER_FILES` to its data directory, or skips the test if it is
+    missing.
+    """
+    configured = os.environ.get("LOSCAR_DATA_DIR")
+    directory = Path(configured) if configured else tmp_path_factory.mktemp("data")
 
     def find(name: str) -> Path:
-        mark = folder / MARKS[name]
-        if own and not mark.exists() and not mark.with_name(mark.name + ".gz").exists():
-            pytest.skip(f"LOSCAR_DATA_DIR={own} holds no {name}")
-        if not own and not mark.exists():
+        marker = directory / MARKER_FILES[name]
+        if configured and not marker.exists() and not marker.with_name(marker.name + ".gz").exists():
+            pytest.skip(f"LOSCAR_DATA_DIR={configured} holds no {name}")
+        if not configured and not marker.exists():
             if not (SHARED / "unpack.py").is_file():
-                pytest.skip(f"no real data: {SHARED} is not there and LOSCAR_DATA_DIR is not set")
-            command = [sys.executable, str(SHARED / "unpack.py"), str(folder), name]
+                pytest.skip(f"no real data: {SHARED} does not exist and LOSCAR_DATA_DIR is not set")
+            command = [sys.executable, str(SHARED / "unpack.py"), str(directory), name]
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=100)
-        return folder
+        return directory
 
     return find
 
@@ -66,22 +68,22 @@ def idx_bytes(array: np.ndarray) -> bytes:
 
 @pytest.fixture
 def tiny_data(tmp_path: Path) -> Path:
-    """A data folder with a few made-up samples of every set, in the official formats."""
+    """Return a data directory with a few synthetic samples of every dataset, in the official formats."""
     from PIL import Image
 
-    folder = tmp_path / "data"
+    directory = tmp_path / "data"
     rng = np.random.default_rng(0)
-    write(folder / "a9a", b"-1 3:1 11:1 \n+1 1:1 123:0.5 \n-1 \n+1 2:1 7:1 \n")
-    write(folder / "a9a.t", b"+1 1:1 122:1 \n-1 5:1 \n")
+    write(directory / "a9a", b"-1 3:1 11:1 \n+1 1:1 123:0.5 \n-1 \n+1 2:1 7:1 \n")
+    write(directory / "a9a.t", b"+1 1:1 122:1 \n-1 5:1 \n")
     for split, count in (("train", 6), ("t10k", 4)):
         images, labels = rng.integers(0, 256, (count, 28, 28)), np.arange(count)
-        write(folder / f"mnist/{split}-images-idx3-ubyte.gz", gzip.compress(idx_bytes(images)))
-        write(folder / f"mnist/{split}-labels-idx1-ubyte", idx_bytes(labels))
+        write(directory / f"mnist/{split}-images-idx3-ubyte.gz", gzip.compress(idx_bytes(images)))
+        write(directory / f"mnist/{split}-labels-idx1-ubyte", idx_bytes(labels))
     for name in ("data_batch_1", "data_batch_2", "test_batch"):
         records = rng.integers(0, 256, (5, 3073), dtype=np.uint8)
         records[:, 0] = np.arange(5)
-        write(folder / f"cifar-10-batches-bin/{name}.bin", records.tobytes())
-    root = folder / "tiny-imagenet-200"
+        write(directory / f"cifar-10-batches-bin/{name}.bin", records.tobytes())
+    root = directory / "tiny-imagenet-200"
     write(root / "wnids.txt", b"n02\nn01\n")
     for wnid in ("n01", "n02", "n03"):
         for i in range(2):
@@ -92,5 +94,5 @@ def tiny_data(tmp_path: Path) -> Path:
         Image.new("L", (64, 64), 100 * i).save(path, "JPEG")
     write(root / "val/val_annotations.txt", b"val_0.JPEG\tn01\t0\t0\t63\t63\nval_1.JPEG\tn02\t0\t0\t63\t63\n")
     text = "".join(rng.choice(list("abc \né"), 3000))
-    write(folder / "tinyshakespeare/input.txt", text.encode())
-    return folder
+    write(directory / "tinyshakespeare/input.txt", text.encode())
+    return directory

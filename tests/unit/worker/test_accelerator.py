@@ -1,6 +1,6 @@
-"""A host that is steps ahead of its accelerator: neither the training thread nor the event loop waits for values.
+"""Tests that neither the training thread nor the event loop waits for an accelerator that lags behind the host.
 
-No accelerator is needed. The model is on the meta device, and a dispatch mode sees what would wait.
+No accelerator is needed. The model is on the meta device, and a dispatch mode records operations that would block.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ READS = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.defa
 
 
 class Accelerator(TorchDispatchMode):
-    """Takes the meta device for one that has no float64, as Macs.
+    """Treats the meta device as an accelerator without float64, like Apple's MPS. Values read from it are zeros.
 
     Attributes:
-        waits: what has waited for it. Values that are read there are zeros.
+        waits: Descriptions of the operations that would have waited for the device.
     """
 
     def __init__(self) -> None:
@@ -51,51 +51,54 @@ class Accelerator(TorchDispatchMode):
             self.waits.append(str(func))
             return 0.0
         if first is not None and func is aten._to_copy.default:
-            there = torch.device(kwargs.get("device") or first.device)
-            if there.type != first.device.type and not kwargs.get("non_blocking"):
-                self.waits.append(f"a copy from {first.device.type} to {there.type}")
-            if first.is_meta and there.type == "cpu":
+            target = torch.device(kwargs.get("device") or first.device)
+            if target.type != first.device.type and not kwargs.get("non_blocking"):
+                self.waits.append(f"a copy from {first.device.type} to {target.type}")
+            if first.is_meta and target.type == "cpu":
                 return torch.zeros(first.shape, dtype=kwargs.get("dtype") or first.dtype)
         if first is not None and func is aten.copy_.default and first.device != args[1].device:
             if not (args[2] if len(args) > 2 else kwargs.get("non_blocking")):
                 self.waits.append(f"a copy from {args[1].device.type} to {first.device.type}")
             return first
-        made = func(*args, **kwargs)
-        if isinstance(made, Tensor) and made.is_meta and made.dtype is torch.float64:
+        result = func(*args, **kwargs)
+        if isinstance(result, Tensor) and result.is_meta and result.dtype is torch.float64:
             raise TypeError("the device has no float64")
-        return made
+        return result
 
 
 @pytest.fixture
 def accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
-    """Copies are queued, as on a GPU."""
+    """Yield the simulated accelerator, with asynchronous copies as on a GPU."""
     monkeypatch.setattr(HostCopy, "add", lambda *_: None)
     for module in (mailbox, flat_model, indexing, model_sync, buffers):
         monkeypatch.setattr(module, "copy_to_device", lambda values, device: values.to(device, non_blocking=True))
-    with Accelerator() as found:
-        yield found
+    with Accelerator() as mode:
+        yield mode
 
 
-def worker_of(view: FlatModel) -> SimulatedSync:
-    values, statistics = np.zeros(view.layout.num_parameters, np.float32), np.zeros(view.layout.buffer_size, np.float32)
-    engine = WorkerEngine("w", b"w" * 16, view.layout, values, statistics)
+def make_worker(view: FlatModel) -> SimulatedSync:
+    values, buffer_values = (
+        np.zeros(view.layout.num_parameters, np.float32),
+        np.zeros(view.layout.buffer_size, np.float32),
+    )
+    engine = WorkerEngine("w", b"w" * 16, view.layout, values, buffer_values)
     engine._run.config = RunConfig()
     return SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
 
 
-def network() -> nn.Module:
-    """With several statistics."""
+def make_model() -> nn.Module:
+    """Create a model with several buffers on the meta device."""
     return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 8), nn.BatchNorm1d(8)).to("meta")
 
 
 def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
-    view = FlatModel(network())
-    worker, size = worker_of(view), view.layout.num_parameters
+    view = FlatModel(make_model())
+    worker, size = make_worker(view), view.layout.num_parameters
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, size, WireDtype.FLOAT32)
-    zeros, statistics = np.zeros(size, np.float32), np.ones(view.layout.buffer_size, np.float32)
+    zeros, buffer_values = np.zeros(size, np.float32), np.ones(view.layout.buffer_size, np.float32)
     accelerator.waits.clear()
     worker.communicator.deliver(
-        [AggregateUpdate(plan, None, zeros, zeros + 1, None, statistics, contributed=False, fully_included=False)]
+        [AggregateUpdate(plan, None, zeros, zeros + 1, None, buffer_values, contributed=False, fully_included=False)]
     )
     worker.primary.merge_pending()
     assert worker.round == 1
@@ -107,91 +110,91 @@ def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
 
 
 @pytest.mark.usefixtures("accelerator")
-def test_a_worker_comes_back_where_there_is_no_float64() -> None:
-    """After a long absence it compares its progress with the others'."""
-    view = FlatModel(network())
-    worker, zeros = worker_of(view), np.zeros(view.layout.num_parameters, np.float32)
+def test_catch_up_works_on_a_device_without_float64() -> None:
+    """After a long absence, the worker compares its progress with that of the others."""
+    view = FlatModel(make_model())
+    worker, zeros = make_worker(view), np.zeros(view.layout.num_parameters, np.float32)
     worker.communicator.deliver([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
     worker.primary.merge_pending()
     assert not worker.mailbox.updates
 
 
 def test_progress_is_copied_from_a_device_without_streams() -> None:
-    """A Mac's. The anchor of a very large model is subtracted at once, and that is in the host's memory."""
-    copy = HostCopy(3, ArrayPool(), lambda here: np.ones(3, np.float32)[here])
+    """MPS has no streams. The anchor of a very large model is in host memory and is subtracted immediately."""
+    copy = HostCopy(3, ArrayPool(), lambda positions: np.ones(3, np.float32)[positions])
     with Accelerator():
         copy.add(torch.zeros(3, device="meta"), slice(0, 3))
     assert copy.values().tolist() == [-1, -1, -1]
 
 
-def test_a_wait_would_be_seen() -> None:
+def test_simulated_accelerator_detects_waits() -> None:
     tensor = torch.ones(3, device="meta")
-    with Accelerator() as found:
+    with Accelerator() as mode:
         tensor.cpu()
         tensor.sum().item()
         tensor.copy_(torch.ones(3))
-        assert len(found.waits) == 3
+        assert len(mode.waits) == 3
         tensor.copy_(torch.ones(3), non_blocking=True)
         tensor + 1
-        assert len(found.waits) == 3
+        assert len(mode.waits) == 3
         with pytest.raises(TypeError):
             tensor.double()
 
 
-# --- losses -------------------------------------------------------------------------------------------------
+# --- Losses -------------------------------------------------------------------------------------------------
 
 
-class Meanwhile(TorchDispatchMode):
-    """Calls a function whenever the host reads a value or copies some."""
+class OnHostRead(TorchDispatchMode):
+    """Calls a function whenever the host reads or copies tensor values."""
 
-    def __init__(self, what: Callable[[], None]) -> None:
+    def __init__(self, callback: Callable[[], None]) -> None:
         super().__init__()
-        self._what = what
+        self._callback = callback
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in (aten._local_scalar_dense.default, aten.copy_.default, aten._to_copy.default):
-            self._what()
+            self._callback()
         return func(*args, **(kwargs or {}))
 
 
-def log_of_one() -> tuple[TrainingStats, WorkerStatus]:
-    return TrainingStats(lambda: 0.0), worker_of(FlatModel(nn.Linear(2, 2))).status
+def make_stats() -> tuple[TrainingStats, WorkerStatus]:
+    return TrainingStats(lambda: 0.0), make_worker(FlatModel(nn.Linear(2, 2))).status
 
 
-def test_a_report_ends_while_training_goes_on() -> None:
-    """Reading a loss takes until its step is done, and by then the training thread has noted another one."""
-    log, status = log_of_one()
+def test_report_returns_while_training_keeps_adding_losses() -> None:
+    """Reading a loss blocks until its step is done. By then, the training thread has recorded another loss."""
+    stats, status = make_stats()
     steps = 0
 
     def step() -> None:
         nonlocal steps
         steps += 1
         assert steps < 100, "the report does not end"
-        log.losses.add(torch.tensor(9.0))
+        stats.losses.add(torch.tensor(9.0))
 
     for loss in (1.0, 2.0, 6.0):
-        log.losses.add(torch.tensor(loss))
-    with Meanwhile(step):
-        assert log.make_report(status).loss == 3
+        stats.losses.add(torch.tensor(loss))
+    with OnHostRead(step):
+        assert stats.make_report(status).loss == 3
     assert steps > 0
 
 
 def test_a_report_does_not_wait_for_losses(monkeypatch: pytest.MonkeyPatch) -> None:
-    log, status = log_of_one()
-    log.losses.add(torch.tensor(2.0))
-    with monkeypatch.context() as behind:
-        behind.setattr(HostCopy, "is_ready", False)
-        assert log.make_report(status).loss is None
-        log.losses.add(torch.tensor(4.0))
-        assert log.make_report(status).loss is None
-    assert [log.make_report(status).loss for _ in range(2)] == [2, 4]
+    stats, status = make_stats()
+    stats.losses.add(torch.tensor(2.0))
+    with monkeypatch.context() as patch:
+        patch.setattr(HostCopy, "is_ready", False)
+        assert stats.make_report(status).loss is None
+        stats.losses.add(torch.tensor(4.0))
+        assert stats.make_report(status).loss is None
+    assert [stats.make_report(status).loss for _ in range(2)] == [2, 4]
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2,)], ids=str)
-def test_a_loss_is_taken_before_its_memory_is_used_again(shape: tuple[int, ...]) -> None:
-    """As CUDA graphs do, with the next step's. `nn.DataParallel` gives one for each GPU."""
-    log, status = log_of_one()
+def test_loss_is_copied_before_its_memory_is_reused(shape: tuple[int, ...]) -> None:
+    """CUDA graphs overwrite the loss in the next step. `nn.DataParallel` returns one loss per GPU."""
+    stats, status = make_stats()
     loss = torch.full(shape, 2.0, requires_grad=True)
-    log.losses.add(loss)
+    stats.losses.add(loss)
     loss.data.fill_(7.0)
-    assert log.make_report(status).loss == 2
+    assert stats.make_report(status).loss == 2

@@ -1,4 +1,4 @@
-"""Tensors that no optimizer moves: which travel, and how the others are compared."""
+"""Tests of buffers and frozen parameters: which are synchronized, and how the others are compared."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from loscar_core.protocol.sizes import MemoryLimits, Sizes
 
 
 class Buffers(nn.Module):
-    """All kinds of them."""
+    """A module with every kind of buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,31 +44,31 @@ def bits(module: nn.Module) -> dict[str, bytes]:
     }
 
 
-def test_buffers_of_every_kind_arrive_to_the_last_bit() -> None:
+def test_buffers_of_every_kind_are_transferred_exactly() -> None:
     first, second = Buffers(), Buffers()
     for buffer in second.buffers():
         buffer.copy_(torch.ones_like(buffer)) if buffer.dim() < 2 or buffer.stride(0) else None
     assert bits(first) != bits(second)
-    here, there = FlatModel(first), FlatModel(second)
-    require_same_layout(here.layout, there.layout)
-    there.load_buffers(here.read_buffers())
+    source, target = FlatModel(first), FlatModel(second)
+    require_same_layout(source.layout, target.layout)
+    target.load_buffers(source.read_buffers())
     assert bits(first) == bits(second)
-    assert there.read_buffers().tobytes() == here.read_buffers().tobytes()
+    assert target.read_buffers().tobytes() == source.read_buffers().tobytes()
 
 
-def test_those_that_change_come_first() -> None:
+def test_changing_buffers_come_first_in_the_layout() -> None:
     view = FlatModel(Buffers(), ["codes"])
-    names = [segment.name for segment in view.layout.buffers]
+    names = [spec.name for spec in view.layout.buffers]
     assert names[:3] == ["codes", "norm.running_mean", "norm.running_var"]
-    sizes = [segment.size for segment in view.layout.buffers[3:]]
+    sizes = [spec.size for spec in view.layout.buffers[3:]]
     assert sizes == sorted(sizes)
-    saved = {segment.name for segment in view.layout.buffers if segment.persistent}
+    saved = {spec.name for spec in view.layout.buffers if spec.persistent}
     assert saved == Buffers().state_dict().keys() - {"layer.weight", "layer.bias", "norm.weight", "norm.bias", "turns"}
     with pytest.raises(ConfigError, match="no buffer 'nothing'"):
         FlatModel(nn.Linear(2, 2), ["nothing"])
 
 
-def test_means_of_whole_numbers() -> None:
+def test_integer_and_boolean_buffers_are_averaged() -> None:
     module = Buffers()
     module.smallest.zero_()
     view = FlatModel(module)
@@ -80,32 +80,32 @@ def test_means_of_whole_numbers() -> None:
     view.load_buffers((low + view.read_buffers()) / 2)
     assert module.norm.num_batches_tracked == 65_536
     assert module.seed.tolist() == [0, 0, 0]
-    assert module.started, "what one worker has begun has begun"
+    assert module.started, "a flag that one worker has set stays set"
 
 
-def test_what_the_run_has_not_changed_keeps_what_training_made_of_it() -> None:
+def test_buffers_that_the_run_did_not_change_keep_their_local_values() -> None:
     module = Buffers()
     view = FlatModel(module)
-    run = view.read_buffers()
-    view.load_buffers(run)
-    module.codes = torch.full((3, 4), 7.0)  # some modules assign a new tensor
-    changed = run.copy()
+    global_buffers = view.read_buffers()
+    view.load_buffers(global_buffers)
+    module.codes = torch.full((3, 4), 7.0)  # Some modules assign a new tensor.
+    changed = global_buffers.copy()
     changed[:4] = 9  # norm.running_mean
     view.load_buffers(changed, only_changed=True)
     assert module.codes.mean() == 7
     assert module.norm.running_mean.tolist() == [9] * 4
-    view.load_buffers(run, global_values=changed)  # a worker that comes back with values of its own
+    view.load_buffers(global_buffers, global_values=changed)  # A worker resumes with its local values.
     view.load_buffers(changed, only_changed=True)
     assert module.norm.running_mean.tolist() == [0] * 4
-    module.mask = torch.zeros(5, 5)  # as a cache that has grown
-    assert np.isinf(view.read_buffers()).sum() == 3, "the run's stands for it"
+    module.mask = torch.zeros(5, 5)  # A cache can grow like this.
+    assert np.isinf(view.read_buffers()).sum() == 3, "the global values replace the resized buffer"
     view.load_buffers(changed)
     assert module.codes.tolist() == torch.arange(12.0).reshape(3, 4).tolist()
     assert module.mask.shape == (5, 5)
 
 
-def test_what_keras_calls_a_variable_is_no_frozen_weight() -> None:
-    """Its layers are no modules of the model, which has their tensors in a dictionary."""
+def test_keras_non_trainable_variable_is_a_buffer() -> None:
+    """Keras layers are not submodules of the model, which keeps their tensors in a dictionary."""
 
     class Variable:
         def __init__(self, value: Tensor) -> None:
@@ -126,20 +126,20 @@ def test_what_keras_calls_a_variable_is_no_frozen_weight() -> None:
             return self._layers
 
     layout = FlatModel(Model()).layout
-    assert [segment.name for segment in layout.frozen] == ["tensors.frozen/base"]
-    assert "tensors.norm/mean" in [segment.name for segment in layout.buffers if segment.persistent]
+    assert [spec.name for spec in layout.frozen] == ["tensors.frozen/base"]
+    assert "tensors.norm/mean" in [spec.name for spec in layout.buffers if spec.persistent]
 
 
-def test_too_large_ones_are_compared() -> None:
+def test_buffers_above_the_size_limits_are_compared_as_frozen() -> None:
     layout = FlatModel(Buffers(), sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70))).layout
-    assert {segment.name for segment in layout.frozen} == {"places"}
+    assert {spec.name for spec in layout.frozen} == {"places"}
     layout = FlatModel(
         Buffers(), sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70, max_integer_buffer_size=4))
     ).layout
-    assert {segment.name for segment in layout.frozen} >= {"order"}
+    assert {spec.name for spec in layout.frozen} >= {"order"}
 
 
-# --- frozen weights -----------------------------------------------------------------------------------------
+# --- Frozen weights -----------------------------------------------------------------------------------------
 
 
 def frozen(values: Tensor) -> nn.Module:
@@ -152,14 +152,14 @@ def compare(one: Tensor, other: Tensor) -> None:
     require_same_layout(FlatModel(frozen(one)).layout, FlatModel(frozen(other)).layout)
 
 
-def next_bits(values: Tensor) -> Tensor:
-    """Each value with another last bit."""
-    whole = {4: torch.int32, 2: torch.int16, 1: torch.int8}[values.element_size()]
-    return (values.view(whole) ^ 1).view(values.dtype)
+def flip_last_bit(values: Tensor) -> Tensor:
+    """Return `values` with the last bit of each value flipped."""
+    int_dtype = {4: torch.int32, 2: torch.int16, 1: torch.int8}[values.element_size()]
+    return (values.view(int_dtype) ^ 1).view(values.dtype)
 
 
-def test_it_does_not_matter_what_new_tensors_are_by_default() -> None:
-    """Scripts set these to make a model in bfloat16, or on a GPU."""
+def test_default_dtype_and_device_do_not_affect_the_flat_model() -> None:
+    """Scripts set these defaults to build a model in bfloat16 or on a GPU."""
     model = frozen(torch.randn(5000))
     usual, values = (
         FlatModel(model, sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70))).layout,
@@ -184,13 +184,13 @@ SHAPES = [(1,), (7,), (64, 64), (4097, 259)]
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-def test_a_last_bit_does_not_make_another_model(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
+def test_frozen_weights_that_differ_in_the_last_bit_match(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
     for seed in range(20 if math.prod(shape) < 10_000 else 2):
         torch.manual_seed(seed)
         base = torch.randn(shape).to(dtype)
-        compare(base, next_bits(base))
-        some = torch.rand(shape) < 0.01
-        compare(base, torch.where(some, next_bits(base), base))
+        compare(base, flip_last_bit(base))
+        mask = torch.rand(shape) < 0.01
+        compare(base, torch.where(mask, flip_last_bit(base), base))
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
@@ -204,19 +204,21 @@ def test_a_last_bit_does_not_make_another_model(dtype: torch.dtype, shape: tuple
         lambda x: x.flip(0) if x.numel() > 1 else x + 1,
         lambda x: torch.where(torch.arange(x.numel()).reshape(x.shape) == 0, math.nan, x),
     ],
-    ids=["another", "negative", "longer", "turned", "NaN"],
+    ids=["random", "negated", "scaled", "flipped", "NaN"],
 )
-def test_other_weights_do(dtype: torch.dtype, shape: tuple[int, ...], change: Callable[[Tensor], Tensor]) -> None:
+def test_different_frozen_weights_are_rejected(
+    dtype: torch.dtype, shape: tuple[int, ...], change: Callable[[Tensor], Tensor]
+) -> None:
     torch.manual_seed(1)
     base = torch.randn(shape).to(dtype)
     with pytest.raises(ModelMismatchError, match=r"frozen base .* has other values: length .* in this worker, length"):
         compare(base, change(base).to(dtype))
 
 
-def test_values_without_a_difference() -> None:
+def test_special_frozen_values_are_compared_correctly() -> None:
     compare(torch.tensor([0.0, 1.0]), torch.tensor([-0.0, 1.0]))
-    odd = torch.tensor([math.nan, math.inf, -math.inf, 2.0])
-    compare(odd, odd.clone())
+    non_finite = torch.tensor([math.nan, math.inf, -math.inf, 2.0])
+    compare(non_finite, non_finite.clone())
     compare(torch.zeros(5), torch.zeros(5))
     compare(torch.empty(0), torch.empty(0))
     with pytest.raises(ModelMismatchError):
@@ -224,7 +226,7 @@ def test_values_without_a_difference() -> None:
 
 
 def test_a_fine_tuned_model_is_not_its_base() -> None:
-    """In bfloat16 most of what little training changes lies within a last bit."""
+    """In bfloat16, a short training changes most values by no more than their last bit."""
     torch.manual_seed(0)
     base = nn.Sequential(*(nn.Linear(256, 256) for _ in range(24)), nn.Linear(2, 2))
     tuned = copy.deepcopy(base)
@@ -237,55 +239,55 @@ def test_a_fine_tuned_model_is_not_its_base() -> None:
         require_same_layout(FlatModel(base.bfloat16()).layout, FlatModel(tuned.bfloat16()).layout)
 
 
-def test_whole_numbers_are_weights_too() -> None:
+def test_packed_integer_weights_are_compared() -> None:
     torch.manual_seed(0)
     packed = torch.randint(0, 256, (300, 200), dtype=torch.uint8)
-    some = torch.rand(packed.shape) < 1e-4
-    compare(packed, torch.where(some, packed ^ 16, packed))
+    mask = torch.rand(packed.shape) < 1e-4
+    compare(packed, torch.where(mask, packed ^ 16, packed))
     for other in (torch.randint(0, 256, (300, 200), dtype=torch.uint8), packed.flip(0)):
         with pytest.raises(ModelMismatchError):
             compare(packed, other)
     with pytest.raises(ModelMismatchError):
         compare(torch.arange(8, dtype=torch.uint8), torch.tensor([9, 1, 2, 3, 4, 5, 6, 7], dtype=torch.uint8))
-    # Seeds and counters are none.
+    # Seeds and counters are not weights, so their values are not compared.
     compare(torch.tensor([1, 0]), torch.tensor([1 << 40, 17]))
 
 
-class Quantised(Tensor):
-    """Values and scales, of which only the layer's own functions are known."""
+class Quantized(Tensor):
+    """A tensor subclass of values and scales that supports almost no operations."""
 
     values: Tensor
     scales: Tensor
 
     @staticmethod
-    def __new__(cls, values: Tensor, scales: Tensor) -> Quantised:
-        found: Quantised = torch.Tensor._make_wrapper_subclass(cls, values.shape, dtype=torch.float32)  # type: ignore
-        found.values, found.scales = values, scales
-        return found
+    def __new__(cls, values: Tensor, scales: Tensor) -> Quantized:
+        tensor: Quantized = torch.Tensor._make_wrapper_subclass(cls, values.shape, dtype=torch.float32)  # type: ignore
+        tensor.values, tensor.scales = values, scales
+        return tensor
 
     def __tensor_flatten__(self) -> tuple[list[str], None]:
         return ["values", "scales"], None
 
     @staticmethod
-    def __tensor_unflatten__(inner: dict[str, Tensor], *_: Any) -> Quantised:
-        return Quantised(inner["values"], inner["scales"])
+    def __tensor_unflatten__(inner: dict[str, Tensor], *_: Any) -> Quantized:
+        return Quantized(inner["values"], inner["scales"])
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten.detach.default:
-            return Quantised(args[0].values, args[0].scales)
-        raise NotImplementedError(f"Quantised: {func}")
+            return Quantized(args[0].values, args[0].scales)
+        raise NotImplementedError(f"Quantized: {func}")
 
 
-def test_quantised_weights_are_compared_by_what_they_consist_of() -> None:
-    def quantised(value: int, scale: float) -> Tensor:
-        return Quantised(torch.full((4, 4), value, dtype=torch.int8), torch.full((4,), scale))
+def test_quantized_weights_are_compared_by_their_inner_tensors() -> None:
+    def quantized(value: int, scale: float) -> Tensor:
+        return Quantized(torch.full((4, 4), value, dtype=torch.int8), torch.full((4,), scale))
 
-    compare(quantised(1, 0.5), quantised(1, 0.5))
+    compare(quantized(1, 0.5), quantized(1, 0.5))
     with pytest.raises(ModelMismatchError, match=r"base\.values int8"):
-        compare(quantised(1, 0.5), quantised(2, 0.5))
+        compare(quantized(1, 0.5), quantized(2, 0.5))
     with pytest.raises(ModelMismatchError, match=r"base\.scales float32"):
-        compare(quantised(1, 0.5), quantised(1, 0.25))
+        compare(quantized(1, 0.5), quantized(1, 0.25))
 
 
 def with_buffer(values: Tensor) -> nn.Module:
@@ -295,19 +297,19 @@ def with_buffer(values: Tensor) -> nn.Module:
 
 
 @pytest.mark.filterwarnings("ignore:Sparse")
-@pytest.mark.parametrize("stored", [Tensor.to_sparse, Tensor.to_sparse_csr], ids=["coo", "csr"])
-def test_sparse_buffers_are_compared(stored: Callable[[Tensor], Tensor]) -> None:
-    """As a graph's edges."""
-    same, turned = torch.eye(4), torch.eye(4).flip(0)
-    first, second, other = (FlatModel(with_buffer(stored(values))).layout for values in (same, same, turned))
+@pytest.mark.parametrize("to_sparse", [Tensor.to_sparse, Tensor.to_sparse_csr], ids=["coo", "csr"])
+def test_sparse_buffers_are_compared(to_sparse: Callable[[Tensor], Tensor]) -> None:
+    """Graph models store their edges in sparse buffers."""
+    same, flipped = torch.eye(4), torch.eye(4).flip(0)
+    first, second, other = (FlatModel(with_buffer(to_sparse(values))).layout for values in (same, same, flipped))
     assert not first.buffers
     require_same_layout(first, second)
     with pytest.raises(ModelMismatchError, match="frozen edges"):
         require_same_layout(first, other)
 
 
-def test_a_buffer_that_gets_its_shape_late(caplog: pytest.LogCaptureFixture) -> None:
-    """As the ranges of quantisation: who joins before the first step is told that they are not averaged."""
+def test_buffer_that_changes_shape_after_joining_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Quantization ranges get their shape in the first step. A worker that joins earlier cannot average them."""
     module = with_buffer(torch.zeros(1))
     module.register_buffer("cache", torch.zeros(1), persistent=False)
     view = FlatModel(module)
@@ -318,14 +320,14 @@ def test_a_buffer_that_gets_its_shape_late(caplog: pytest.LogCaptureFixture) -> 
 
 
 @pytest.mark.parametrize("lazy", [nn.LazyLinear(3), nn.LazyBatchNorm1d(affine=False)], ids=str)
-def test_a_model_without_shapes_is_refused(lazy: nn.Module) -> None:
+def test_uninitialized_lazy_module_is_rejected(lazy: nn.Module) -> None:
     with pytest.raises(ConfigError, match=r"1\.\w+ has no shape yet") as raised:
         FlatModel(nn.Sequential(nn.Linear(2, 2), lazy))
     assert "run the model once" in raised.value.hint
 
 
 @pytest.mark.parametrize("where", ["parameter", "frozen", "buffer"])
-def test_tensors_without_values_are_refused(where: str) -> None:
+def test_tensors_on_the_meta_device_are_rejected(where: str) -> None:
     """Offloaded layers are on the meta device between their uses."""
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
     if where == "buffer":
@@ -337,7 +339,7 @@ def test_tensors_without_values_are_refused(where: str) -> None:
     assert "offloaded" in raised.value.hint
 
 
-def test_a_refusal_names_the_tensor() -> None:
+def test_layout_mismatch_names_the_tensor() -> None:
     def layout(**changes: Any) -> Any:
         model = frozen(torch.ones(3))
         for name, value in changes.items():

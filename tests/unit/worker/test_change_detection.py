@@ -1,4 +1,4 @@
-"""What may be done to a model after joining, and what would end in training that is never averaged."""
+"""Tests of model changes after joining: which are allowed, and which would leave training unaveraged."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.errors import ModelChangedError
 
 
 class Model(nn.Module):
-    """An embedding that is also the head, a layer with running statistics, and a frozen one."""
+    """A model with an embedding that is tied to the head, layers with running statistics, and a frozen layer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -36,14 +36,14 @@ class Model(nn.Module):
 
 
 def train(model: nn.Module) -> None:
-    """A step of all that can be trained now."""
+    """Take one step on all parameters that are currently trainable."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     model(torch.arange(6)).square().sum().backward()
     optimizer.step()
 
 
-def go_on(model: Model, view: FlatModel) -> None:
-    """Some steps, with the looks that a session takes at each."""
+def train_with_checks(model: Model, view: FlatModel) -> None:
+    """Take a few steps, with the checks that a session runs at each step."""
     for _ in range(3):
         view.change_detector.check()
         view.reattach_parameters()
@@ -54,7 +54,7 @@ def grow(model: Model) -> None:
     model.layers[0].weight = nn.Parameter(torch.randn(5, 4))
 
 
-def renew(model: Model) -> None:
+def replace_weight(model: Model) -> None:
     model.layers[0].weight = nn.Parameter(model.layers[0].weight.detach().clone())
 
 
@@ -78,7 +78,7 @@ def unfreeze(model: Model) -> None:
     model.frozen.weight.requires_grad_(True)
 
 
-def cut(model: Model) -> None:
+def truncate(model: Model) -> None:
     model.layers[0].weight.data = model.layers[0].weight.data[:2]
 
 
@@ -90,49 +90,49 @@ def load(model: Model) -> None:
     model.load_state_dict({n: t.clone() for n, t in model.state_dict().items()}, assign=True)
 
 
-def renew_norm(model: Model) -> None:
+def replace_norm(model: Model) -> None:
     model.norm = nn.BatchNorm1d(4, affine=False)
 
 
-def renew_plain_norm(model: Model) -> None:
+def replace_plain_norm(model: Model) -> None:
     model.plain = nn.BatchNorm1d(4, affine=False)
 
 
-LOST: dict[Callable[[Model], Any], str] = {
+REJECTED_CHANGES: dict[Callable[[Model], Any], str] = {
     grow: "layers.0.weight was replaced",
-    renew: "layers.0.weight was replaced",
+    replace_weight: "layers.0.weight was replaced",
     add_layer: "layers.2.weight was added",
     remove_layer: "layers.1.weight was removed",
     untie: "head.weight was added",
     tie: "layers.1.weight was replaced",
     unfreeze: "frozen.weight was frozen, and is trained now",
-    cut: "layers.0.weight was moved",
+    truncate: "layers.0.weight was moved",
     load: "embed.weight was replaced",
-    renew_norm: "norm.weight was removed",
-    renew_plain_norm: "plain was replaced or removed",
+    replace_norm: "norm.weight was removed",
+    replace_plain_norm: "plain was replaced or removed",
 }
 
 
-@pytest.mark.parametrize("change", LOST)
-def test_what_would_be_trained_alone_is_named(change: Callable[[Model], Any]) -> None:
+@pytest.mark.parametrize("change", REJECTED_CHANGES)
+def test_change_that_prevents_averaging_raises_with_the_tensor_name(change: Callable[[Model], Any]) -> None:
     model = Model()
     view = FlatModel(model)
-    go_on(model, view)
+    train_with_checks(model, view)
     change(model)
-    with pytest.raises(ModelChangedError, match=LOST[change]):
-        go_on(model, view)
+    with pytest.raises(ModelChangedError, match=REJECTED_CHANGES[change]):
+        train_with_checks(model, view)
 
 
-def switch_on_and_off(model: Model) -> None:
-    """As two networks that are trained against each other; the frozen one gets gradients, and no steps."""
+def toggle_requires_grad(model: Model) -> None:
+    """Swap the frozen layers, as adversarial training does. The frozen layer gets gradients but no steps."""
     for layer in model.layers:
         layer.requires_grad_(False)
     model.frozen.requires_grad_(True)
     model(torch.arange(6)).sum().backward()
 
 
-def follow(model: Model) -> None:
-    """A frozen copy that follows the trained layer by itself."""
+def update_moving_average(model: Model) -> None:
+    """Move the frozen layer toward a trained layer without an optimizer."""
     with torch.no_grad():
         model.frozen.weight.lerp_(model.layers[0].weight, 0.1)
 
@@ -141,17 +141,17 @@ def add_frozen(model: Model) -> None:
     model.extra = nn.Linear(4, 4).requires_grad_(False)
 
 
-def compile_it(model: Model) -> None:
+def compile_model(model: Model) -> None:
     torch.compile(model, backend="eager")
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        switch_on_and_off,
-        follow,
+        toggle_requires_grad,
+        update_moving_average,
         add_frozen,
-        pytest.param(compile_it, marks=pytest.mark.slow),
+        pytest.param(compile_model, marks=pytest.mark.slow),
         move,
         lambda model: model.layers[0].requires_grad_(False),
         lambda model: prune.l1_unstructured(model.layers[0], "weight", 1),
@@ -162,7 +162,7 @@ def compile_it(model: Model) -> None:
         lambda model: setattr(model, "loss", nn.CrossEntropyLoss()),
     ],
 )
-def test_what_loses_no_training_is_allowed(change: Callable[[Model], Any]) -> None:
+def test_harmless_change_is_allowed(change: Callable[[Model], Any]) -> None:
     model = Model()
     view = FlatModel(model)
     for _ in range(3):
@@ -171,8 +171,8 @@ def test_what_loses_no_training_is_allowed(change: Callable[[Model], Any]) -> No
     assert view.read_parameters().size == view.layout.num_parameters
 
 
-def test_who_replaces_a_layer_of_buffers_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """It may be a codebook that training changes, or a loss with other weights."""
+def test_replacing_a_module_with_only_buffers_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """The module may be a codebook that training changes, or just a loss with other class weights."""
     model = Model()
     model.loss = nn.CrossEntropyLoss(torch.ones(6))
     view = FlatModel(model)
@@ -182,8 +182,8 @@ def test_who_replaces_a_layer_of_buffers_is_told(caplog: pytest.LogCaptureFixtur
     assert [record.args for record in caplog.records] == [("loss",)]
 
 
-def test_who_prunes_after_joining_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """Each worker has a mask of its own, which is saved with the run's weights."""
+def test_pruning_after_joining_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Each worker has its own mask, which is saved together with the global weights."""
     model = Model()
     view = FlatModel(model)
     prune.l1_unstructured(model.layers[0], "weight", 1)
@@ -198,7 +198,7 @@ class Half(nn.Module):
         return weight / 2
 
 
-def test_a_parametrization_before_joining() -> None:
+def test_parametrization_before_joining_is_allowed() -> None:
     model = Model()
     parametrize.register_parametrization(model.layers[0], "weight", Half())
     view = FlatModel(model)

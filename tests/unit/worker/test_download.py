@@ -1,4 +1,4 @@
-"""Fetching data sets, from a server on this machine."""
+"""Tests of dataset downloads from a local HTTP server."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ BODY = bytes(range(256)) * 3000
 
 
 class Site:
-    """What the local server offers. Counts the requests.
+    """The contents and the request log of the local server.
 
     Attributes:
-        busy: how many requests are still answered by "service unavailable".
-        cut: whether a connection ends half-way.
+        busy: Number of further requests that get the reply "service unavailable".
+        truncate: Whether replies end halfway through the body.
     """
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.bodies: dict[str, bytes] = {}
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         self.busy = 0
-        self.cut = False
+        self.truncate = False
 
     def offer(self, path: str, body: bytes, at: str | None = None) -> DataFile:
-        """A data file `path` that is served from here."""
+        """Serve `body` under the name `at` (by default the file's name) and return its `DataFile` for `path`."""
         name = at or Path(path).name
         self.bodies[f"/{name}"] = body
         return DataFile(path, f"{self.url}/{name}", f"sha256:{hashlib.sha256(body).hexdigest()}")
@@ -52,18 +52,18 @@ class Site:
 def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            found.asked.append(self.path)
-            if found.busy:
-                found.busy -= 1
+            state.requests.append(self.path)
+            if state.busy:
+                state.busy -= 1
                 self.send_error(503)
-            elif self.path not in found.bodies:
+            elif self.path not in state.bodies:
                 self.send_error(404)
             else:
-                body = found.bodies[self.path]
+                body = state.bodies[self.path]
                 self.send_response(200)
                 self.send_header("Content-Length", str(len(body)))
                 self.end_headers()
-                self.wfile.write(body[: len(body) // 2] if found.cut else body)
+                self.wfile.write(body[: len(body) // 2] if state.truncate else body)
 
         def log_message(self, *_: object) -> None:
             pass
@@ -71,25 +71,25 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()
-    found = Site(f"http://127.0.0.1:{server.server_address[1]}")
+    state = Site(f"http://127.0.0.1:{server.server_address[1]}")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setattr(download, "MAX_DOWNLOAD_RETRIES", 0)
-    yield found
+    yield state
     server.shutdown()
     thread.join()
     server.server_close()
     gc.collect()
 
 
-def files_in(folder: Path) -> set[str]:
-    return {str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file() and p.name != ".download.lock"}
+def files_in(directory: Path) -> set[str]:
+    return {str(p.relative_to(directory)) for p in directory.rglob("*") if p.is_file() and p.name != ".download.lock"}
 
 
 def test_several_workers_fetch_each_file_once(site: Site, tmp_path: Path) -> None:
     files = [site.offer("deep/er/file", BODY), site.offer("other", b"x")]
     with ThreadPoolExecutor(4) as workers:
         list(workers.map(lambda _: download.download_missing(files, tmp_path), range(4)))
-    assert sorted(site.asked) == ["/file", "/other"]
+    assert sorted(site.requests) == ["/file", "/other"]
     assert files_in(tmp_path) == {"deep/er/file", "other"}
     assert (tmp_path / "deep/er/file").read_bytes() == BODY
 
@@ -109,14 +109,14 @@ def test_archives_are_unpacked_and_removed(site: Site, tmp_path: Path, kind: str
     for _ in range(2):
         download.download_missing([file], tmp_path)
         assert files_in(tmp_path) == {"top/deep/a"}
-    assert site.asked == [f"/{kind}"]
+    assert site.requests == [f"/{kind}"]
 
 
-def test_what_is_not_whole_leaves_nothing(site: Site, tmp_path: Path) -> None:
+def test_corrupt_or_truncated_download_leaves_no_file(site: Site, tmp_path: Path) -> None:
     good = site.offer("file", BODY)
     with pytest.raises(ConfigError, match=r"/file is not the expected file: .*hash"):
         download.download_missing([DataFile("file", good.url, "md5:" + "0" * 32)], tmp_path)
-    site.cut = True
+    site.truncate = True
     with pytest.raises(DataMissingError, match="cannot be fetched"):
         download.download_missing([good], tmp_path)
     assert files_in(tmp_path) == set()
@@ -126,10 +126,10 @@ def test_a_busy_server_is_tried_again(site: Site, tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(download, "MAX_DOWNLOAD_RETRIES", 1)
     site.busy = 1
     download.download_missing([site.offer("file", BODY)], tmp_path)
-    assert len(site.asked) == 2
+    assert len(site.requests) == 2
 
 
-def test_no_answer_says_what_to_put_where(site: Site, tmp_path: Path) -> None:
+def test_failed_download_says_where_to_put_the_file(site: Site, tmp_path: Path) -> None:
     with pytest.raises(DataMissingError, match=r"404.*; put it at .*/file\n"):
         download.download_missing([DataFile("file", f"{site.url}/absent", "")], tmp_path)
     with pytest.raises(DataMissingError, match=r"\(no connection to 127\.0\.0\.1:1\); put it at .*/file\n"):
@@ -143,26 +143,26 @@ def test_load_task_downloads_what_is_missing(
     site: Site, tmp_path: Path, tiny_data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(A9a, "files", tuple(site.offer(n, (tiny_data / n).read_bytes()) for n in ("a9a", "a9a.t")))
-    folder = tmp_path / "empty"
+    directory = tmp_path / "empty"
     with pytest.raises(DataMissingError):
-        load_task("a9a", folder)
-    assert site.asked == []
-    assert len(load_task("a9a", folder, download=True).train) == 4
-    (folder / "a9a.t").unlink()
-    load_task("a9a", folder, download=True)
-    assert site.asked == ["/a9a", "/a9a.t", "/a9a.t"]
+        load_task("a9a", directory)
+    assert site.requests == []
+    assert len(load_task("a9a", directory, download=True).train) == 4
+    (directory / "a9a.t").unlink()
+    load_task("a9a", directory, download=True)
+    assert site.requests == ["/a9a", "/a9a.t", "/a9a.t"]
 
 
 def test_the_hashes_are_those_of_the_complete_files(real_data: Callable[[str], Path]) -> None:
     files = {name: getattr(_factory(name), "files", ()) for name in task_names()}
-    assert [name for name, found in files.items() if not found] == ["digits"]
+    assert [name for name, task_files in files.items() if not task_files] == ["digits"]
     for task, name in (("a9a", "a9a"), ("charlm", "tinyshakespeare")):
-        folder = real_data(name)
+        directory = real_data(name)
         for file in files[task]:
-            assert f"sha256:{hashlib.sha256((folder / file.path).read_bytes()).hexdigest()}" == file.known_hash
+            assert f"sha256:{hashlib.sha256((directory / file.path).read_bytes()).hexdigest()}" == file.known_hash
 
 
-def test_data_dir_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_dir_prefers_the_argument_then_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("LOSCAR_DATA_DIR", raising=False)
     assert resolve_data_dir(None) == tmp_path / ".data"

@@ -1,4 +1,4 @@
-"""A module as one vector, against plain torch."""
+"""Tests of `FlatModel`, which presents a module as one vector, against plain PyTorch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from loscar_core.protocol.sizes import Sizes
 
 
 class Mixed(nn.Module):
-    """Two dtypes in turn, a scalar, a frozen parameter, a tied one, statistics, and a parameter out of order."""
+    """A module with alternating dtypes, buffers, and scalar, frozen, tied, transposed and empty parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ def module() -> Mixed:
     return Mixed()
 
 
-def test_the_layout_is_what_torch_names(module: Mixed) -> None:
+def test_layout_matches_named_parameters(module: Mixed) -> None:
     view = FlatModel(module)
     named = [(n, tuple(p.shape)) for n, p in module.named_parameters() if p.requires_grad]
     assert [(s.name, s.shape) for s in view.layout.parameters] == named
@@ -56,14 +56,14 @@ def test_the_layout_is_what_torch_names(module: Mixed) -> None:
     assert len(view.storages) == 2
 
 
-def test_taking_a_module_over_changes_no_value(module: Mixed) -> None:
+def test_flattening_changes_no_value(module: Mixed) -> None:
     before = copy.deepcopy(module.state_dict())
     optimizer = torch.optim.SGD([p for p in module.parameters() if p.requires_grad], lr=0.5)
     view = FlatModel(module)
     for name, value in module.state_dict().items():
         assert torch.equal(value, before[name]), name
     assert module.tied.weight is module.first.weight
-    # The optimizer that was made before still moves what the view reads.
+    # An optimizer that was created before flattening still updates the flat storage.
     module.scale.grad = torch.tensor(1.0)
     optimizer.step()
     assert np.array_equal(view.read_parameters(), plain_vector(module).numpy())
@@ -71,26 +71,26 @@ def test_taking_a_module_over_changes_no_value(module: Mixed) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5, 30, None])
-def test_gather_and_scatter(module: Mixed, count: int | None) -> None:
+def test_gather_and_update_match_plain_indexing(module: Mixed, count: int | None) -> None:
     view = FlatModel(module)
     dimension = view.layout.num_parameters
     rng = np.random.default_rng(1)
     indices = None if count is None else np.sort(rng.choice(dimension, count, replace=False)).astype(np.int64)
     selected = view.select(indices)
-    where = slice(None) if indices is None else torch.from_numpy(indices)
+    indexer = slice(None) if indices is None else torch.from_numpy(indices)
     expected = plain_vector(module)
-    assert np.array_equal(view.gather(selected).values(), expected[where].numpy())
+    assert np.array_equal(view.gather(selected).values(), expected[indexer].numpy())
 
     values = rng.normal(size=dimension if count is None else count).astype(np.float32)
-    pieces = view.split_by_storage(selected, values)
-    view.update_values(selected, lambda _, piece, here: pieces[piece][here])
-    expected[where] = torch.from_numpy(values)
-    # Rounded once, on store.
+    per_storage = view.split_by_storage(selected, values)
+    view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
+    expected[indexer] = torch.from_numpy(values)
+    # Values are rounded once, when they are stored.
     starts = np.cumsum([0, *(s.size for s in view.layout.parameters)])
-    for segment, start in zip(view.layout.parameters, starts, strict=False):
-        if segment.dtype == "bfloat16":
-            part = slice(start, start + segment.size)
-            expected[part] = expected[part].bfloat16().float()
+    for spec, start in zip(view.layout.parameters, starts, strict=False):
+        if spec.dtype == "bfloat16":
+            span = slice(start, start + spec.size)
+            expected[span] = expected[span].bfloat16().float()
     assert torch.equal(plain_vector(module), expected)
     assert np.array_equal(view.read_parameters(), expected.numpy())
     read = [live for live, _, _ in view.read_chunks(selected)]
@@ -98,7 +98,7 @@ def test_gather_and_scatter(module: Mixed, count: int | None) -> None:
     assert all(live.dtype is torch.float32 for live in read)
 
 
-def test_one_storage_is_the_module_s_memory() -> None:
+def test_single_storage_shares_memory_with_the_module() -> None:
     module = nn.Linear(4, 2)
     view = FlatModel(module)
     with torch.no_grad():
@@ -106,9 +106,9 @@ def test_one_storage_is_the_module_s_memory() -> None:
     assert view.read_parameters()[7] == 7.0
     view.load_parameters(np.arange(10, dtype=np.float32))
     assert module.bias.tolist() == [8.0, 9.0]
-    copy_of = view.gather(view.select(None)).values()
+    snapshot = view.gather(view.select(None)).values()
     view.load_parameters(np.zeros(10, np.float32))
-    assert copy_of[9] == 9.0, "a snapshot is a copy"
+    assert snapshot[9] == 9.0, "a snapshot is a copy"
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_one_storage_is_the_module_s_memory() -> None:
         lambda m: setattr(m.scale, "data", torch.ones(2)),
     ],
 )
-def test_a_model_that_left_is_noticed(module: Mixed, change: object) -> None:
+def test_cast_or_resized_parameter_is_detected(module: Mixed, change: object) -> None:
     assert callable(change)
     view = FlatModel(module)
     module.to("cpu")
@@ -132,31 +132,31 @@ def test_a_model_that_left_is_noticed(module: Mixed, change: object) -> None:
         next(view.read_chunks(view.select(np.array([0]))))
 
 
-def test_what_gets_other_memory_is_taken_back_with_its_values(module: Mixed) -> None:
-    """As SAM, adversarial training and `vector_to_parameters` do, also while a merge or a copy is not yet complete."""
+def test_reassigned_parameter_data_is_reattached_with_its_values(module: Mixed) -> None:
+    """SAM, adversarial training and `vector_to_parameters` reassign `.data`, even during a merge or a copy."""
 
-    def renew() -> None:
+    def reassign_data() -> None:
         for p in module.parameters():
             p.data = p.data + 1
 
     view = FlatModel(module, sizes=Sizes(merge_block_size=4, gather_block_size=4))
     before = plain_vector(module).numpy()
     for _ in view.update_incrementally(view.select(None), lambda live, *_: live * 1, lambda: True):
-        renew()
-    renew()
+        reassign_data()
+    reassign_data()
     with view.swap_values(np.zeros(before.size, np.float32), view.read_buffers()):
         assert not plain_vector(module).any()
-    copy_of = HostCopy(before.size, ArrayPool())
-    for _ in view.gather_incrementally(view.select(None), copy_of):
-        renew()
+    snapshot = HostCopy(before.size, ArrayPool())
+    for _ in view.gather_incrementally(view.select(None), snapshot):
+        reassign_data()
     final = plain_vector(module).numpy()
     assert final.mean() > before.mean() + 3
     assert np.array_equal(view.read_parameters(), final)
     np.testing.assert_allclose(final - before, round(final[0] - before[0]), atol=0.2)
-    assert copy_of.values()[-1] == final[-1]
+    assert snapshot.values()[-1] == final[-1]
 
 
-def test_models_that_cannot_be_averaged() -> None:
+def test_model_without_trainable_real_parameters_is_rejected() -> None:
     frozen = nn.Linear(2, 2).requires_grad_(False)
     with pytest.raises(ConfigError, match="no trainable parameters"):
         FlatModel(frozen)
@@ -164,7 +164,7 @@ def test_models_that_cannot_be_averaged() -> None:
         FlatModel(nn.Linear(2, 2, dtype=torch.complex64))
 
 
-# --- in passes and ranges: the same values as one by one ----------------------------------------------------
+# --- Blocks and ranges give the same values as single indices -----------------------------------------------
 
 
 def selections(dimension: int) -> list[tuple[str, np.ndarray | range | None]]:
@@ -180,76 +180,76 @@ def selections(dimension: int) -> list[tuple[str, np.ndarray | range | None]]:
 
 @pytest.mark.parametrize("dtypes", [(torch.float32,), (torch.bfloat16,), (torch.float32, torch.bfloat16)], ids=str)
 @pytest.mark.parametrize("kind", [name for name, _ in selections(1000)])
-def test_every_way_to_reach_coordinates_reaches_the_same(dtypes: tuple[torch.dtype, ...], kind: str) -> None:
-    at_once = 128
+def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch.dtype, ...], kind: str) -> None:
+    block_size = 128
     torch.manual_seed(0)
     module = nn.Module()
-    share = 1000 // len(dtypes)
+    size = 1000 // len(dtypes)
     for i, dtype in enumerate(dtypes):
-        module.register_parameter(f"w{i}", nn.Parameter(torch.randn(share, dtype=dtype)))
-    view = FlatModel(module, sizes=Sizes(merge_block_size=at_once))
+        module.register_parameter(f"w{i}", nn.Parameter(torch.randn(size, dtype=dtype)))
+    view = FlatModel(module, sizes=Sizes(merge_block_size=block_size))
     indices = dict(selections(1000))[kind]
-    at = np.arange(1000) if indices is None else np.array(indices)
+    positions = np.arange(1000) if indices is None else np.array(indices)
     plain = plain_vector(module).numpy()
     selected = view.select(indices)
-    assert selected.size == at.size
-    assert np.array_equal(view.gather(selected).values(), plain[at])
+    assert selected.size == positions.size
+    assert np.array_equal(view.gather(selected).values(), plain[positions])
     copied = view.gather(selected)
-    values = np.random.default_rng(1).normal(size=at.size).astype(np.float32)
-    pieces = view.split_by_storage(selected, values)
-    parts: list[int] = []
+    values = np.random.default_rng(1).normal(size=positions.size).astype(np.float32)
+    per_storage = view.split_by_storage(selected, values)
+    block_sizes: list[int] = []
 
-    def added(live: Tensor, piece: int, here: slice) -> Tensor:
-        parts.append(live.numel())
-        return live + pieces[piece][here]
+    def add_values(live: Tensor, storage: int, block: slice) -> Tensor:
+        block_sizes.append(live.numel())
+        return live + per_storage[storage][block]
 
-    view.update_values(selected, added)
+    view.update_values(selected, add_values)
     expected = plain.copy()
-    for start, dtype in zip(range(0, 1000, share), dtypes, strict=True):
-        own = (at >= start) & (at < start + share)
-        new = torch.from_numpy(plain[at[own]] + values[own]).to(dtype).float()
-        expected[at[own]] = new.numpy()
+    for start, dtype in zip(range(0, 1000, size), dtypes, strict=True):
+        mask = (positions >= start) & (positions < start + size)
+        new = torch.from_numpy(plain[positions[mask]] + values[mask]).to(dtype).float()
+        expected[positions[mask]] = new.numpy()
     assert np.array_equal(view.read_parameters(), expected)
-    assert sum(parts) == at.size
-    assert max(parts) <= at_once
-    assert np.array_equal(copied.values(), plain[at]), "what was copied out has changed with the model"
-    pieces = view.split_by_storage(selected, plain[at])
-    view.update_values(selected, lambda _, piece, here: pieces[piece][here])
+    assert sum(block_sizes) == positions.size
+    assert max(block_sizes) <= block_size
+    assert np.array_equal(copied.values(), plain[positions]), "the copy changed with the model"
+    per_storage = view.split_by_storage(selected, plain[positions])
+    view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
     assert np.array_equal(view.read_parameters(), plain)
 
 
-def test_ranges_of_several_storages_are_ranges_of_each(module: Mixed) -> None:
-    """A round that may choose anything opens on all of the model: that must cost no pass over it each time."""
+def test_range_over_several_storages_is_a_slice_of_each(module: Mixed) -> None:
+    """A round that may select any coordinate opens on the full model. That must not cost a pass over the model."""
     view = FlatModel(module)
     size = view.layout.num_parameters
-    whole = plain_vector(module).numpy()
+    expected = plain_vector(module).numpy()
     for start in range(0, size, 3):
         for stop in range(start + 1, size + 1, 5):
             selected = view.select(slice(start, stop))
-            assert all(isinstance(where, slice) for _, where, _ in selected.storage_indexers)
-            assert view.gather(selected).values().tolist() == whole[start:stop].tolist()
+            assert all(isinstance(indexer, slice) for _, indexer, _ in selected.storage_indexers)
+            assert view.gather(selected).values().tolist() == expected[start:stop].tolist()
             by_index = view.select(np.arange(start, stop))
-            assert view.gather(by_index).values().tolist() == whole[start:stop].tolist()
+            assert view.gather(by_index).values().tolist() == expected[start:stop].tolist()
     changed = np.arange(size, dtype=np.float32)
     view.load_parameters(changed)
     assert view.read_parameters().tolist() == changed.tolist()
 
 
-@pytest.mark.parametrize("shares", [True, False])
+@pytest.mark.parametrize("shared_storage", [True, False])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
-def test_every_parameter_is_aligned(dtype: torch.dtype, shares: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Code that was compiled for a GPU before joining reads 16 bytes at a time, and does not look whether it may."""
+def test_every_parameter_is_aligned(dtype: torch.dtype, shared_storage: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """GPU code that was compiled before joining reads 16 bytes at a time without checking the alignment."""
     sizes = (1, 64, 3, 64, 507, 64, 5)
     module = nn.ParameterList([nn.Parameter(torch.randn(size, dtype=dtype)) for size in sizes])
     before = plain_vector(module).numpy()
-    if not shares:  # as on a Mac's GPU
+    if not shared_storage:  # This imitates MPS.
         monkeypatch.setattr(flat_model, "FLAT_STORAGE_DEVICE_TYPES", ())
     view = FlatModel(module)
     assert [p.data_ptr() % 16 for p in module] == [0] * len(sizes)
-    assert len(view.storages) == (1 if shares else len(sizes))
+    assert len(view.storages) == (1 if shared_storage else len(sizes))
     for start in range(0, before.size, 29):
         for stop in range(start + 1, before.size + 1, 31):
-            for where in (slice(start, stop), np.arange(start, stop)):
-                assert np.array_equal(view.gather(view.select(where)).values(), before[start:stop])
+            for indexer in (slice(start, stop), np.arange(start, stop)):
+                assert np.array_equal(view.gather(view.select(indexer)).values(), before[start:stop])
     view.load_parameters(before[::-1].copy())
     assert np.array_equal(view.read_parameters(), plain_vector(module).numpy())

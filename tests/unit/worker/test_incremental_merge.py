@@ -1,4 +1,4 @@
-"""Merges that are spread over several step boundaries. All values are whole numbers, so that sums are exact."""
+"""Tests of merges that are spread over several step boundaries. All values are integers, so sums are exact."""
 
 from __future__ import annotations
 
@@ -25,32 +25,32 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE = 200
-PASS, PASSES = 8, 4
-"""Coordinates in a pass, and the most passes in a slice."""
+BLOCK_SIZE, BLOCKS_PER_SLICE = 8, 4
+"""Number of coordinates in a block, and the maximum number of blocks in a time slice."""
 
 
-def ticking() -> Callable[[], float]:
-    """A clock on which each reading takes a share of a slice."""
+def ticking_clock() -> Callable[[], float]:
+    """Return a clock that advances by a fraction of a time slice whenever it is read."""
     ticks = count()
-    return lambda: next(ticks) * MIN_TIME_SLICE_S / PASSES
+    return lambda: next(ticks) * MIN_TIME_SLICE_S / BLOCKS_PER_SLICE
 
 
 class Worker(SimulatedSync):
-    """A worker with a model of zeros in two dtypes, which only gets updates.
+    """A worker that only receives updates. Its model starts as zeros in two dtypes.
 
     Attributes:
-        records: of the rounds that it has merged.
+        records: Records of the merged rounds.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.model = nn.ParameterList(torch.zeros(SIZE // 2, dtype=dtype) for dtype in (torch.float32, torch.float64))
         self.records: list[RoundRecord] = []
-        view = FlatModel(self.model, sizes=Sizes(merge_block_size=PASS))
+        view = FlatModel(self.model, sizes=Sizes(merge_block_size=BLOCK_SIZE))
         engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
         super().__init__(view, engine, lambda _: None, clock=clock, hooks=SessionHooks(self.records.append))
 
-    def now(self) -> Floats:
-        """The model as it is, without the rest of a merge."""
+    def current_values(self) -> Floats:
+        """Return the current parameters without completing a merge that is in progress."""
         return self.flat_model.read_parameters()
 
     def train(self, step: Floats) -> None:
@@ -59,7 +59,7 @@ class Worker(SimulatedSync):
                 parameter += change
 
 
-def average(round_: int, size: int, rng: np.random.Generator) -> AggregateUpdate:
+def make_aggregate(round_: int, size: int, rng: np.random.Generator) -> AggregateUpdate:
     plan = RoundPlan(round_, RoundKind.TRAIN, SelectionKind.RANDOM, size, WireDtype.FLOAT32)
     anchor, new, sent = rng.integers(-50, 50, (3, size)).astype(np.float32)
     indices = np.sort(rng.choice(SIZE, size, replace=False))
@@ -67,52 +67,52 @@ def average(round_: int, size: int, rng: np.random.Generator) -> AggregateUpdate
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_slices_give_the_same_model_as_a_whole_merge(seed: int) -> None:
-    """With updates of every kind, at any time."""
+def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) -> None:
+    """Updates of every kind arrive at random times."""
     rng = np.random.default_rng(seed)
-    whole, sliced = Worker(lambda: 0.0), Worker(ticking())
-    parts, round_ = 0, 0
+    at_once, sliced = Worker(lambda: 0.0), Worker(ticking_clock())
+    partial_merges, round_ = 0, 0
     for _ in range(80):
         while rng.random() < 0.2:
             round_ += 1
             values, more = rng.integers(-50, 50, (2, SIZE)).astype(np.float32)
-            updates: list[ModelUpdate] = [average(round_, int(rng.integers(1, SIZE)), rng)] * 5
+            updates: list[ModelUpdate] = [make_aggregate(round_, int(rng.integers(1, SIZE)), rng)] * 5
             updates += [CatchUpUpdate(None, values, more, None, long_absence=False)]
             updates += [CorrectionUpdate(None, values)]
             update = updates[rng.integers(len(updates))]
-            for worker in (whole, sliced):
+            for worker in (at_once, sliced):
                 worker.communicator.deliver([deepcopy(update)])
-        for worker in (whole, sliced):
+        for worker in (at_once, sliced):
             assert worker.advance_until_trainable()
-        parts += not np.array_equal(whole.now(), sliced.now())
+        partial_merges += not np.array_equal(at_once.current_values(), sliced.current_values())
         step = rng.integers(-9, 9, SIZE).astype(np.float32)
-        for worker in (whole, sliced):
+        for worker in (at_once, sliced):
             worker.train(step)
-    assert parts > 5
-    for worker in (whole, sliced):
+    assert partial_merges > 5
+    for worker in (at_once, sliced):
         worker.primary.merge_pending()
-    assert sliced.copy_local_values().tobytes() == whole.copy_local_values().tobytes()
-    assert [record.round for record in sliced.records] == [record.round for record in whole.records]
+    assert sliced.copy_local_values().tobytes() == at_once.copy_local_values().tobytes()
+    assert [record.round for record in sliced.records] == [record.round for record in at_once.records]
 
 
-def test_a_slice_is_small_and_the_round_counts_when_all_is_merged() -> None:
-    worker, update = Worker(ticking()), average(1, SIZE, np.random.default_rng(0))
-    update.new_anchor[:] = update.anchor + update.sent + 1  # each coordinate changes by 1
+def test_slices_are_small_and_the_round_counts_after_the_last_one() -> None:
+    worker, update = Worker(ticking_clock()), make_aggregate(1, SIZE, np.random.default_rng(0))
+    update.new_anchor[:] = update.anchor + update.sent + 1  # Each coordinate changes by 1.
     worker.communicator.deliver([update])
     merged = []
     while worker.round == 0:
         assert not worker.records
         assert worker.advance_until_trainable()
-        merged.append(int(worker.now().sum()) - sum(merged))
+        merged.append(int(worker.current_values().sum()) - sum(merged))
     assert sum(merged) == SIZE
     assert min(merged) > 0
-    assert max(merged) <= PASSES * PASS
+    assert max(merged) <= BLOCKS_PER_SLICE * BLOCK_SIZE
     assert [record.round for record in worker.records] == [1]
 
 
 def test_merges_keep_up_with_rounds_that_follow_quickly() -> None:
-    worker, rng = Worker(ticking()), np.random.default_rng(0)
+    worker, rng = Worker(ticking_clock()), np.random.default_rng(0)
     for round_ in range(1, 300):
-        worker.communicator.deliver([average(round_, SIZE, rng)])
+        worker.communicator.deliver([make_aggregate(round_, SIZE, rng)])
         worker.advance_until_trainable()
         assert len(worker.mailbox.updates) < 20

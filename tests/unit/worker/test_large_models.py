@@ -1,4 +1,4 @@
-"""Very large models: nothing takes a second one's memory, and what waits in a file is not lost."""
+"""Tests that very large models never need memory for a second copy, and that data spilled to disk is not lost."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 from loscar_server.checkpoint import CheckpointStore, read_checkpoint
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere nothing waits in files")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spilling to disk needs Linux")
 
 SIZE = 1 << 20
 SIZES = Sizes(
@@ -43,25 +43,25 @@ RANGES: dict[str, Any] = {"selection": SelectionKind.RANGE, "density": 1 / 32, "
 
 
 @contextmanager
-def at_most(most_bytes: float) -> Iterator[None]:
-    """The block takes so much memory of Python and NumPy."""
+def assert_peak_memory(max_bytes: float) -> Iterator[None]:
+    """Assert that Python and NumPy allocate at most `max_bytes` at a time within the block."""
     tracemalloc.start()
     try:
         yield
-        assert tracemalloc.get_traced_memory()[1] <= most_bytes
+        assert tracemalloc.get_traced_memory()[1] <= max_bytes
     finally:
         tracemalloc.stop()
 
 
 class Pair:
-    """A run in which peer 1 moves the consensus, and a real worker that takes no steps."""
+    """A run in which peer 1 changes the global model, and a real worker that takes no steps."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         self.model = nn.ParameterList([torch.ones(SIZE, dtype=dtype)])
         view = FlatModel(self.model, sizes=SIZES)
-        self.desk = Desk(dimension=SIZE, config=RANGES | {"local_steps": None}, sizes=SIZES)
-        self.desk.layout, self.desk.vector = view.layout, np.linspace(1, 2, SIZE, dtype=np.float32)
-        self.desk.start(1)
+        self.driver = Desk(dimension=SIZE, config=RANGES | {"local_steps": None}, sizes=SIZES)
+        self.driver.layout, self.driver.vector = view.layout, np.linspace(1, 2, SIZE, dtype=np.float32)
+        self.driver.start(1)
         state = view.layout, view.read_parameters(), view.read_buffers()
         engine = WorkerEngine("w", b"w" * 16, *state, sizes=SIZES, array_pool=ArrayPool(allocate_in_temp_file_or_warn))
         self.worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
@@ -69,112 +69,114 @@ class Pair:
         self.connect()
         assert self.worker.try_join()
 
-    def connect(self, slices: int = SIZE) -> None:
+    def connect(self, max_reads: int = SIZE) -> None:
         self.peer += 1
-        self.desk.send(self.peer, self.worker.engine.make_hello())
-        self.read(slices)
+        self.driver.send(self.peer, self.worker.engine.make_hello())
+        self.read(max_reads)
 
-    def read(self, slices: int = SIZE) -> None:
-        while slices and (messages := self.desk.sent.pop(self.peer, [])):
+    def read(self, max_reads: int = SIZE) -> None:
+        while max_reads and (messages := self.driver.sent.pop(self.peer, [])):
             for message in messages:
                 self.worker.receive(message)
-            self.desk.drained(self.peer)
-            slices -= 1
+            self.driver.drained(self.peer)
+            max_reads -= 1
 
     def rounds(self, count: int) -> None:
         for _ in range(count):
-            self.desk.contribute(1, 0.3 + self.desk.round / 100)
-            self.desk.drained(1)
-            self.desk.sent[1].clear()
+            self.driver.contribute(1, 0.3 + self.driver.round / 100)
+            self.driver.drained(1)
+            self.driver.sent[1].clear()
             self.read()
 
     @property
-    def consensus(self) -> torch.Tensor:
-        assert self.desk.machine.replica is not None
-        return torch.from_numpy(self.desk.machine.replica.vector)
+    def global_model(self) -> torch.Tensor:
+        assert self.driver.machine.replica is not None
+        return torch.from_numpy(self.driver.machine.replica.vector)
 
 
 @pytest.mark.parametrize("missed", [2, 40])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
-def test_a_worker_comes_back_without_a_second_model(dtype: torch.dtype, missed: int) -> None:
+def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype, missed: int) -> None:
     pair = Pair(dtype)
     pair.rounds(1)
     pair.worker.primary.merge_pending()
-    own = pair.model[0].detach().float() - pair.consensus.to(dtype).float()
-    pair.desk.drop(pair.peer)
+    difference = pair.model[0].detach().float() - pair.global_model.to(dtype).float()
+    pair.driver.drop(pair.peer)
     pair.rounds(missed)
     pair.worker.engine.anchor.checksums()
-    with at_most(0.25 * 4 * SIZE):
-        pair.connect(slices=100)
-        pair.desk.drop(pair.peer)
-        pair.desk.sent.clear()
-        pair.connect()  # for the rest
+    with assert_peak_memory(0.25 * 4 * SIZE):
+        pair.connect(max_reads=100)
+        pair.driver.drop(pair.peer)
+        pair.driver.sent.clear()
+        pair.connect()  # Receive the rest.
     pair.worker.primary.merge_pending()
-    exact = own == 0
+    exact = difference == 0
     assert exact.float().mean() > 0.9
-    np.testing.assert_array_equal(pair.worker.engine.anchor.vector, pair.consensus)
-    torch.testing.assert_close(pair.model[0].detach()[exact], pair.consensus.to(dtype)[exact], rtol=1e-4, atol=0)
+    np.testing.assert_array_equal(pair.worker.engine.anchor.vector, pair.global_model)
+    torch.testing.assert_close(pair.model[0].detach()[exact], pair.global_model.to(dtype)[exact], rtol=1e-4, atol=0)
 
 
-@pytest.mark.parametrize("room", [True, False])
-def test_averages_wait_for_a_long_step_in_files(room: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TMPDIR", str(tmp_path if room else tmp_path / "gone"))
+@pytest.mark.parametrize("can_spill", [True, False])
+def test_aggregates_are_spilled_to_disk_during_a_long_step(
+    can_spill: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path if can_spill else tmp_path / "gone"))
     pair = Pair(torch.float32)
-    with at_most((0.5 if room else 1.7) * 4 * SIZE):  # with the server's; sums of averages are float32
+    with assert_peak_memory((0.5 if can_spill else 1.7) * 4 * SIZE):  # Includes the server and float32 sums.
         pair.rounds(70)
-    assert (str(tmp_path) in Path("/proc/self/maps").read_text(encoding="utf-8")) is room
+    assert (str(tmp_path) in Path("/proc/self/maps").read_text(encoding="utf-8")) is can_spill
     pair.worker.primary.merge_pending()
-    torch.testing.assert_close(pair.model[0].detach(), pair.consensus, rtol=0.01, atol=0)
+    torch.testing.assert_close(pair.model[0].detach(), pair.global_model, rtol=0.01, atol=0)
     pair.rounds(1)
     assert str(tmp_path) not in Path("/proc/self/maps").read_text(encoding="utf-8")
 
 
-def test_contributions_wait_for_a_late_one_as_they_were_sent() -> None:
-    def consensus(sizes: Sizes, models: float) -> bytes:
-        desk = Desk(dimension=SIZE, config=RANGES, sizes=sizes).start(*range(16))
-        assert desk.machine.open_round is not None
-        parts, rng = desk.machine.open_round.buckets, np.random.default_rng(0)
-        with at_most(models * 4 * SIZE):
+def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
+    def global_model(sizes: Sizes, models: float) -> bytes:
+        driver = Desk(dimension=SIZE, config=RANGES, sizes=sizes).start(*range(16))
+        assert driver.machine.open_round is not None
+        buckets, rng = driver.machine.open_round.buckets, np.random.default_rng(0)
+        with assert_peak_memory(models * 4 * SIZE):
             for peer in reversed(range(16)):
-                for part in parts:
-                    size = part.size // (1 + peer % 2)  # of a message
-                    for offset in range(0, part.size, size):
+                for bucket in buckets:
+                    size = bucket.size // (1 + peer % 2)  # Values per message.
+                    for offset in range(0, bucket.size, size):
                         values = encode(rng.standard_normal(size, np.float32), WireDtype.INT4)
-                        desk.send(peer, desk.contribution(part=part.index, offset=offset, values=values))
-        assert desk.machine.replica is not None
-        assert desk.round == 1
-        return desk.machine.replica.vector.tobytes()
+                        driver.send(peer, driver.contribution(part=bucket.index, offset=offset, values=values))
+        assert driver.machine.replica is not None
+        assert driver.round == 1
+        return driver.machine.replica.vector.tobytes()
 
-    assert consensus(SIZES, 0.25) == consensus(
+    assert global_model(SIZES, 0.25) == global_model(
         replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=SIZE + 1)), 1.0
     )
 
 
-def test_a_checkpoint_takes_no_memory_until_the_run_goes_on_from_it(tmp_path: Path) -> None:
-    desk = Desk(dimension=16 * SIZE, config=RANGES, limits={"min_workers": 1}).start(1)
-    desk.contribute(1, 8.0)
-    *_, state = desk.machine.iter_saved_state()
+def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> None:
+    driver = Desk(dimension=16 * SIZE, config=RANGES, limits={"min_workers": 1}).start(1)
+    driver.contribute(1, 8.0)
+    *_, state = driver.machine.iter_saved_state()
     assert state is not None
     checkpoints = CheckpointStore(tmp_path)
     path = checkpoints.write(state)
     checkpoints.close()
-    with at_most(0.1 * desk.vector.nbytes):
-        desk.machine = ServerMachine(RunConfig(), desk.machine.limits, RUN, desk.now, read_checkpoint(path))
-    desk.hello(2)
-    while desk.member(2).replication.transfer is not None:
-        desk.drained(2)
-    desk.ready(2)
-    desk.contribute(2, 8.0)
-    assert desk.round == 2
-    assert str(path) not in Path("/proc/self/maps").read_text(encoding="utf-8"), "its room on the disk would stay taken"
+    with assert_peak_memory(0.1 * driver.vector.nbytes):
+        driver.machine = ServerMachine(RunConfig(), driver.machine.limits, RUN, driver.now, read_checkpoint(path))
+    driver.hello(2)
+    while driver.member(2).replication.transfer is not None:
+        driver.drained(2)
+    driver.ready(2)
+    driver.contribute(2, 8.0)
+    assert driver.round == 2
+    assert str(path) not in Path("/proc/self/maps").read_text(encoding="utf-8"), "its disk space would stay in use"
     np.testing.assert_array_equal(read_checkpoint(path).replica.vector, state.replica.vector)
 
 
 def test_a_model_is_saved_without_a_copy(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(4099, 4096), nn.BatchNorm1d(3)).bfloat16()
     view, path = FlatModel(model), tmp_path / "model.safetensors"
-    vector = view.read_parameters() * np.float32(1.0001)  # as precise as a server has it
-    with at_most(0.25 * vector.nbytes):
+    vector = view.read_parameters() * np.float32(1.0001)  # The server has full precision.
+    with assert_peak_memory(0.25 * vector.nbytes):
         save_model(path, view.layout, vector, view.read_buffers())
     saved = load_file(path)
     torch.testing.assert_close(saved, dict(model.float().state_dict()), rtol=0, atol=0)

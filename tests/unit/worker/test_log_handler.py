@@ -1,4 +1,4 @@
-"""What a script of one's own shows of a run, where nobody has set up logging."""
+"""Tests of the log output of a user's script that has not configured logging."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ with loscar.join(sys.argv[1], torch.nn.Linear(3, 2)) as session, tqdm(mininterva
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_a_lost_connection_and_its_return_are_seen_beside_a_progress_bar(processes: Processes) -> None:
+def test_disconnect_and_reconnect_are_logged_on_their_own_lines_with_tqdm(processes: Processes) -> None:
     pytest.importorskip("tqdm")
     first = processes.server("--min-workers", "1", "--run-name", "seen")
     script = processes.python("-c", SCRIPT, first.address)

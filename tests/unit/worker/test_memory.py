@@ -1,4 +1,4 @@
-"""What becomes of freed memory."""
+"""Tests that the tuned allocator reuses freed memory."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have other rules")
+pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the tuning applies only to glibc")
 
-FAULTS = """
+TRAINING_SCRIPT = """
 import resource
 import numpy as np
 from loscar_proto.system.memory import tune_malloc_for_training
@@ -24,21 +24,21 @@ def step():
     return faults() - before
 
 step(), step()
-given_back = step()
+default_faults = step()
 tune_malloc_for_training()
 step()
-print(given_back, step())
+print(default_faults, step())
 """
 
 
-def test_a_step_gets_the_memory_that_the_last_one_freed() -> None:
-    """Not new pages from the operating system."""
-    done = subprocess.run([sys.executable, "-c", FAULTS], capture_output=True, text=True, check=True)
-    given_back, kept = map(int, done.stdout.split())
-    assert kept < 100 < given_back
+def test_step_reuses_the_memory_that_the_previous_step_freed() -> None:
+    """New pages from the operating system would show as page faults."""
+    result = subprocess.run([sys.executable, "-c", TRAINING_SCRIPT], capture_output=True, text=True, check=True)
+    default_faults, tuned_faults = map(int, result.stdout.split())
+    assert tuned_faults < 100 < default_faults
 
 
-PARTS = """
+SERVER_SCRIPT = """
 import resource
 import numpy as np
 from loscar_proto.system.memory import tune_malloc_for_server
@@ -46,11 +46,14 @@ from loscar_proto.system.memory import tune_malloc_for_server
 tune_malloc_for_server()
 for _ in range(3):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-    parts = [np.ones(1 << 18, np.float32) for _ in range(3)]
-    del parts
+    chunks = [np.ones(1 << 18, np.float32) for _ in range(3)]
+    del chunks
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
-def test_a_server_decodes_parts_in_the_memory_of_earlier_ones() -> None:
-    assert int(subprocess.run([sys.executable, "-c", PARTS], capture_output=True, text=True, check=True).stdout) < 100
+def test_server_reuses_the_memory_of_earlier_chunks() -> None:
+    assert (
+        int(subprocess.run([sys.executable, "-c", SERVER_SCRIPT], capture_output=True, text=True, check=True).stdout)
+        < 100
+    )

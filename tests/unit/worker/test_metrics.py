@@ -1,4 +1,4 @@
-"""What a worker tells Prometheus: times and steps of rounds, and figures read off the session."""
+"""Tests of the worker's Prometheus metrics: histograms of rounds and steps, and values read from the session."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def scrape(metrics: WorkerMetrics) -> Scrape:
 
 
 def session(**changes: Any) -> Any:
-    """What the metrics look at of a session."""
-    given: dict[str, Any] = {
+    """Return a fake session with the attributes that the metrics read."""
+    defaults: dict[str, Any] = {
         "name": 'w"0\\\n',
         "run_id": "ab" * 16,
         "steps": 40,
@@ -61,29 +61,29 @@ def session(**changes: Any) -> Any:
         "bytes_down": 200,
         "position": Position(2, 7),
     }
-    return SimpleNamespace(**given | changes)
+    return SimpleNamespace(**defaults | changes)
 
 
-def test_rounds_and_steps_are_tallied() -> None:
+def test_rounds_and_steps_are_recorded_in_histograms() -> None:
     metrics = WorkerMetrics()
     metrics.record_step(0.004)
     metrics.record_round(RECORD)
     metrics.record_round(dataclasses.replace(RECORD, snapshot_s=None, local_steps=0, overlap_steps=0, merge_s=0.001))
-    found = scrape(metrics)
-    assert found.value("loscar_worker_step_seconds_count") == 1
-    assert found.value("loscar_worker_step_seconds_bucket", le="0.005") == 1
-    assert found.value("loscar_worker_merge_seconds_count") == 2
-    assert math.isclose(found.value("loscar_worker_merge_seconds_sum"), 0.004)
-    # A round that this worker took no part in has neither N nor Q.
-    assert found.value("loscar_worker_overlap_steps_count") == found.value("loscar_worker_local_steps_count") == 1
-    assert found.value("loscar_worker_overlap_steps_sum") == 3
-    assert found.value("loscar_worker_local_steps_sum") == 5
+    scraped = scrape(metrics)
+    assert scraped.value("loscar_worker_step_seconds_count") == 1
+    assert scraped.value("loscar_worker_step_seconds_bucket", le="0.005") == 1
+    assert scraped.value("loscar_worker_merge_seconds_count") == 2
+    assert math.isclose(scraped.value("loscar_worker_merge_seconds_sum"), 0.004)
+    # A round without a contribution from this worker has no local steps or overlap steps.
+    assert scraped.value("loscar_worker_overlap_steps_count") == scraped.value("loscar_worker_local_steps_count") == 1
+    assert scraped.value("loscar_worker_overlap_steps_sum") == 3
+    assert scraped.value("loscar_worker_local_steps_sum") == 5
 
 
-def test_a_session_is_read_when_it_is_asked_for() -> None:
+def test_session_is_read_at_scrape_time() -> None:
     metrics = WorkerMetrics()
     metrics.set_session(session())
-    found = scrape(metrics)
+    scraped = scrape(metrics)
     expected = {
         "steps_total": 40,
         "idle_seconds_total": 1.5,
@@ -99,17 +99,17 @@ def test_a_session_is_read_when_it_is_asked_for() -> None:
         "reconnects_total": 2,
         "rtt_seconds": 0.05,
     }
-    assert {name: found.value(f"loscar_worker_{name}") for name in expected} == expected
-    outcomes = {dict(k)["outcome"]: v for k, v in found.nonzero("loscar_worker_contributions").items()}
+    assert {name: scraped.value(f"loscar_worker_{name}") for name in expected} == expected
+    outcomes = {dict(k)["outcome"]: v for k, v in scraped.nonzero("loscar_worker_contributions").items()}
     assert outcomes == {"included": 4, "deferred": 1, "outstanding": 1}
-    assert found.labels("loscar_worker_info") | {"version": ""} == {
+    assert scraped.labels("loscar_worker_info") | {"version": ""} == {
         "run_id": "ab" * 16,
         "worker": 'w"0\\\n',
         "version": "",
     }
 
 
-def test_the_series_are_there_before_the_worker_has_joined() -> None:
+def test_series_exist_before_the_worker_has_joined() -> None:
     metrics = WorkerMetrics()
     before = scrape(metrics)
     check_conventions(before)
@@ -124,7 +124,7 @@ def test_the_series_are_there_before_the_worker_has_joined() -> None:
     assert {name for name, _ in scrape(metrics).series - after.series} == {"loscar_worker_rtt_seconds"}
 
 
-def test_openmetrics_accepts_it() -> None:
+def test_output_is_valid_openmetrics() -> None:
     def families() -> Iterator[Any]:
         registry = CollectorRegistry()
         metrics = WorkerMetrics()
@@ -132,7 +132,7 @@ def test_openmetrics_accepts_it() -> None:
         registry.register(metrics)
         return parse_openmetrics(generate_openmetrics(registry).decode())
 
-    found = Scrape(families())
-    check_conventions(found)
-    assert found.value("loscar_worker_steps_total") == 40
-    assert found.value("loscar_worker_overlap_steps_bucket", le=str(float(STEP_COUNT_BUCKETS[-1]))) == 0
+    scraped = Scrape(families())
+    check_conventions(scraped)
+    assert scraped.value("loscar_worker_steps_total") == 40
+    assert scraped.value("loscar_worker_overlap_steps_bucket", le=str(float(STEP_COUNT_BUCKETS[-1]))) == 0

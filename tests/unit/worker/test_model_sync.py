@@ -1,4 +1,4 @@
-"""Training halves of sessions with their real models, beside a server machine; without threads, sockets and clocks."""
+"""Tests of `ModelSync` with real models and a `ServerMachine`, without threads, sockets or real time."""
 
 from __future__ import annotations
 
@@ -43,20 +43,20 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 
-RUN = b"r" * 16
+RUN_ID = b"r" * 16
 
 
-PLACE = 2.0**-7
-"""What bfloat16 can tell 1 from."""
+STEP_SIZE = 2.0**-7
+"""Distance from 1 to the next larger bfloat16 value."""
 
 
-class Half(SimulatedSync):
-    """One worker. Its model is a row of ones for each dtype.
+class Worker(SimulatedSync):
+    """A worker whose model has one row of ones for each dtype.
 
     Attributes:
-        steps_on: the coordinates of each row that its steps add `PLACE` to.
-        walked: how far its steps have moved its model.
-        records: of the rounds that it has merged.
+        trained_slice: The coordinates of each row to which a step adds `STEP_SIZE`.
+        total_change: Sum of the changes that this worker's steps made to its model.
+        records: Records of the merged rounds.
     """
 
     def __init__(
@@ -65,13 +65,13 @@ class Half(SimulatedSync):
         size: int,
         dtypes: Sequence[torch.dtype],
         send: Callable[[WorkerMessage], None],
-        later: Callable[[float, Callable[[], None]], None],
+        call_later: Callable[[float, Callable[[], None]], None],
         clock: Callable[[], float],
         sizes: Sizes,
     ) -> None:
         self.model = nn.ParameterList(torch.ones(size, dtype=dtype) for dtype in dtypes)
-        self.steps_on = slice(0, 0)
-        self.walked = np.zeros(size * len(dtypes))
+        self.trained_slice = slice(0, 0)
+        self.total_change = np.zeros(size * len(dtypes))
         view = FlatModel(self.model, sizes=sizes)
         state = view.layout, view.read_parameters(), view.read_buffers()
         engine = WorkerEngine(
@@ -81,27 +81,30 @@ class Half(SimulatedSync):
             sizes=sizes,
             array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )
-        pace = SyncOverrides(sync_interval_s=1.0)
+        overrides = SyncOverrides(sync_interval_s=1.0)
         self.records: list[RoundRecord] = []
         hooks = SessionHooks(self.records.append)
-        super().__init__(view, engine, send, pace, clock=clock, call_later=later, hooks=hooks)
+        super().__init__(view, engine, send, overrides, clock=clock, call_later=call_later, hooks=hooks)
 
     def train(self) -> None:
         before = self.copy_local_values().astype(np.float64)
         with torch.no_grad():
             for row in self.model:
-                row[self.steps_on] += PLACE
-        self.walked += self.copy_local_values() - before
+                row[self.trained_slice] += STEP_SIZE
+        self.total_change += self.copy_local_values() - before
         self.record_step()
 
 
 class Bench:
-    """A run whose messages all arrive when `deliver` is called. What is to happen later happens at the next call, or
-    in time if readings of the clock take `tick_s`."""
+    """A run whose messages all arrive when `deliver` is called.
+
+    Timers fire at the next call of `deliver`. If `tick_s` is set, each reading of the clock advances it by that
+    much, and timers fire when they are due.
+    """
 
     def __init__(
         self,
-        workers: int,
+        num_workers: int,
         *,
         size: int = 40,
         dtypes: Sequence[torch.dtype] = (torch.float32,),
@@ -117,15 +120,15 @@ class Bench:
             )
         )
         self.limits = ServerLimits(
-            min_workers=workers, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e6, sizes=sizes
+            min_workers=num_workers, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e6, sizes=sizes
         )
-        # In some tests only one worker moves, while the others send rounding errors and nobody reports a loss.
+        # In some tests, only one worker trains, the others send rounding errors, and no worker reports a loss.
         self.limits = replace(self.limits, divergence_factor=np.inf)
-        self.up: deque[tuple[int, WorkerMessage]] = deque()
-        self.later: list[tuple[float, Callable[[], None]]] = []
-        self.halves = [
-            Half(f"w{i}", size, dtypes, partial(self.send, i), self.call_later, self.clock, sizes)
-            for i in range(workers)
+        self.to_server: deque[tuple[int, WorkerMessage]] = deque()
+        self.timers: list[tuple[float, Callable[[], None]]] = []
+        self.workers = [
+            Worker(f"w{i}", size, dtypes, partial(self.send, i), self.call_later, self.clock, sizes)
+            for i in range(num_workers)
         ]
         self.start_server()
 
@@ -133,98 +136,98 @@ class Bench:
         self.now_s += self.tick_s
         return self.now_s
 
-    def call_later(self, seconds: float, what: Callable[[], None]) -> None:
-        self.later.append((self.now_s + seconds if self.tick_s else 0.0, what))
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self.timers.append((self.now_s + seconds if self.tick_s else 0.0, callback))
 
     def send(self, peer: int, message: WorkerMessage) -> None:
-        self.up.append((peer, message))
+        self.to_server.append((peer, message))
 
     def start_server(self) -> None:
-        """A new process, which everybody connects to."""
-        self.up.clear()
-        self.machine = ServerMachine(self.config, self.limits, RUN, 0.0)
-        for peer, half in enumerate(self.halves):
-            half.on_disconnect()
-            self.up.append((peer, half.engine.make_hello()))
+        """Start a new server and connect all workers to it."""
+        self.to_server.clear()
+        self.machine = ServerMachine(self.config, self.limits, RUN_ID, 0.0)
+        for peer, worker in enumerate(self.workers):
+            worker.on_disconnect()
+            self.to_server.append((peer, worker.engine.make_hello()))
 
-    def step(self, half: Half) -> None:
-        """An optimizer step, if one may be taken, and all that follows from it."""
-        if half.advance_until_trainable():
-            half.train()
-            half.advance_until_trainable()
+    def step(self, worker: Worker) -> None:
+        """Take an optimizer step if the worker may train, and deliver the resulting messages."""
+        if worker.advance_until_trainable():
+            worker.train()
+            worker.advance_until_trainable()
         self.deliver()
 
     def deliver(self) -> None:
-        waiting, self.later = self.later, []
-        for due_s, what in waiting:
+        waiting, self.timers = self.timers, []
+        for due_s, callback in waiting:
             if due_s <= self.now_s:
-                what()
+                callback()
             else:
-                self.later.append((due_s, what))
-        while self.up:
-            peer, message = self.up.popleft()
+                self.timers.append((due_s, callback))
+        while self.to_server:
+            peer, message = self.to_server.popleft()
             for effect in [*self.machine.on_message(peer, message, 0.0), *self.machine.on_drained(peer, 0.0)]:
                 assert not isinstance(effect, Close), effect
                 for to in effect.peers if isinstance(effect, Send) else ():
-                    self.halves[to].receive(effect.message)
-        for half in self.halves:
-            half.has_joined or half.try_join()
+                    self.workers[to].receive(effect.message)
+        for worker in self.workers:
+            worker.has_joined or worker.try_join()
 
 
-def test_a_snapshot_does_not_enter_the_same_round_by_another_plan() -> None:
-    """The next server makes the open round the final one while the values for a sparse one are on their way."""
+def test_snapshot_is_not_used_for_the_same_round_with_another_plan() -> None:
+    """A new server makes the open round final while the values for a sparse round are in flight."""
     bench = Bench(1, density=0.2)
-    (half,) = bench.halves
+    (worker,) = bench.workers
     bench.deliver()
-    while half.engine.anchor.position.round < 2:
-        bench.step(half)
-    on_its_way: list[Any] = []
+    while worker.engine.anchor.position.round < 2:
+        bench.step(worker)
+    in_flight: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(half.communicator, "_call_soon", on_its_way.append)
-        while not on_its_way:
-            bench.step(half)
+        patch.setattr(worker.communicator, "_call_soon", in_flight.append)
+        while not in_flight:
+            bench.step(worker)
         bench.start_server()
-        bench.up.append((0, StopRun("enough")))
+        bench.to_server.append((0, StopRun("enough")))
         bench.deliver()
-    for hand_over in on_its_way:
-        hand_over()
+    for callback in in_flight:
+        callback()
     for _ in range(9):
-        bench.step(half)
-    assert half.finished
-    assert half.engine.contribution_log.outstanding == 0
+        bench.step(worker)
+    assert worker.finished
+    assert worker.engine.contribution_log.outstanding == 0
 
 
-def run_through_a_death(bench: Bench, turns: int) -> None:
-    """A whole run in which each worker trains coordinates of its own, and the server dies once."""
-    for i, half in enumerate(bench.halves):
-        half.steps_on = slice(10 * i, 10 * i + 10)
+def run_with_server_crash(bench: Bench, turns: int) -> None:
+    """Complete a run in which each worker trains its own coordinates and the server crashes once."""
+    for i, worker in enumerate(bench.workers):
+        worker.trained_slice = slice(10 * i, 10 * i + 10)
     bench.deliver()
     for turn in range(turns):
         if turn == 40:
             bench.start_server()
-        for half in bench.halves:
-            bench.step(half)
-    assert all(half.finished for half in bench.halves)
+        for worker in bench.workers:
+            bench.step(worker)
+    assert all(worker.finished for worker in bench.workers)
 
 
 @pytest.mark.parametrize(
     ("density", "local_steps"),
     [(0.3, None), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((1.0, None), (1.0, 3), (0.3, 3)))],
 )
-def test_models_of_every_dtype_learn_what_their_workers_do(density: float, local_steps: int | None) -> None:
-    """Steps are as small as bfloat16 allows, their averages smaller; the server dies once."""
+def test_models_of_every_dtype_end_with_the_mean_progress(density: float, local_steps: int | None) -> None:
+    """Steps are as small as bfloat16 allows, and their averages are smaller. The server crashes once."""
     dtypes = torch.float32, torch.bfloat16, torch.float16, torch.float64
-    rounds = 60 if local_steps else 300  # without fixed steps rounds follow each other more quickly
+    rounds = 60 if local_steps else 300  # Without a fixed step count, rounds follow each other faster.
     bench = Bench(4, dtypes=dtypes, density=density, local_steps=local_steps, rounds=rounds)
-    run_through_a_death(bench, turns=1000)
-    learned = np.mean([half.walked for half in bench.halves], axis=0)
-    assert learned.min() > 10 * PLACE
-    for half in bench.halves:
-        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=PLACE / 2)
+    run_with_server_crash(bench, turns=1000)
+    learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
+    assert learned.min() > 10 * STEP_SIZE
+    for worker in bench.workers:
+        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=STEP_SIZE / 2)
 
 
-def test_only_shard_0_is_told_that_a_worker_is_done() -> None:
-    """A further shard would end its run by itself, perhaps while a worker that comes back trains on at shard 0."""
+def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
+    """Another shard would end its run on its own, possibly while a returning worker still trains at shard 0."""
     view, training = FlatModel(nn.Linear(2, 2)), TrainingStats(lambda: 0.0)
     training.draining = True
     for index in (0, 1):
@@ -234,68 +237,68 @@ def test_only_shard_0_is_told_that_a_worker_is_done() -> None:
 
 
 def test_rounds_do_not_wait_for_a_slow_step() -> None:
-    """One worker's step lasts as long as sixty of the others'. It answers all rounds meanwhile."""
+    """One worker's step lasts as long as sixty steps of the others. It contributes to all rounds in the meantime."""
     bench = Bench(3, density=0.25, local_steps=None, rounds=400, wire_dtype=WireDtype.FLOAT32)
-    *quick, slow = bench.halves
-    for i, half in enumerate(bench.halves):
-        half.steps_on = slice(10 * i, 10 * i + 10)
+    *quick, slow = bench.workers
+    for i, worker in enumerate(bench.workers):
+        worker.trained_slice = slice(10 * i, 10 * i + 10)
     bench.deliver()
     for _ in range(3):
-        for half in bench.halves:
-            bench.step(half)
+        for worker in bench.workers:
+            bench.step(worker)
     rounds, steps = bench.machine.aggregator.replica.position.round, slow.steps
     for _ in range(60):
-        for half in quick:
-            bench.step(half)
+        for worker in quick:
+            bench.step(worker)
     assert bench.machine.aggregator.replica.position.round > rounds + 30
     assert slow.steps == steps
     assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
     assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
     assert slow.communicator._prefetcher is not None
     assert not any(copies.values for copies in slow.communicator._prefetcher.used_snapshots.values()), (
-        "kept after their contribution"
+        "snapshots were kept after their contribution"
     )
     for _ in range(1000):
-        for half in bench.halves:
-            bench.step(half)
-    assert all(half.finished for half in bench.halves)
+        for worker in bench.workers:
+            bench.step(worker)
+    assert all(worker.finished for worker in bench.workers)
     assert max(record.overlap_steps for record in slow.records) <= 2
-    learned = np.mean([half.walked for half in bench.halves], axis=0)
-    for half in bench.halves:
-        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
+    learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
+    for worker in bench.workers:
+        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
 
 
-@pytest.mark.parametrize("more", [0, 1, 2])
-def test_a_worker_that_leaves_while_a_round_waits_for_its_copies_loses_nothing(more: int) -> None:
-    """The time for the copies is over while a snapshot for the same round is on its way to the loop."""
+@pytest.mark.parametrize("extra_steps", [0, 1, 2])
+def test_worker_that_drains_while_a_round_waits_for_its_prefetch_loses_nothing(extra_steps: int) -> None:
+    """The wait for the staged snapshot times out while a snapshot for the same round is in flight to the event loop."""
     bench = Bench(2, density=0.25, local_steps=None, wire_dtype=WireDtype.FLOAT32)
-    leaver, other = bench.halves
-    leaver.steps_on = slice(0, 40)
+    leaver, other = bench.workers
+    leaver.trained_slice = slice(0, 40)
     bench.deliver()
-    for _ in range(20 + more):
-        for half in bench.halves:
-            bench.step(half)
+    for _ in range(20 + extra_steps):
+        for worker in bench.workers:
+            bench.step(worker)
     while leaver.communicator._prefetcher is None or leaver.communicator._prefetcher._awaiting_copy is None:
         bench.step(other)
     leaver.train()
     leaver.primary.start_drain(leave_when_drained=True)
-    on_its_way: list[Any] = []
+    in_flight: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(leaver.communicator, "_call_soon", on_its_way.append)
+        patch.setattr(leaver.communicator, "_call_soon", in_flight.append)
         leaver.advance_until_trainable()
         bench.deliver()
-    assert on_its_way, "a snapshot for that round"
-    for hand_over in on_its_way:
-        hand_over()
+    assert in_flight, "a snapshot for that round is in flight"
+    for callback in in_flight:
+        callback()
     for _ in range(40):
         leaver.advance_until_trainable()
         bench.step(other)
     assert leaver.primary.drained
-    np.testing.assert_allclose(bench.machine.aggregator.replica.vector, 1 + leaver.walked / 2, atol=1e-6)
+    np.testing.assert_allclose(bench.machine.aggregator.replica.vector, 1 + leaver.total_change / 2, atol=1e-6)
 
 
-class Careless(LoscarSgd):
-    """A method that computes in the arrays that it is given."""
+class InPlaceMethod(LoscarSgd):
+    """A method that tries to modify its input arrays in place."""
 
     given: ClassVar[list[MergeInput]] = []
 
@@ -307,112 +310,118 @@ class Careless(LoscarSgd):
         return Merge(merge_input.anchor, keep=0.0)
 
 
-def test_a_method_cannot_change_what_the_worker_still_needs() -> None:
-    """The anchor before the last round is claimed when a server has lost its state, and what was sent may have to be
-    sent again."""
+def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
+    """The worker reports the previous anchor when a server has lost its state, and may have to resend its values."""
     bench = Bench(1, density=0.5, local_steps=None)
-    (half,) = bench.halves
-    half.steps_on = slice(0, 40)
+    (worker,) = bench.workers
+    worker.trained_slice = slice(0, 40)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(communicator, "load_run_method", lambda _: Careless())
+        patch.setattr(communicator, "load_run_method", lambda _: InPlaceMethod())
         bench.deliver()
-        while half.engine.anchor.position.round < 12:
-            bench.step(half)
-    assert len(Careless.given) > 5
-    anchor, replaced = half.engine.anchor, half.engine.anchor.previous_values
+        while worker.engine.anchor.position.round < 12:
+            bench.step(worker)
+    assert len(InPlaceMethod.given) > 5
+    anchor, replaced = worker.engine.anchor, worker.engine.anchor.previous_values
     assert replaced is not None
-    assert np.shares_memory(replaced[1], Careless.given[-1].anchor)
+    assert np.shares_memory(replaced[1], InPlaceMethod.given[-1].anchor)
     assert anchor.checksums()[1] is not None
-    lent = Careless.given[-1].anchor
-    (merged,) = FlatModel.split_by_storage(half.flat_model.select(slice(0, lent.size)), lent)
-    assert not np.shares_memory(merged.numpy(), lent), "averages that wait are added up in place"
+    view = InPlaceMethod.given[-1].anchor
+    (merged,) = FlatModel.split_by_storage(worker.flat_model.select(slice(0, view.size)), view)
+    assert not np.shares_memory(merged.numpy(), view), "pending aggregates are summed in place"
 
 
 @pytest.mark.slow
-def test_workers_learn_from_copies_and_merges_in_slices() -> None:
-    """Many steps lie between the first and the last coordinate of a copy, and of a merge."""
+def test_workers_learn_with_incremental_copies_and_merges() -> None:
+    """Many steps pass between the first and the last coordinate of each copy and each merge."""
     config = {"density": 0.5, "local_steps": None, "rounds": 100, "wire_dtype": WireDtype.FLOAT32}
     bench = Bench(3, tick_s=MIN_TIME_SLICE_S, sizes=Sizes(merge_block_size=3, gather_block_size=3), **config)
-    for i, half in enumerate(bench.halves):
-        half.steps_on = slice(10 * i, 10 * i + 10)
+    for i, worker in enumerate(bench.workers):
+        worker.trained_slice = slice(10 * i, 10 * i + 10)
     bench.deliver()
 
     def train(turns: int) -> NDArray[np.float64]:
-        """With twelve steps between the messages of two rounds; returns what the run should have learned."""
+        """Take twelve steps per worker between message deliveries, and return the expected progress of the run."""
         for _ in range(turns):
-            for half in bench.halves * 12:
-                if half.advance_until_trainable():
-                    half.train()
+            for worker in bench.workers * 12:
+                if worker.advance_until_trainable():
+                    worker.train()
             bench.deliver()
-        return np.mean([half.walked for half in bench.halves], axis=0)
+        return np.mean([worker.total_change for worker in bench.workers], axis=0)
 
     learned = train(80)
-    for half in bench.halves:
-        copies = half.communicator._prefetcher and half.communicator._prefetcher._staged
+    for worker in bench.workers:
+        copies = worker.communicator._prefetcher and worker.communicator._prefetcher._staged
         assert copies
         assert copies.num_step_boundaries > 3
-        for copy, record in product(copies.values.values(), half.engine.contribution_log.records.values()):
+        for copy, record in product(copies.values.values(), worker.engine.contribution_log.records.values()):
             assert copy is None or not np.may_share_memory(copy.values(), record.sent), "it may be sent again"
     assert (bench.machine.aggregator.replica.vector - 1 >= 0.9 * learned).all(), "rounds went without progress"
     learned = train(130)
-    for half in bench.halves:
-        assert half.finished
-        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
+    for worker in bench.workers:
+        assert worker.finished
+        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("local_steps", [1, None])
-def test_nothing_is_lost_while_a_gpu_is_behind_its_host(
+def test_nothing_is_lost_while_a_gpu_lags_behind_its_host(
     local_steps: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Copies arrive some steps after they were asked for. The event loop, which the connection needs, never waits for
-    them; the server dies meanwhile."""
-    looks: Counter[HostCopy] = Counter()
+    """Copies arrive several steps after they were requested, and the server crashes once.
+
+    The event loop serves the connection, so it must never wait for a copy.
+    """
+    polls: Counter[HostCopy] = Counter()
     arrives_after, values_of = 5, HostCopy.values
 
     def arrived(copy: HostCopy) -> bool:
-        looks[copy] += 1
-        return looks[copy] > arrives_after
+        polls[copy] += 1
+        return polls[copy] > arrives_after
 
     def values(copy: HostCopy) -> Floats:
-        assert looks.get(copy, arrives_after + 1) > arrives_after, "the event loop waits for a GPU"
+        assert polls.get(copy, arrives_after + 1) > arrives_after, "the event loop waits for a GPU"
         return values_of(copy)
 
     monkeypatch.setattr(HostCopy, "is_ready", property(arrived))
     monkeypatch.setattr(HostCopy, "values", values)
     bench = Bench(3, density=0.25, local_steps=local_steps, rounds=60, wire_dtype=WireDtype.FLOAT32)
-    run_through_a_death(bench, turns=1500)
-    assert len(looks) > 60
-    learned = np.mean([half.walked for half in bench.halves], axis=0)
-    assert learned[:30].min() > 10 * PLACE
-    for half in bench.halves:
-        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
+    run_with_server_crash(bench, turns=1500)
+    assert len(polls) > 60
+    learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
+    assert learned[:30].min() > 10 * STEP_SIZE
+    for worker in bench.workers:
+        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
 
 
 @pytest.mark.parametrize("density", [0.3, None])
 @pytest.mark.parametrize(
-    ("local_steps", "rounded"),
+    ("local_steps", "very_large_size"),
     [(1, SMALL.memory.very_large_model_size), (None, SMALL.memory.very_large_model_size), (None, 1)],
 )
 @pytest.mark.slow
-def test_a_large_model_learns_what_its_workers_do(
-    density: float | None, local_steps: int | None, rounded: int, monkeypatch: pytest.MonkeyPatch
+def test_large_model_ends_with_the_mean_progress(
+    density: float | None, local_steps: int | None, very_large_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rounds carry ranges, few of which are copied ahead, and the last ones carry the model together. What copies of a
-    very large one round off is not lost, whether it is merged in parts or at once."""
+    """Rounds cover ranges, only a few of which are prefetched, and the final rounds together cover the model.
+
+    Rounding errors in the snapshots of a very large model are not lost, whether it is merged per bucket or at once.
+    """
     monkeypatch.setattr(LoscarSgd, "elementwise", density is None)
     config = {"density": density, "local_steps": local_steps, "wire_dtype": WireDtype.FLOAT32, "selection": None}
     bench = Bench(
-        4, rounds=300, sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=rounded)), **config
+        4,
+        rounds=300,
+        sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=very_large_size)),
+        **config,
     )
-    run_through_a_death(bench, turns=1500)
+    run_with_server_crash(bench, turns=1500)
     plans = [entry.plan for entry in bench.machine.aggregator.replica.history.last(306)]
     assert {plan.selection for plan in plans} == {SelectionKind.RANGE}
-    learned = np.mean([half.walked for half in bench.halves], axis=0)
-    for half in bench.halves:
-        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, atol=1e-5)
+    learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
+    for worker in bench.workers:
+        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, atol=1e-5)
 
 
-def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
+def test_pending_aggregates_of_a_very_large_model_use_half_precision() -> None:
     bench = Bench(
         3,
         rounds=200,
@@ -420,60 +429,60 @@ def test_averages_of_a_very_large_model_wait_in_half_the_memory() -> None:
         local_steps=None,
         wire_dtype=WireDtype.FLOAT32,
     )
-    *quick, slow = bench.halves
-    quick[0].steps_on = slice(0, 40)
+    *quick, slow = bench.workers
+    quick[0].trained_slice = slice(0, 40)
     bench.deliver()
-    for half in [*bench.halves * 3, *quick * 20]:
-        bench.step(half)
+    for worker in [*bench.workers * 3, *quick * 20]:
+        bench.step(worker)
     waiting = {values.dtype for update in slow.mailbox.updates for values in update.values}
     assert waiting == {torch.bfloat16, torch.float32}, "single averages are bfloat16, and their sums float32"
     for _ in range(1000):
-        for half in bench.halves:
-            bench.step(half)
-    learned = np.mean([half.walked for half in bench.halves], axis=0)
-    assert learned.min() > 10 * PLACE
-    for half in bench.halves:
-        np.testing.assert_allclose(half.copy_local_values(), 1 + learned, rtol=0.01)
+        for worker in bench.workers:
+            bench.step(worker)
+    learned = np.mean([worker.total_change for worker in bench.workers], axis=0)
+    assert learned.min() > 10 * STEP_SIZE
+    for worker in bench.workers:
+        np.testing.assert_allclose(worker.copy_local_values(), 1 + learned, rtol=0.01)
 
 
 def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
-    """The server may change the size and the value type of rounds any number of times."""
+    """The server may change the size and the wire dtype of rounds any number of times."""
     size = 1 << 16
     bench = Bench(1, size=size, local_steps=None)
-    (half,) = bench.halves
+    (worker,) = bench.workers
     bench.deliver()
     assert bench.machine.aggregator is not None
-    tuning = bench.machine.aggregator.tuner
+    tuner = bench.machine.aggregator.tuner
     tracemalloc.start()
     try:
-        for length, kind in product((4, 8), WireDtype):
-            tuning.count, tuning.wire_dtype, last = size // length, kind, half.round + 2 * length
-            while half.round < last:
-                bench.step(half)
+        for length, wire_dtype in product((4, 8), WireDtype):
+            tuner.count, tuner.wire_dtype, last = size // length, wire_dtype, worker.round + 2 * length
+            while worker.round < last:
+                bench.step(worker)
         kept = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
     assert kept < 3 * 8 * size
 
 
-def test_narrow_weights_take_an_average_without_another_copy_of_the_anchors_values() -> None:
+def test_low_precision_weights_merge_without_an_extra_copy_of_the_anchor() -> None:
     def peak(dtype: torch.dtype) -> int:
         sizes = Sizes(max_bucket_size=1 << 12, memory=MemoryLimits(very_large_model_size=1))
         bench = Bench(1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25)
-        (half,) = bench.halves
+        (worker,) = bench.workers
         bench.deliver()
-        half.steps_on = slice(None)
-        half.train()
-        half.advance_until_trainable()
-        effects = [effect for _, message in bench.up for effect in bench.machine.on_message(0, message, 0.0)]
+        worker.trained_slice = slice(None)
+        worker.train()
+        worker.advance_until_trainable()
+        effects = [effect for _, message in bench.to_server for effect in bench.machine.on_message(0, message, 0.0)]
         tracemalloc.start()
         try:
             for effect in effects:
                 if isinstance(effect, Send):
-                    half.receive(effect.message)
-            assert half.position.round == 1
+                    worker.receive(effect.message)
+            assert worker.position.round == 1
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
 
-    assert peak(torch.bfloat16) - peak(torch.float32) < 4 * (1 << 17)  # less than the round as float32
+    assert peak(torch.bfloat16) - peak(torch.float32) < 4 * (1 << 17)  # Less than one round in float32.

@@ -1,4 +1,4 @@
-"""`benchmarks/papers/paper.py` still fits the merges and the tasks of today."""
+"""Tests that `benchmarks/papers/paper.py` works with the current merge rules and tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from benchmarks.papers import paper
 
 
-def test_the_paper_s_experiments_run(tiny_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paper_experiments_run(tiny_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(0)
     rows = [f"{'+1' if a > 60 else '-1'} {a}:1 {b}:1" for a, b in np.sort(rng.integers(1, 124, (400, 2))) if a < b]
     (tiny_data / "a9a").write_text("\n".join(rows))

@@ -25,35 +25,35 @@ LABELS = st.lists(st.integers(-3, 6), min_size=1, max_size=80).map(np.array)
 
 @given(labels=LABELS, spec=SPECS, workers=st.integers(1, 12), seed=st.integers(0, 2**70))
 @settings(max_examples=60, deadline=None)
-def test_shares_are_disjoint_not_empty_and_cover_the_set(
+def test_partitions_are_disjoint_non_empty_and_cover_the_dataset(
     labels: NDArray[np.int64], spec: str, workers: int, seed: int
 ) -> None:
     workers = min(workers, len(labels))
-    shares = [partition(labels, spec, workers, slot, seed) for slot in range(workers)]
-    assert all(share.dtype == np.int64 and len(share) > 0 for share in shares)
-    assert all(bool((np.diff(share) > 0).all()) for share in shares)
-    assert np.array_equal(np.sort(np.concatenate(shares)), np.arange(len(labels)))
+    partitions = [partition(labels, spec, workers, slot, seed) for slot in range(workers)]
+    assert all(indices.dtype == np.int64 and len(indices) > 0 for indices in partitions)
+    assert all(bool((np.diff(indices) > 0).all()) for indices in partitions)
+    assert np.array_equal(np.sort(np.concatenate(partitions)), np.arange(len(labels)))
     if not spec.startswith("dirichlet"):
-        sizes = [len(share) for share in shares]
+        sizes = [len(indices) for indices in partitions]
         assert max(sizes) - min(sizes) <= 1
     if spec == "by-label":
-        for before, after in pairwise(shares):
+        for before, after in pairwise(partitions):
             assert labels[before].max() <= labels[after].min()
 
 
 @pytest.mark.parametrize("spec", ["iid", "by-label", "dirichlet:0.1"])
 def test_simulated_workers_may_outnumber_the_samples(spec: str) -> None:
     labels = np.arange(30) % 3
-    found = split_indices(labels, spec, 70, 1)
-    assert [len(share) for share in found] == [1] * 70
-    times = np.bincount(np.concatenate(found), minlength=30)
-    assert (times.min(), times.max()) == (2, 3)
-    for slot in 0, 29:  # with enough samples they are those of a real run
+    partitions = split_indices(labels, spec, 70, 1)
+    assert [len(indices) for indices in partitions] == [1] * 70
+    counts = np.bincount(np.concatenate(partitions), minlength=30)
+    assert (counts.min(), counts.max()) == (2, 3)
+    for slot in 0, 29:  # With enough samples, the partitions equal those of a real run.
         assert np.array_equal(split_indices(labels, spec, 30, 1)[slot], partition(labels, spec, 30, slot, 1))
 
 
 @pytest.mark.parametrize("spec", ["iid", "dirichlet:0.5"])
-def test_the_seed_decides(spec: str) -> None:
+def test_partition_is_determined_by_the_seed(spec: str) -> None:
     labels = np.arange(1000) % 10
     first, again, other = (partition(labels, spec, 4, 2, seed) for seed in (3, 3, 4))
     assert np.array_equal(first, again)
@@ -64,8 +64,8 @@ def test_smaller_alpha_is_more_unequal() -> None:
     labels = np.arange(5000) % 10
 
     def mean_largest_class(spec: str) -> float:
-        shares = [partition(labels, spec, 5, slot, 0) for slot in range(5)]
-        return float(np.mean([np.bincount(labels[share]).max() / len(share) for share in shares]))
+        partitions = [partition(labels, spec, 5, slot, 0) for slot in range(5)]
+        return float(np.mean([np.bincount(labels[indices]).max() / len(indices) for indices in partitions]))
 
     skews = [mean_largest_class(f"dirichlet:{alpha}") for alpha in (0.05, 0.5, 1000.0)]
     assert skews[0] > skews[1] > skews[2]
@@ -82,7 +82,7 @@ def test_extreme_alphas_reach_their_limits() -> None:
     assert [len(partition(labels, "dirichlet:1e308", 4, slot, 1)) for slot in range(4)] == [25] * 4
 
 
-def test_without_workers_everybody_has_everything() -> None:
+def test_without_a_partition_count_every_worker_has_all_samples() -> None:
     labels = np.array([1.0, 0.0, 1.0], np.float32)
     for spec in ("iid", "by-label", "dirichlet:1"):
         assert partition(labels, spec, None, 17, 0).tolist() == [0, 1, 2]
@@ -108,13 +108,13 @@ def test_without_workers_everybody_has_everything() -> None:
         ("iid", 11, 0, 0, "10 samples cannot be shared by 11 workers"),
     ],
 )
-def test_bad_arguments(spec: str, workers: int | None, slot: int, seed: int, reason: str) -> None:
+def test_invalid_arguments_are_rejected(spec: str, workers: int | None, slot: int, seed: int, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         partition(np.zeros(10, np.int64), spec, workers, slot, seed)
 
 
 def numbers(n: int) -> ArrayDataset:
-    """Samples that are their own index."""
+    """Return a dataset in which each sample equals its index."""
     return ArrayDataset(torch.arange(n), torch.arange(n))
 
 
@@ -124,13 +124,13 @@ def numbers(n: int) -> ArrayDataset:
     seed=st.integers(0, 2**40),
 )
 @settings(max_examples=100, deadline=None)
-def test_every_sample_once_an_epoch(share: set[int], size: int, seed: int) -> None:
-    batches = BatchIterator(numbers(60), np.array(sorted(share)), size, seed=seed)
+def test_every_sample_is_drawn_once_per_epoch(indices: set[int], size: int, seed: int) -> None:
+    batches = BatchIterator(numbers(60), np.array(sorted(indices)), size, seed=seed)
     for epoch in range(3):
-        drawn = [next(batches)[0] for _ in range(-(-len(share) // size))]
+        drawn = [next(batches)[0] for _ in range(-(-len(indices) // size))]
         assert batches.state_dict()["epoch"] == epoch
         assert all(len(batch) == size for batch in drawn[:-1])
-        assert sorted(torch.cat(drawn).tolist()) == sorted(share)
+        assert sorted(torch.cat(drawn).tolist()) == sorted(indices)
 
 
 @given(steps=st.integers(0, 40), size=st.integers(1, 12))
@@ -165,7 +165,7 @@ def test_augmentation_is_reproducible_and_resumed() -> None:
     for inputs, _ in drawn[5:]:
         assert torch.equal(inputs, next(resumed)[0])
     torch.set_rng_state(before)
-    # One sample in two epochs is cropped and mirrored differently.
+    # The same sample is cropped and mirrored differently in the two epochs.
     versions = {inputs[targets == 7].numpy().tobytes() for inputs, targets in drawn[:8] if 7 in targets}
     assert len(versions) == 2
 
@@ -173,8 +173,8 @@ def test_augmentation_is_reproducible_and_resumed() -> None:
 def test_seed_slot_and_incarnation_each_matter() -> None:
     def order(seed: int, slot: int, incarnation: int) -> list[int]:
         batches = BatchIterator(numbers(40), np.arange(40), 40, seed=seed, slot=slot, incarnation=incarnation)
-        found: list[int] = next(batches)[0].tolist()
-        return found
+        partitions: list[int] = next(batches)[0].tolist()
+        return partitions
 
     keys = [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1), (1, 1, 0)]
     assert len({tuple(order(*key)) for key in keys}) == len(keys)
@@ -183,7 +183,7 @@ def test_seed_slot_and_incarnation_each_matter() -> None:
     assert next(batches)[0].tolist() != next(batches)[0].tolist()
 
 
-def test_states_of_others_are_refused() -> None:
+def test_state_of_a_different_iterator_is_rejected() -> None:
     def make(n: int = 20, **changed: int) -> BatchIterator:
         return BatchIterator(numbers(20), np.arange(n), 4, **{"seed": 0, **changed})
 
@@ -193,8 +193,8 @@ def test_states_of_others_are_refused() -> None:
             other.load_state_dict(state)
 
 
-def test_a_batch_is_cheap_beside_a_small_step() -> None:
+def test_drawing_a_batch_is_cheap_compared_to_a_small_step() -> None:
     data = ArrayDataset(torch.zeros(1500, 64), torch.zeros(1500, dtype=torch.int64))
     batches = BatchIterator(data, np.arange(1500), 16, seed=0)
-    # Best of several: the machine may be busy. Some 7 us when it is not, against 100 us and more for a step.
+    # Take the best of several runs, since the machine may be busy. A batch takes about 7 us, and a step 100 us or more.
     assert min(timeit.repeat(lambda: next(batches), number=300, repeat=10)) / 300 < 60e-6

@@ -1,4 +1,4 @@
-"""Optimizers that keep copies of the weights do not undo what the run has averaged."""
+"""Tests that optimizers with shadow weights do not undo merged averages."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class WithoutOptions(Optimizer):
         super().__init__(params, {})
 
 
-class Drawn(WithoutOptions):
-    """Keeps a second set of weights and draws the model to it, as Schedule-Free does."""
+class ScheduleFreeLike(WithoutOptions):
+    """Keeps a second set of weights and pulls the model toward it, as Schedule-Free does."""
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
@@ -35,8 +35,8 @@ class Drawn(WithoutOptions):
             p.lerp_(z, 0.1)
 
 
-class Late(WithoutOptions):
-    """Begins to draw the model to slow weights after some steps, as Lookahead does."""
+class LookaheadLike(WithoutOptions):
+    """Starts to pull the model toward slow weights after a few steps, as Lookahead does."""
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
@@ -49,8 +49,8 @@ class Late(WithoutOptions):
                 p.copy_(slow)
 
 
-class Masters(WithoutOptions):
-    """Trains float32 masters of narrower weights."""
+class MasterWeights(WithoutOptions):
+    """Trains float32 master copies of low-precision weights."""
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
@@ -60,27 +60,27 @@ class Masters(WithoutOptions):
             p.copy_(master)
 
 
-def model_of(dtype: torch.dtype = torch.float32) -> nn.Module:
+def make_model(dtype: torch.dtype = torch.float32) -> nn.Module:
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(7, 5), nn.Linear(5, 3)).to(dtype)
 
 
 @pytest.fixture
-def views() -> Iterator[Callable[[nn.Module], FlatModel]]:
-    made: list[FlatModel] = []
+def flatten() -> Iterator[Callable[[nn.Module], FlatModel]]:
+    flat_models: list[FlatModel] = []
 
     def make(model: nn.Module) -> FlatModel:
-        made.append(FlatModel(model))
-        made[-1].shadow_weights.register_hooks()
-        return made[-1]
+        flat_models.append(FlatModel(model))
+        flat_models[-1].shadow_weights.register_hooks()
+        return flat_models[-1]
 
     yield make
-    for view in made:
+    for view in flat_models:
         view.unflatten()
 
 
-def steps(model: nn.Module, optimizer: Optimizer, count: int) -> None:
-    """With gradients of 0."""
+def take_steps(model: nn.Module, optimizer: Optimizer, count: int) -> None:
+    """Take `count` steps with zero gradients."""
     for _ in range(count):
         for p in model.parameters():
             p.grad = torch.zeros_like(p)
@@ -92,69 +92,73 @@ def merge(view: FlatModel, change: float) -> None:
 
 
 @pytest.mark.parametrize("before", [1, 5])
-@pytest.mark.parametrize("optimizer", [Drawn, Late, SGD, AdamW])
-def test_an_average_stays(
-    views: Callable[[nn.Module], FlatModel], optimizer: Callable[[Any], Optimizer], before: int
+@pytest.mark.parametrize("optimizer_class", [ScheduleFreeLike, LookaheadLike, SGD, AdamW])
+def test_optimizer_steps_keep_a_merged_average(
+    flatten: Callable[[nn.Module], FlatModel], optimizer_class: Callable[[Any], Optimizer], before: int
 ) -> None:
-    model = model_of()
-    view, trained = views(model), optimizer(model.parameters())
-    steps(model, trained, before)
+    model = make_model()
+    view, optimizer = flatten(model), optimizer_class(model.parameters())
+    take_steps(model, optimizer, before)
     values = torch.from_numpy(view.read_parameters())
     for _ in range(3):
         merge(view, 0.1)
-    steps(model, trained, 100)
-    left = (torch.from_numpy(view.read_parameters()) - values).mean() / 0.3
-    assert left > 0.98  # AdamW's weights decay
+    take_steps(model, optimizer, 100)
+    retained = (torch.from_numpy(view.read_parameters()) - values).mean() / 0.3
+    assert retained > 0.98  # AdamW's weight decay removes a little.
 
 
-def test_small_averages_of_narrow_weights_add_up_in_their_masters(views: Callable[[nn.Module], FlatModel]) -> None:
-    model = model_of(torch.bfloat16)
-    view, trained = views(model), Masters(model.parameters())
-    steps(model, trained, 1)
+def test_small_averages_of_low_precision_weights_accumulate_in_master_weights(
+    flatten: Callable[[nn.Module], FlatModel],
+) -> None:
+    model = make_model(torch.bfloat16)
+    view, optimizer = flatten(model), MasterWeights(model.parameters())
+    take_steps(model, optimizer, 1)
     before = torch.from_numpy(view.read_parameters())
     for _ in range(100):
         merge(view, 1e-4)
-        steps(model, trained, 1)
+        take_steps(model, optimizer, 1)
     assert (torch.from_numpy(view.read_parameters()) - before).mean() == pytest.approx(0.01, rel=0.05)
 
 
-def test_with_the_runs_model_all_workers_have_the_same_copies(views: Callable[[nn.Module], FlatModel]) -> None:
-    model = model_of()
-    view, trained = views(model), Drawn(model.parameters())
-    steps(model, trained, 1)
+def test_loading_the_global_model_also_sets_the_shadow_weights(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    model = make_model()
+    view, optimizer = flatten(model), ScheduleFreeLike(model.parameters())
+    take_steps(model, optimizer, 1)
     merge(view, 0.1)
-    trained.state[model[0].weight]["z"] += 1.0  # type: ignore[index]
-    own = [trained.state[p]["z"].clone() for p in model.parameters()]
+    optimizer.state[model[0].weight]["z"] += 1.0  # type: ignore[index]
+    local = [optimizer.state[p]["z"].clone() for p in model.parameters()]
 
-    def copies() -> list[Tensor]:
-        return [trained.state[p]["z"] for p in model.parameters()]
+    def shadow_weights() -> list[Tensor]:
+        return [optimizer.state[p]["z"] for p in model.parameters()]
 
     with view.swap_values(view.read_parameters() * 2, view.read_buffers()):
-        assert all(map(torch.equal, copies(), model.parameters()))
-    assert all(map(torch.equal, copies(), own))
+        assert all(map(torch.equal, shadow_weights(), model.parameters()))
+    assert all(map(torch.equal, shadow_weights(), local))
     view.load_parameters(view.read_parameters())
-    assert all(map(torch.equal, copies(), model.parameters()))
+    assert all(map(torch.equal, shadow_weights(), model.parameters()))
 
 
-def test_each_of_several_optimizers_is_followed(views: Callable[[nn.Module], FlatModel]) -> None:
-    """Also one that begins to keep copies after the first averages."""
-    model = model_of()
-    view, parts = views(model), list(model.children())
-    optimizers = [SGD(parts[0].parameters()), Late(parts[1].parameters())]
+def test_shadow_weights_of_several_optimizers_are_updated(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    """This includes an optimizer that creates its shadow weights after the first merges."""
+    model = make_model()
+    view, layers = flatten(model), list(model.children())
+    optimizers = [SGD(layers[0].parameters()), LookaheadLike(layers[1].parameters())]
     for _ in range(5):
         merge(view, 0.1)
-        for trained in optimizers:
-            steps(model, trained, 1)
+        for optimizer in optimizers:
+            take_steps(model, optimizer, 1)
     before = torch.from_numpy(view.read_parameters())
     merge(view, 0.1)
-    for trained in optimizers:
-        steps(model, trained, 50)
+    for optimizer in optimizers:
+        take_steps(model, optimizer, 50)
     torch.testing.assert_close(torch.from_numpy(view.read_parameters()), before + 0.1)
 
 
-def test_fused_steps_go_on_with_a_model_in_another_memory_format(views: Callable[[nn.Module], FlatModel]) -> None:
-    """PyTorch does not look whether parameters, gradients and states have the same strides."""
-    ends = []
+def test_fused_steps_stay_correct_when_a_channels_last_model_is_flattened(
+    flatten: Callable[[nn.Module], FlatModel],
+) -> None:
+    """PyTorch does not check that parameters, gradients and optimizer states have the same strides."""
+    results = []
     for joins in (False, True):
         torch.manual_seed(0)
         model = nn.Conv2d(3, 4, 5).to(memory_format=torch.channels_last)
@@ -162,81 +166,81 @@ def test_fused_steps_go_on_with_a_model_in_another_memory_format(views: Callable
         for step in range(4):
             model(torch.randn(2, 3, 5, 5)).square().sum().backward()
             if joins and step == 2:
-                views(model)
+                flatten(model)
             optimizer.step()
             optimizer.zero_grad(set_to_none=False)
-        ends.append(model.weight.detach().clone())
-    torch.testing.assert_close(*ends)
+        results.append(model.weight.detach().clone())
+    torch.testing.assert_close(*results)
 
 
-def test_another_models_optimizer_is_left_alone(views: Callable[[nn.Module], FlatModel]) -> None:
-    model, other = model_of(), model_of()
-    view, trained = views(model), Drawn(other.parameters())
-    steps(other, trained, 1)
-    z = [trained.state[p]["z"].clone() for p in other.parameters()]
+def test_another_models_optimizer_is_left_alone(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    model, other = make_model(), make_model()
+    view, optimizer = flatten(model), ScheduleFreeLike(other.parameters())
+    take_steps(other, optimizer, 1)
+    z = [optimizer.state[p]["z"].clone() for p in other.parameters()]
     merge(view, 0.1)
-    assert all(torch.equal(trained.state[p]["z"], own) for p, own in zip(other.parameters(), z, strict=True))
+    assert all(torch.equal(optimizer.state[p]["z"], local) for p, local in zip(other.parameters(), z, strict=True))
 
 
-def test_another_models_steps_leave_gradients_alone(views: Callable[[nn.Module], FlatModel]) -> None:
-    """They may be taken in another thread while this one computes them: memory that was free already was written."""
-    model, other = model_of(), model_of()
+def test_another_models_steps_leave_gradients_alone(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    """Another thread may step while this one computes gradients. Replacing them then would write to freed memory."""
+    model, other = make_model(), make_model()
     model[0].weight.grad = torch.ones(7, 5).t()
-    views(model)
+    flatten(model)
     before = model[0].weight.grad
-    steps(other, SGD(other.parameters(), 0.1), 1)
+    take_steps(other, SGD(other.parameters(), 0.1), 1)
     assert model[0].weight.grad is before
 
 
-def test_models_come_and_go_while_others_train(views: Callable[[nn.Module], FlatModel]) -> None:
-    """An earlier run's may be collected at any moment, and another thread may join."""
-    model, earlier = model_of(), [FlatModel(model_of())]
-    views(model)
+def test_models_can_be_added_and_collected_during_a_step(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    """The model of an earlier run may be collected at any moment, and another thread may join a run."""
+    model, earlier = make_model(), [FlatModel(make_model())]
+    flatten(model)
     earlier[0].shadow_weights.register_hooks()
 
-    def meanwhile(*_: object) -> None:
+    def replace_models(*_: object) -> None:
         earlier.clear()
         gc.collect()
-        views(model_of())
+        flatten(make_model())
 
-    hook = register_optimizer_step_post_hook(meanwhile)
+    hook = register_optimizer_step_post_hook(replace_models)
     try:
-        steps(model, SGD(model.parameters()), 2)
+        take_steps(model, SGD(model.parameters()), 2)
     finally:
         hook.remove()
 
 
 class FTRL(SGD):
-    """By name."""
+    """An optimizer that is recognized by its class name."""
 
 
-def test_optimizers_that_lose_averages_are_refused(views: Callable[[nn.Module], FlatModel]) -> None:
-    model = model_of()
-    views(model)
+def test_optimizers_that_discard_averages_are_rejected(flatten: Callable[[nn.Module], FlatModel]) -> None:
+    model = make_model()
+    flatten(model)
     with pytest.raises(ConfigError, match="FTRL recomputes the weights"):
-        steps(model, FTRL(model.parameters()), 1)
+        take_steps(model, FTRL(model.parameters()), 1)
     loss = lambda: torch.zeros((), requires_grad=True)  # noqa: E731
     with pytest.raises(ConfigError, match="LBFGS"):
         LBFGS(model.parameters()).step(loss)
     LBFGS(model.parameters(), line_search_fn="strong_wolfe").step(loss)
 
 
-def test_workers_end_with_one_model_and_equal_copies(processes: Processes) -> None:
-    """As after `optimizer.eval()` of Schedule-Free, which computes the weights from both."""
+def test_workers_end_with_the_same_model_and_shadow_weights(processes: Processes) -> None:
+    """Schedule-Free's `optimizer.eval()` computes the weights from both."""
     server = processes.server("--min-workers", "2", "--max-steps", "200", "--linger", "0s")
 
     def work(number: int) -> tuple[Tensor, Tensor]:
-        model = model_of()
-        trained, draw = Drawn(model.parameters()), torch.Generator().manual_seed(number)
+        model = make_model()
+        optimizer, generator = ScheduleFreeLike(model.parameters()), torch.Generator().manual_seed(number)
         with loscar.join(server.address, model, name=f"w{number}") as session:
             while not session.finished:
-                trained.zero_grad()
-                inputs = torch.randn(4, 7, generator=draw)
+                optimizer.zero_grad()
+                inputs = torch.randn(4, 7, generator=generator)
                 (model(inputs) - number).square().mean().backward()
-                trained.step()
+                optimizer.step()
                 session.step()
         vector = nn.utils.parameters_to_vector(model.parameters()).detach()
-        return vector, torch.cat([trained.state[p]["z"].flatten() for p in model.parameters()])
+        return vector, torch.cat([optimizer.state[p]["z"].flatten() for p in model.parameters()])
 
     with ThreadPoolExecutor(2) as pool:
         (first, z), (second, other) = pool.map(work, range(2))

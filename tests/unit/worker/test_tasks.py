@@ -27,7 +27,7 @@ RealData = Callable[[str], Path]
 
 
 def train(task: Task, steps: int, seed: int = 0) -> nn.Module:
-    """Plain centralised training on the whole training set."""
+    """Train on the full training set without a session."""
     model = task.make_model(seed)
     optimizer = task.make_optimizer(model)
     batches = BatchIterator(task.train, partition(task.labels(), "iid", None, 0, seed), task.batch_size, seed=seed)
@@ -42,8 +42,8 @@ def train(task: Task, steps: int, seed: int = 0) -> nn.Module:
 
 
 @pytest.mark.parametrize("name", task_names())
-def test_every_task_is_what_its_page_says(name: str, tiny_data: Path) -> None:
-    """Its size, hyper-parameters and initial values, and that it trains; on a few made-up samples."""
+def test_every_task_matches_its_documentation(name: str, tiny_data: Path) -> None:
+    """Check the size, the hyperparameters, the initialization and one training step on a few synthetic samples."""
     torch.manual_seed(1)
     before = torch.get_rng_state()
     task = load_task(name, tiny_data)
@@ -56,12 +56,12 @@ def test_every_task_is_what_its_page_says(name: str, tiny_data: Path) -> None:
     row = re.search(rf"^\| `{name}` \|(.*e?.*\| (?:SGD|AdamW) \|.*)\|$", page, re.MULTILINE)
     assert size is not None
     assert row is not None
-    if name not in ("charlm", "tiny-imagenet"):  # whose sizes depend on the data
+    if name not in ("charlm", "tiny-imagenet"):  # The sizes of these models depend on the data.
         assert sum(p.numel() for p in model.parameters()) == int(size[1].replace(",", ""))
-    batch, lr, optimizer, momentum, decay, *_ = (cell.strip() for cell in row[1].split("|"))
-    made = task.make_optimizer(model)
-    assert (int(batch), optimizer) == (task.batch_size, type(made).__name__)
-    group = made.param_groups[0]
+    batch, lr, optimizer_name, momentum, decay, *_ = (cell.strip() for cell in row[1].split("|"))
+    optimizer = task.make_optimizer(model)
+    assert (int(batch), optimizer_name) == (task.batch_size, type(optimizer).__name__)
+    group = optimizer.param_groups[0]
     assert (float(lr), float(decay), float(momentum or 0)) == (
         group["lr"],
         group["weight_decay"],
@@ -70,7 +70,7 @@ def test_every_task_is_what_its_page_says(name: str, tiny_data: Path) -> None:
 
     assert len(task.labels()) == len(task.train)
     task.loss(model, task.train.take(torch.tensor([0, 1]), torch.Generator())).backward()
-    made.step()
+    optimizer.step()
     assert any(not torch.equal(a, b) for a, b in zip(model.parameters(), same.parameters(), strict=True))
     assert 0 <= task.evaluate(model).accuracy <= 1
 
@@ -92,9 +92,9 @@ def test_mnist_learns(real_data: RealData) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "folder"), [("cifar10", "cifar10"), ("tiny-imagenet", "tiny_imagenet")])
-def test_real_images_are_normalised(real_data: RealData, name: str, folder: str) -> None:
-    task = load_task(name, real_data(folder))
+@pytest.mark.parametrize(("name", "dataset"), [("cifar10", "cifar10"), ("tiny-imagenet", "tiny_imagenet")])
+def test_real_images_are_normalized(real_data: RealData, name: str, dataset: str) -> None:
+    task = load_task(name, real_data(dataset))
     inputs, _ = task.test.take(torch.arange(500))
     assert inputs.mean(dim=(0, 2, 3)).abs().max() < 0.15
     assert (inputs.std(dim=(0, 2, 3)) - 1).abs().max() < 0.15
@@ -123,7 +123,7 @@ def test_gpt_sees_only_the_past() -> None:
 
 
 class Bare(Task):
-    """Linear regression to a class on random data, with what a test wants to look at."""
+    """A minimal classification task on random data, with batch normalization and dropout."""
 
     eval_batch_size = 7
 
@@ -147,7 +147,7 @@ def test_evaluate_is_exact_and_restores_the_modes() -> None:
     assert all(p.grad is None for p in model.parameters())
     model.eval()
     outputs = model(task.test.inputs)
-    # The chunk of 7 does not divide 20: the mean over chunks must be weighted.
+    # The batch size of 7 does not divide 20, so the mean over batches must be weighted.
     assert result.loss == pytest.approx(nn.functional.cross_entropy(outputs, task.test.targets).item())
     assert result.accuracy == int((outputs.argmax(1) == task.test.targets).sum()) / 20
 
@@ -171,12 +171,12 @@ def test_the_penalty_is_trained_on_and_not_evaluated(tiny_data: Path) -> None:
 
 
 @pytest.mark.parametrize("bad", [{"batch_size": 0}, {"lr": 0.0}, {"lr": -1.0}, {"lr": float("nan")}])
-def test_hyper_parameters_out_of_range(bad: dict[str, float]) -> None:
+def test_hyperparameters_out_of_range_are_rejected(bad: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match="must be"):
         load_task("digits", **bad)  # type: ignore[arg-type]
 
 
-def test_array_dataset() -> None:
+def test_array_dataset_indexes_batches_and_checks_lengths() -> None:
     data = ArrayDataset(torch.arange(6).view(3, 2), torch.tensor([5, 6, 7]))
     inputs, targets = data.take(torch.tensor([2, 0]))
     assert inputs.tolist() == [[4, 5], [0, 1]]
@@ -196,9 +196,9 @@ def test_random_crop_is_a_window_of_the_padded_image() -> None:
     padded = nn.functional.pad(images, (2, 2, 2, 2))
     seen = set()
     for before, after in zip(padded, cropped, strict=True):
-        places = [(y, x) for y in range(5) for x in range(5) if torch.equal(before[:, y : y + 5, x : x + 6], after)]
-        assert len(places) == 1
-        seen.add(places[0])
+        offsets = [(y, x) for y in range(5) for x in range(5) if torch.equal(before[:, y : y + 5, x : x + 6], after)]
+        assert len(offsets) == 1
+        seen.add(offsets[0])
     assert len(seen) > 15
 
 
@@ -211,7 +211,7 @@ def test_random_flip_mirrors_half_of_the_images() -> None:
     assert 150 < int(mirrored.sum()) < 250
 
 
-def test_image_transform_is_normalised_and_repeatable() -> None:
+def test_image_transform_is_normalized_and_repeatable() -> None:
     images = torch.randint(0, 256, (4, 2, 8, 8), dtype=torch.uint8)
     mean, std = torch.tensor([0.5, 0.2]), torch.tensor([0.3, 0.1])
     plain = ImageTransform((0.5, 0.2), (0.3, 0.1))(images, None)
@@ -267,14 +267,14 @@ def test_a_missing_file_is_named(tiny_data: Path, task: str, path: str) -> None:
 @pytest.mark.parametrize(
     "data", [b"+1 3:nan\n", b"", b"+1 1:1\n0 1:1\n", b"+1 1:x\n", b"+1 0:1\n", b"+1 124:1\n-1\n", b"\x89PNG\xff\n"]
 )
-def test_malformed_libsvm_files_are_refused(tmp_path: Path, data: bytes) -> None:
+def test_malformed_libsvm_files_are_rejected(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "a9a"
     path.write_bytes(data)
     with pytest.raises(ConfigError, match=re.escape(str(path))):
         read_libsvm(path)
 
 
-def test_idx_files(tmp_path: Path) -> None:
+def test_idx_files_are_read_and_malformed_ones_rejected(tmp_path: Path) -> None:
     good = b"\0\0\x08\x02\0\0\0\x02\0\0\0\x03abcdef"
     for name, data in (("x", good), ("x.gz", gzip.compress(good))):
         (tmp_path / name).write_bytes(data)
@@ -290,7 +290,9 @@ def test_idx_files(tmp_path: Path) -> None:
             read_idx(tmp_path / name)
 
 
-def test_cifar_images(tiny_data: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_cifar_records_are_decoded_and_truncated_files_rejected(
+    tiny_data: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = tiny_data / "cifar-10-batches-bin/data_batch_1.bin"
     pixels = np.arange(3072, dtype=np.int64).astype(np.uint8)
     path.write_bytes(b"\x07" + pixels.tobytes())
@@ -303,7 +305,7 @@ def test_cifar_images(tiny_data: Path, caplog: pytest.LogCaptureFixture) -> None
         load_task("cifar10", tiny_data)
 
 
-def test_charlm_errors(tiny_data: Path) -> None:
+def test_charlm_rejects_invalid_or_short_text(tiny_data: Path) -> None:
     path = tiny_data / "tinyshakespeare/input.txt"
     path.write_bytes(b"abc\xff" * 1000)
     with pytest.raises(ConfigError, match="not UTF-8"):
@@ -313,10 +315,10 @@ def test_charlm_errors(tiny_data: Path) -> None:
         load_task("charlm", tiny_data)
 
 
-def test_tiny_imagenet_pixels_are_kept(tiny_data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tiny_imagenet_caches_decoded_images(tiny_data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     root = tiny_data / "tiny-imagenet-200"
     task = load_task("tiny-imagenet", tiny_data)
-    # A class's number is its line in wnids.txt; n03 is not listed there and not read.
+    # The index of a class is its line in wnids.txt. Class n03 is not listed there, so it is not read.
     assert task.train.targets.tolist() == [0, 0, 1, 1]
     assert task.test.targets.tolist() == [1, 0]
     assert int(task.train.inputs[0, 0].float().mean()) in range(10, 30)
@@ -334,7 +336,7 @@ def test_tiny_imagenet_pixels_are_kept(tiny_data: Path, monkeypatch: pytest.Monk
     assert len(load_task("tiny-imagenet", tiny_data).train) == 3
 
 
-def test_tiny_imagenet_errors(tiny_data: Path) -> None:
+def test_tiny_imagenet_rejects_invalid_images_and_annotations(tiny_data: Path) -> None:
     from PIL import Image
 
     root = tiny_data / "tiny-imagenet-200"
@@ -364,8 +366,8 @@ def test_unknown_names_list_the_known_ones() -> None:
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty working directory whose modules are forgotten afterwards."""
+def working_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Change to an empty working directory, and remove modules that earlier tests imported from theirs."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [p for p in sys.path if p])
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -374,16 +376,16 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_documented_example_works(here: Path) -> None:
+def test_the_documented_example_works(working_dir: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", DOCS.read_text(), re.MULTILINE | re.DOTALL)
-    (here / "spirals.py").write_text(blocks[0])
+    (working_dir / "spirals.py").write_text(blocks[0])
     task = load_task("spirals:Spirals", lr=0.04)
     assert (task.name, task.batch_size, task.lr) == ("spirals", 32, 0.04)
     assert task.evaluate(train(task, 400)).accuracy > 0.8
 
 
-def test_factories_get_the_keywords_that_they_accept(here: Path) -> None:
-    (here / "mine.py").write_text(
+def test_factories_get_the_keywords_that_they_accept(working_dir: Path) -> None:
+    (working_dir / "mine.py").write_text(
         inspect.getsource(Bare).join(
             [
                 "from pathlib import Path\nimport torch\nfrom torch import nn\n"
@@ -399,8 +401,8 @@ def test_factories_get_the_keywords_that_they_accept(here: Path) -> None:
     assert load_task("mine:Nested.make").batch_size == 4
     given = load_task("mine:everything", "/d", True, 3, 0.5).given  # type: ignore[attr-defined]
     assert given == {"data_dir": Path("/d"), "download": True, "batch_size": 3, "lr": 0.5}
-    task = load_task("mine:some", here, lr=0.25)
-    assert (task.data_dir, task.given, task.lr) == (here, 0.25, 0.25)  # type: ignore[attr-defined]
+    task = load_task("mine:some", working_dir, lr=0.25)
+    assert (task.data_dir, task.given, task.lr) == (working_dir, 0.25, 0.25)  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -415,15 +417,17 @@ def test_factories_get_the_keywords_that_they_accept(here: Path) -> None:
         ("mine:fails", "factory failed: ValueError: two lines"),
     ],
 )
-def test_bad_specs(here: Path, spec: str, reason: str) -> None:
-    (here / "mine.py").write_text("number = 3\nwrong = list\ndef fails():\n    raise ValueError('two\\n   lines')\n")
+def test_invalid_task_spec_gives_a_one_line_error(working_dir: Path, spec: str, reason: str) -> None:
+    (working_dir / "mine.py").write_text(
+        "number = 3\nwrong = list\ndef fails():\n    raise ValueError('two\\n   lines')\n"
+    )
     with pytest.raises(UnknownTaskError) as caught:
         load_task(spec)
     assert reason in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_a_module_with_a_syntax_error(here: Path) -> None:
-    (here / "mine.py").write_text("def broken(:\n")
+def test_module_with_a_syntax_error_is_reported(working_dir: Path) -> None:
+    (working_dir / "mine.py").write_text("def broken(:\n")
     with pytest.raises(UnknownTaskError, match="cannot be imported: SyntaxError"):
         load_task("mine:broken")
