@@ -17,7 +17,7 @@ import pytest
 
 from loscar.tasks import DataFile, download, load_task, resolve_data_dir, task_names
 from loscar.tasks.a9a import A9a
-from loscar.tasks.registry import _factory
+from loscar.tasks.registry import _resolve_factory
 from loscar_core.errors import ConfigError, DataMissingError
 
 # pooch leaves the connection of a failed download to the garbage collector.
@@ -154,7 +154,7 @@ def test_load_task_downloads_what_is_missing(
 
 
 def test_the_hashes_are_those_of_the_complete_files(real_data: Callable[[str], Path]) -> None:
-    files = {name: getattr(_factory(name), "files", ()) for name in task_names()}
+    files = {name: getattr(_resolve_factory(name), "files", ()) for name in task_names()}
     assert [name for name, task_files in files.items() if not task_files] == ["digits"]
     for task, name in (("a9a", "a9a"), ("charlm", "tinyshakespeare")):
         directory = real_data(name)
