@@ -1,4 +1,4 @@
-"""What all tests share: `tests/harness` on the path, processes that no test can leave behind, and how one died."""
+"""Shared test setup: import paths, the `processes` fixture, and diagnostics for crashed test processes."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from processes import Processes
 # Tests that call make must not inherit the variables of `make test ARGS=…`.
 for _name in ("MAKEFLAGS", "ARGS"):
     os.environ.pop(_name, None)
-# What commands say on a pipe is read by these tests, and by people when one of them fails.
+# Use text logs even on a pipe: tests match them, and people read them after a failure.
 os.environ["LOSCAR_LOG_FORMAT"] = "text"
-# See tests/harness/start/sitecustomize.py; for processes, not for this one. What is there may bring the pretend GPU.
+# Give child processes tests/harness/start/sitecustomize.py. Keep the existing path, which may provide the emulated GPU.
 os.environ["PYTHONPATH"] = os.pathsep.join(
     [str(Path(__file__).parent / "harness" / "start"), *filter(None, [os.environ.get("PYTHONPATH")])]
 )
@@ -38,7 +38,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 # torch.compile depend on whether an earlier test has stepped an optimizer.
 with contextlib.suppress(KeyError, AttributeError, ValueError):
     sys.meta_path.remove(sys.modules["sitecustomize"].FINDER)
-# A shell starts background jobs with some signals ignored, as nohup does, and so would be every command of a test.
+# Shells and nohup start background jobs with some signals ignored, which the tests' commands would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 for _ignored in (signal.SIGHUP, signal.SIGQUIT):
     signal.signal(_ignored, signal.SIG_DFL)
@@ -46,7 +46,7 @@ for _ignored in (signal.SIGHUP, signal.SIGQUIT):
 
 @pytest.fixture
 def processes(tmp_path: Path) -> Iterator[Processes]:
-    """Starts processes; whatever of them is alive at the test's end is killed, children included."""
+    """Start processes, and kill them and their descendants when the test ends."""
     started = Processes(tmp_path / "logs")
     try:
         yield started
@@ -54,25 +54,28 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
         started.kill_all()
 
 
-def last_words(workerinput: dict[str, Any]) -> Path:
-    """Where a test process of pytest-xdist writes what is lost otherwise, since its standard output goes nowhere."""
+def crash_log_path(workerinput: dict[str, Any]) -> Path:
+    """Return the file for a pytest-xdist process's crash output, since its standard output is discarded."""
     return Path(tempfile.gettempdir()) / f"loscar-tests-{workerinput['testrunuid']}-{workerinput['workerid']}.txt"
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """The stacks of a test process that crashes, or that pytest-timeout ends, go to a file."""
+    """Write the stacks to a file when a test process crashes or pytest-timeout ends it."""
     if hasattr(config, "workerinput"):
-        file = last_words(config.workerinput).open("w", buffering=1)
+        file = crash_log_path(config.workerinput).open("w", buffering=1)
         faulthandler.enable(file)
         config.get_terminal_writer()._file = file
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any, error: object) -> None:
-    """Shows how a test process died: its exit status (a signal's number is negative) and its stacks. What it has
-    started is ended: it bears the test process's name in its environment."""
-    file = last_words(node.workerinput)
+    """Report the exit status and stacks of a crashed test process, and kill the processes that it started.
+
+    A negative status is a signal number. The descendants are identified by the pytest-xdist variables that they
+    inherited.
+    """
+    file = crash_log_path(node.workerinput)
     if error:
         try:
             status = node.gateway._io.popen.wait(10)

@@ -1,5 +1,7 @@
-"""The house: what lies where, generated code, a light command line, and tests that say why they died. Who may import
-whom is in `pyproject.toml`."""
+"""Tests of the repository layout, generated code, import weight, exit codes and crash diagnostics.
+
+The import rules between packages are in `pyproject.toml`.
+"""
 
 from __future__ import annotations
 
@@ -39,51 +41,53 @@ def modules(package: str) -> list[Path]:
 
 
 REPLACED = re.compile(
-    r"""setattr\(\s*(?:[\w.]+,\s*)?"(?:[\w.]+\.)?([A-Z][A-Z0-9_]+)"  # by a test, in a module or by its whole name
-    | ^\s*[\w., ]*\w\.([A-Z][A-Z0-9_]+)\b[\w., ]*\s[-+*/|]?=\s  # by a plain assignment""",
+    r"""setattr\(\s*(?:[\w.]+,\s*)?"(?:[\w.]+\.)?([A-Z][A-Z0-9_]+)"  # monkeypatched
+    | ^\s*[\w., ]*\w\.([A-Z][A-Z0-9_]+)\b[\w., ]*\s[-+*/|]?=\s  # assigned directly""",
     re.MULTILINE | re.VERBOSE,
 )
 
 
-def test_sizes_are_handed_in() -> None:
-    """Nothing replaces a constant of another module, since those that have imported it would not notice: see `Sizes`.
-    Times may be replaced, and these, which only their own module reads."""
-    others = {
+def test_constants_of_other_modules_are_not_patched() -> None:
+    """Modules that imported a constant would not see a patch, so tests pass `Sizes` instead.
+
+    Durations may be patched, and so may the listed constants, which only their own module reads.
+    """
+    allowed = {
         "MIN_ZERO_COPY_BYTES",
         "MIN_FREE_DISK_BYTES",
         "MIN_INCLUSION_TABLE_CAPACITY",
         "PROTOCOL_VERSION",
         "MAX_DOWNLOAD_RETRIES",
     }
-    others |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES"}
-    folders = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]
-    found = set()
-    for path in (path for folder in folders for path in (ROOT / folder).rglob("*.py")):
+    allowed |= {"ROUNDING", "FLAT_STORAGE_DEVICE_TYPES"}
+    directories = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "benchmarks", "examples", "docs"]
+    patched = set()
+    for path in (path for directory in directories for path in (ROOT / directory).rglob("*.py")):
         names = {one or other for one, other in REPLACED.findall(path.read_text(encoding="utf-8"))}
         replaced = {name for name in names if not name.endswith("_S")}
-        assert replaced <= others, path
-        found |= replaced
-    assert found == others, "exceptions that nothing needs any more"
+        assert replaced <= allowed, path
+        patched |= replaced
+    assert patched == allowed, "some exceptions are no longer needed"
 
 
-def test_the_layout() -> None:
-    folders = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "docs"]
+def test_repository_layout() -> None:
+    directories = ["proto", "server", "worker", "loscar_core", "deploy", "tests", "docs"]
     files = "pyproject.toml README.md Makefile .ci/run LICENSE CHANGELOG.md constraints.txt"
-    for name in [*folders, "proto/loscar/v1/parameter_server.proto", *files.split()]:
+    for name in [*directories, "proto/loscar/v1/parameter_server.proto", *files.split()]:
         assert (ROOT / name).exists(), name
-    for package, folder in PACKAGES.items():
-        assert (folder / "__init__.py").is_file(), package
-        assert (folder / "py.typed").is_file(), package
-        assert Path(importlib.import_module(package).__file__ or "").parent == folder
+    for package, directory in PACKAGES.items():
+        assert (directory / "__init__.py").is_file(), package
+        assert (directory / "py.typed").is_file(), package
+        assert Path(importlib.import_module(package).__file__ or "").parent == directory
 
 
-def test_the_stubs_are_of_this_proto_file() -> None:
+def test_stub_digest_matches_proto_file() -> None:
     source = ROOT / "proto" / "loscar" / "v1" / "parameter_server.proto"
     assert hashlib.sha256(source.read_bytes()).hexdigest() == _generated.SHA256, "run `make proto`"
 
 
 @pytest.mark.slow
-def test_the_stubs_are_what_the_proto_file_says(tmp_path: Path) -> None:
+def test_regenerated_stubs_match_committed_stubs(tmp_path: Path) -> None:
     python = ROOT / ".venv-proto" / "bin" / "python"
     if not python.exists():
         pytest.skip("no .venv-proto: `make test-all` and `make proto` make it")
@@ -95,7 +99,7 @@ def test_the_stubs_are_what_the_proto_file_says(tmp_path: Path) -> None:
         assert (tmp_path / name).read_bytes() == (committed / name).read_bytes(), f"{name}: run `make proto`"
 
 
-# --- what a process loads -----------------------------------------------------------------------------------
+# --- imports ------------- -----------------------------------------------------------------------------------
 
 BLOCKED = """
 import sys
@@ -108,19 +112,19 @@ sys.meta_path.insert(0, Block())
 
 
 def python(code: str, blocked: set[str] = frozenset()) -> str:  # type: ignore[assignment]
-    """Run code in a fresh interpreter in which some packages cannot be imported; returns what it printed."""
+    """Run code in a fresh interpreter in which the `blocked` packages cannot be imported, and return its output."""
     program = BLOCKED.replace("BLOCKED", repr(set(blocked))) + code
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def test_users_import_the_package_without_torch_and_join_with_it() -> None:
+def test_import_works_without_torch_but_join_requires_it() -> None:
     code = "import loscar\ntry:\n    loscar.join\nexcept ModuleNotFoundError as error:\n    print(error)"
     assert python(code, {"torch"}) == "loscar.join needs PyTorch: pip install 'loscar[worker]'\n"
 
 
-def test_help_loads_nothing_heavy() -> None:
+def test_help_imports_no_heavy_packages() -> None:
     code = """
 import json, sys
 sys.argv[0] = "loscar"
@@ -140,8 +144,8 @@ except SystemExit as done:
         assert f"\n    {command} " in text
 
 
-def test_exit_codes_tell_errors_apart() -> None:
-    """Where two errors share a code, one is a kind of the other."""
+def test_exit_codes_distinguish_errors() -> None:
+    """Two errors may share an exit code only if one is a subclass of the other."""
     codes: dict[int, type[LoscarError]] = {}
     for cls in all_errors():
         parent = codes.setdefault(cls.exit_code, cls)
@@ -152,7 +156,7 @@ def test_exit_codes_tell_errors_apart() -> None:
         assert "\n" not in cls.hint
 
 
-def test_documented_exit_codes_are_the_real_ones() -> None:
+def test_documented_exit_codes_match_errors() -> None:
     page = ROOT / "docs" / "cli.md"
     rows = dict(re.findall(r"^\| (\d+) \| ([^|]+?) \|", page.read_text(encoding="utf-8"), re.MULTILINE))
     for cls in all_errors():
@@ -160,7 +164,7 @@ def test_documented_exit_codes_are_the_real_ones() -> None:
     assert set(rows) == {"0", "2", "141", *(str(cls.exit_code) for cls in all_errors())}
 
 
-def test_the_core_works_without_torch_and_grpc() -> None:
+def test_core_works_without_torch_and_grpc() -> None:
     names = [
         ".".join(["loscar_core", *p.relative_to(PACKAGES["loscar_core"]).with_suffix("").parts])
         for p in modules("loscar_core")
@@ -177,7 +181,7 @@ assert "asyncio" not in sys.modules
     python(code, {*GRPC, *TORCH, "uvloop", "rich", "safetensors"})
 
 
-def test_the_server_runs_without_torch() -> None:
+def test_server_runs_without_torch() -> None:
     code = """
 import asyncio
 from loscar_cli.main import build_parser
@@ -194,7 +198,7 @@ asyncio.run(go())
 
 
 @pytest.mark.parametrize("command", ["worker", "run", "evaluate"])
-def test_commands_that_need_torch_say_so_without_it(command: str) -> None:
+def test_commands_report_missing_torch(command: str) -> None:
     arguments = [command, "nowhere"] if command == "evaluate" else [command]
     code = f"""
 import sys
@@ -221,12 +225,12 @@ def test_it():
 
 
 @pytest.mark.slow
-def test_a_test_process_that_dies_says_where_it_was(tmp_path: Path) -> None:
-    """pytest-xdist only says that it is gone, also when a test has taken too long; and nothing stays behind."""
+def test_crashed_test_process_reports_stack_and_leaves_no_children(tmp_path: Path) -> None:
+    """pytest-xdist alone reports only that the process is gone, even after a timeout."""
     (tmp_path / "test_it.py").write_text(HANGING, encoding="utf-8")
     plugins = ["-p", "xdist", "-p", "pytest_timeout", "-p", "conftest"]
     flags = ["--numprocesses=1", "--max-worker-restart=0", "--timeout=0.5", "--timeout-method=thread"]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest", *plugins, *flags, "test_it.py"],
         env={**os.environ, "PYTHONPATH": str(ROOT / "tests"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         cwd=tmp_path,
@@ -235,9 +239,9 @@ def test_a_test_process_that_dies_says_where_it_was(tmp_path: Path) -> None:
         timeout=60,
         check=False,
     )
-    assert "gw0 died, exit status 1" in done.stdout, done.stdout + done.stderr
-    assert "in test_it\n    time.sleep(60)" in done.stdout
-    started = re.search(r"started (\d+)", done.stdout)
+    assert "gw0 died, exit status 1" in result.stdout, result.stdout + result.stderr
+    assert "in test_it\n    time.sleep(60)" in result.stdout
+    started = re.search(r"started (\d+)", result.stdout)
     assert started is not None
     with contextlib.suppress(psutil.NoSuchProcess):
         assert not alive(psutil.Process(int(started[1])))

@@ -1,4 +1,4 @@
-"""What the processes of a run would have written down, from a run in memory, so that the audit can check it."""
+"""Converts an in-memory run to the records that real processes write, so that the chaos audit can check it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from loscar_core.protocol.sizes import Sizes
 
 @dataclass
 class Records:
-    """The records of a run, and what is known of it."""
+    """Records of a run, together with the settings that the audit needs."""
 
     evidence: Evidence
     seed: int
@@ -26,26 +26,26 @@ class Records:
     @classmethod
     def of(cls, run: Cluster) -> Records:
         assert run.book is not None
-        sent = {_file(i): list(taken) for i, taken in run.book.taken.items()}
-        evidence = Evidence(run.log, sent, [_ending(w) for w in run.workers])
+        sent = {_file_name(i): list(contributions) for i, contributions in run.book.taken.items()}
+        evidence = Evidence(run.log, sent, [_final_record(w) for w in run.workers])
         start = np.random.default_rng(run.seed * 1000).normal(size=run.layout.num_parameters).astype(np.float32)
         return cls(evidence, run.config.seed, start, run.limits.sizes)
 
     def audited(self) -> Audit:
-        with pytest.MonkeyPatch.context() as patch:  # steps here are of 1, not of 0.01
+        with pytest.MonkeyPatch.context() as patch:  # Simulated steps have magnitude 1 rather than 0.01.
             patch.setattr("chaos_run.audit.ROUNDING", Cluster.tolerance)
             names = [f"w{i}" for i in range(len(self.evidence.endings))]
             return audit(self.evidence, names, self.seed, self.start, self.sizes)
 
 
-def _file(incarnation: bytes) -> str:
+def _file_name(incarnation: bytes) -> str:
     return f"worker.{incarnation.hex()}.1.sent"
 
 
-def _ending(worker: SimWorker) -> Ending:
-    anchor, ledger = worker.engine.anchor, worker.engine.contribution_log
+def _final_record(worker: SimWorker) -> Ending:
+    anchor, contribution_log = worker.engine.anchor, worker.engine.contribution_log
     values: dict[str, Any] = {"name": worker.name, "steps": worker.steps, "reconnects": 0, "digest": anchor.digest}
     values |= {"position": [anchor.position.term, anchor.position.round]}
-    values |= {"lives": [(_file(worker.engine.incarnation), 0, ledger.sent)]}
-    values |= {"contributions": {"sent": ledger.sent, "included": ledger.included}}
+    values |= {"lives": [(_file_name(worker.engine.incarnation), 0, contribution_log.sent)]}
+    values |= {"contributions": {"sent": contribution_log.sent, "included": contribution_log.included}}
     return Ending(values, worker.live.astype(np.float64), anchor.vector, worker.progress)

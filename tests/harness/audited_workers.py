@@ -1,4 +1,4 @@
-"""Several booked workers in this process, trained by turns, and addresses that can be shut."""
+"""Audited workers that train in turn in the test process, and a proxy that makes a server unreachable."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from loscar_netem.proxy import LinkProxy
 from loscar_proto.rpc.address import parse_address
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
-"""What servers for a crew are started with, see `Crew.flags`."""
+"""Run configuration that `AuditedWorkers.server_flags` passes to the server."""
 
 
 def free_address() -> str:
@@ -36,10 +36,10 @@ def free_address() -> str:
 
 
 class Crew:
-    """Workers of one run, whose books are balanced at the end; the run must have been started by `flags`.
+    """Workers of one run that keep audit logs. The server must be started with `server_flags`.
 
     Args:
-        folder: for the books, and the servers' events.
+        directory: Directory for the audit logs and the server's event log.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -47,7 +47,7 @@ class Crew:
         self.sessions: dict[str, loscar.Session] = {}
         self.books: dict[str, AuditLog] = {}
         self.resting: set[str] = set()
-        """Who does not train for the time being."""
+        """Names of the workers that `step` currently skips."""
         self._models: dict[str, torch.nn.Module] = {}
         self._rng = np.random.default_rng(0)
         with torch.random.fork_rng(devices=()):
@@ -57,66 +57,68 @@ class Crew:
 
     @property
     def flags(self) -> list[str]:
-        """For `loscar server`."""
+        """Command-line options for `loscar server`."""
         flags = ["--run-name", "crew", "--seed", str(CONFIG.seed), "--density", str(CONFIG.density)]
         flags += ["--local-steps", str(CONFIG.local_steps), "--final-round", CONFIG.final_round.value]
         return [*flags, "--event-log", str(self.folder / "events.jsonl")]
 
     def join(self, servers: dict[str, str], **options: Any) -> None:
-        """Workers by name, each with its servers; returns when all have joined."""
+        """Join workers concurrently and wait for all of them. `servers` maps each worker name to its addresses."""
 
-        def one(name: str) -> loscar.Session:
+        def join_one(name: str) -> loscar.Session:
             model = self._models[name] = mlp((64, 64, 10))
             model.load_state_dict(self._model.state_dict())
-            books = self.books[name] = AuditLog(self.folder, name, model)
-            return loscar.join(servers[name], model, name=name, _observer=books, **options)
+            audit_log = self.books[name] = AuditLog(self.folder, name, model)
+            return loscar.join(servers[name], model, name=name, _observer=audit_log, **options)
 
         with ThreadPoolExecutor(len(servers)) as pool:
-            self.sessions |= dict(zip(servers, pool.map(one, servers), strict=True))
+            self.sessions |= dict(zip(servers, pool.map(join_one, servers), strict=True))
 
     def step(self) -> None:
-        """A local step for everybody who does not rest."""
+        """Take one local step on each worker that is not paused."""
         for name in self.sessions.keys() - self.resting:
-            session, books = self.sessions[name], self.books[name]
+            session, audit_log = self.sessions[name], self.books[name]
             if session.finished:
                 continue
-            books.stepping()
+            audit_log.stepping()
             with torch.no_grad():
                 for p in self._models[name].parameters():
                     p.add_(torch.from_numpy(self._rng.normal(0, 0.01, tuple(p.shape)).astype(np.float32)))
-            books.stepped()
+            audit_log.stepped()
             session.step()
         time.sleep(0.002)
 
     def train_until(self, condition: Callable[[], Any], what: str) -> Any:
-        """Step until the condition holds."""
+        """Take steps until `condition` returns a true value, and return that value."""
 
-        def once() -> Any:
+        def step_and_check() -> Any:
             self.step()
             return condition()
 
-        return wait_until(once, what)
+        return wait_until(step_and_check, what)
 
     def hold_a_round_open(self) -> list[loscar.Session]:
-        """Stop training once all but the last worker have contributed to the open round; returns those."""
+        """Pause training once all workers but the last have contributed to the open round, and return those workers."""
         *others, last = self.sessions
         self.resting = {last}
-        waits = self.sessions[last]._properties.primary.mailbox
+        mailbox = self.sessions[last]._properties.primary.mailbox
         contributors = [self.sessions[name] for name in others]
 
-        def held() -> bool:
-            """The last one has not contributed: the round still waits for it. The others may be in the round before."""
-            same = len({s._engine.anchor.position for s in self.sessions.values()}) == 1
+        def is_held_open() -> bool:
+            """Return whether all workers are in the same round and only the last one has yet to contribute."""
+            same_position = len({s._engine.anchor.position for s in self.sessions.values()}) == 1
             return (
-                same and waits.pending_round is not None and all(s.contributions["outstanding"] for s in contributors)
+                same_position
+                and mailbox.pending_round is not None
+                and all(s.contributions["outstanding"] for s in contributors)
             )
 
-        self.train_until(held, "all but one have contributed")
+        self.train_until(is_held_open, "all workers but one have contributed")
         self.resting = set(self.sessions)
         return contributors
 
     def audited(self, others: Iterable[str] = ()) -> Audit:
-        """Train until the run is over, and balance the books; `others` are workers that were processes."""
+        """Train until the run finishes, then audit it. `others` names workers that ran as separate processes."""
         self.resting = set()
         self.train_until(lambda: all(s.finished for s in self.sessions.values()), "the run ends")
         for name, session in self.sessions.items():
@@ -132,20 +134,20 @@ class Crew:
 
 @contextmanager
 def crew_in(folder: Path) -> Iterator[Crew]:
-    """A crew whose sessions are all closed at the end."""
-    crew = Crew(folder)
+    """Yield an `AuditedWorkers` and close all its sessions on exit."""
+    workers = Crew(folder)
     try:
-        yield crew
+        yield workers
     finally:
-        crew.close()
+        workers.close()
 
 
 class Gate:
-    """An address that leads to a server while it is open; shut, connections to it are refused.
+    """A proxy at a fixed address that forwards to a server while enabled and refuses connections while disabled.
 
     Args:
-        target: the server's address; a change holds from the next `open`.
-        link: what it is like.
+        target: Address of the server. A change takes effect at the next `enable`.
+        link: Specification of the emulated link, as accepted by `LinkSpec.parse`.
     """
 
     def __init__(self, target: str, link: str = "none") -> None:
@@ -164,7 +166,7 @@ class Gate:
         asyncio.run_coroutine_threadsafe(proxy.start(host, port), self._loop).result(10)
 
     def shut(self) -> None:
-        """What is under way is lost."""
+        """Stop forwarding and drop all data in flight."""
         if self._proxy is not None:
             asyncio.run_coroutine_threadsafe(self._proxy.close(), self._loop).result(10)
             self._proxy = None

@@ -15,7 +15,7 @@ PEM = serialization.Encoding.PEM
 
 
 def make_certificates(
-    folder: Path, hosts: list[str], workers: list[str], *, days: int = 365, starts_in_days: int = 0
+    directory: Path, hosts: list[str], workers: list[str], *, days: int = 365, starts_in_days: int = 0
 ) -> None:
     """Write NAME.pem and NAME-key.pem for `ca`, `server` and each worker.
 
@@ -30,10 +30,10 @@ def make_certificates(
 
     def issue(name: str, *extensions: x509.ExtensionType) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
-        key_file = folder / f"{name}-key.pem"
+        key_file = directory / f"{name}-key.pem"
         key_file.touch(mode=0o600)
         key_file.write_bytes(key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
-        ca_key = serialization.load_pem_private_key((folder / "ca-key.pem").read_bytes(), None)
+        ca_key = serialization.load_pem_private_key((directory / "ca-key.pem").read_bytes(), None)
         builder = (
             x509.CertificateBuilder()
             .subject_name(_common_name(name))
@@ -48,10 +48,10 @@ def make_certificates(
         )
         for extension in extensions:
             builder = builder.add_extension(extension, critical=False)
-        (folder / f"{name}.pem").write_bytes(builder.sign(ca_key, hashes.SHA256()).public_bytes(PEM))
+        (directory / f"{name}.pem").write_bytes(builder.sign(ca_key, hashes.SHA256()).public_bytes(PEM))
 
-    folder.mkdir(parents=True, exist_ok=True)
-    if not (folder / "ca.pem").exists():
+    directory.mkdir(parents=True, exist_ok=True)
+    if not (directory / "ca.pem").exists():
         # Strict verification in Python's `ssl` requires these key usages: signing certificates and revocation lists.
         issue("ca", x509.KeyUsage(False, False, False, False, False, True, True, False, False))
     server_names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])

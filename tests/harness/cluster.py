@@ -1,12 +1,11 @@
-"""A whole run in memory: server machines, worker engines, and a network that a test schedules.
+"""An in-memory run of server machines and worker engines, with a network that the test schedules.
 
-Every message sits in a queue until the test (or a seeded random schedule) moves it, so any order that real streams
-can produce can be produced here: streams keep their own order, everything else is free. A stream has two queues a
-way, the sender's outbox and the wire: a server is told `drained` when its outbox is empty, long before the worker
-has read anything. A stream that breaks is noticed by the worker at once and by the server later, after it has read
-some more of what was on the wire.
+Each message waits in a queue until the test or a seeded random schedule delivers it. Order is preserved only within
+a stream, so every interleaving of real streams is possible. Messages from the server pass through two queues, the
+outbox and the wire: the server gets `on_drained` when its outbox is empty, possibly long before the worker reads
+anything. A worker notices a broken stream at once, whereas the server may first read more of what was in flight.
 
-A `Book` is kept beside it, and every replica, ledger and live model is checked against it whenever it changes.
+Every replica, contribution log and local model is checked against an `Oracle` whenever it changes.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ RUN = b"r" * 16
 
 
 class Cluster(Audit):
-    """The servers, the workers and the wires between them."""
+    """Servers, workers and the streams between them."""
 
     def __init__(
         self,
@@ -57,35 +56,35 @@ class Cluster(Audit):
     ) -> None:
         super().__init__()
         self.config = config
-        patient = ServerLimits(
+        default_limits = ServerLimits(
             min_workers=workers or None,
             worker_timeout_s=1e6,
             round_timeout_s=1e6,
             recovery_timeout_s=1e9,
             start_delay_s=0.5,
         )
-        self.limits = replace(limits or patient, sizes=sizes)
+        self.limits = replace(limits or default_limits, sizes=sizes)
         self.twin = FlatModel(Vector(np.zeros(dimension, np.float32), statistics))
         self.layout = self.twin.layout
         self.random = random.Random(seed)
         self.seed = seed
-        cut = self.layout.num_parameters, self.layout.buffer_size, self.limits.sizes
-        self.book = Book(config.seed, *cut) if booked else None
+        shape = self.layout.num_parameters, self.layout.buffer_size, self.limits.sizes
+        self.book = Book(config.seed, *shape) if booked else None
         self.run_id = RUN
         self.now = 0.0
         self.expected: tuple[type[LoscarError], ...] = ()
         self.retried: tuple[type[LoscarError], ...] = ()
         self.late_snapshots = False
         self.events: list[fx.ServerEffect] = []
-        self.log: list[dict[str, Any]] = []  # as of a server with --event-log
-        self.faults = 0  # broken links, and servers and workers that died, as a random schedule has counted them
+        self.log: list[dict[str, Any]] = []  # The events that --event-log would write.
+        self.faults = 0  # Number of broken links and crashes that a random schedule injected.
         self._peers = 0
         self.streams: dict[int, Stream] = {}
         self.ghosts: list[Stream] = []
         self.checkpoints: list[SavedState] = []
         self.zombies: list[ServerMachine] = []
         self._idle: dict[ServerMachine, float] = {}
-        """Until when a server has nothing to do, unless something reaches it."""
+        """Time until which each server has nothing to do unless an event reaches it."""
         self.workers: list[SimWorker] = []
         for i in range(workers):
             self.add_worker(f"w{i}", slot=i, seed=seed * 1000 + (0 if identical else i))
@@ -97,12 +96,12 @@ class Cluster(Audit):
         assert self.server is not None
         return self.server
 
-    # --- workers and servers come and go --------------------------------------------------------------------
+    # --- lifecycle of workers and servers -------------------------------------------------------------------
 
     def add_worker(self, name: str, *, slot: int | None = None, seed: int | None = None) -> SimWorker:
-        d, statistics = self.layout.num_parameters, self.layout.buffer_size
+        d, buffer_size = self.layout.num_parameters, self.layout.buffer_size
         start = np.random.default_rng(self.seed * 1000 if seed is None else seed).normal(size=d).astype(np.float32)
-        model = Vector(start, statistics)
+        model = Vector(start, buffer_size)
         view = FlatModel(model, sizes=self.limits.sizes)
         secret = f"{name}-{len(self.workers)}".encode().ljust(16, b".")
         engine = WorkerEngine(
@@ -120,9 +119,9 @@ class Cluster(Audit):
         self.workers.append(worker)
         return worker
 
-    def _take(self, taken: Taken) -> None:
+    def _take(self, contribution: Taken) -> None:
         if self.book is not None:
-            self.book.take(taken)
+            self.book.take(contribution)
 
     def connect(self, worker: SimWorker, server: ServerMachine | None = None) -> Stream:
         self._peers += 1
@@ -138,12 +137,12 @@ class Cluster(Audit):
             self.connect(worker)
 
     def say(self, message: WorkerMessage) -> None:
-        """A stranger's first message, on a stream whose answers nobody reads."""
+        """Send a message to the server on a new stream whose replies are never read."""
         self._peers += 1
         self.carry_out(self.machine, self.machine.on_message(self._peers, message, self.now))
 
     def cut(self, worker: SimWorker, *, noticed: bool = True) -> None:
-        """The stream breaks. Unless the server notices at once, it still reads some of what is on the wire."""
+        """Break the worker's stream. Unless `noticed` is set, the server may still read some messages in flight."""
         stream = worker.stream
         if stream is None:
             return
@@ -167,13 +166,13 @@ class Cluster(Audit):
             self.carry_out(stream.server, stream.server.on_disconnect(stream.peer, self.now))
 
     def crash(self, worker: SimWorker, *, noticed: bool = True) -> SimWorker:
-        """The worker's process dies; its successor has the same name and knows nothing."""
+        """Crash the worker and return a replacement that has the same name and no state."""
         self.cut(worker, noticed=noticed)
         worker.crashed = True
         return self.add_worker(worker.name)
 
     def kill_server(self, *, zombie: bool = False) -> None:
-        """The server dies with its memory, or (a zombie) is only cut off from everybody for a while."""
+        """Kill the server. With `zombie`, the server keeps its state and only loses all its connections."""
         if zombie:
             self.zombies.append(self.machine)
         for worker in self.workers:
@@ -187,13 +186,13 @@ class Cluster(Audit):
         return self.server
 
     def add_standby(self) -> ServerMachine:
-        """A server beside the one that has the run."""
+        """Start a standby server next to the active one."""
         server = self._new_server()
         self.zombies.append(server)
         return server
 
     def save(self) -> None:
-        """The server's disk gets a checkpoint; the newest three are kept."""
+        """Save a checkpoint of the server, keeping the newest three."""
         state = self.machine.replica
         if state is not None and state.position.round > 0:
             *_, saved = self.machine.iter_saved_state()
@@ -203,15 +202,16 @@ class Cluster(Audit):
                 self.book.saved(self.machine, saved)
 
     def _new_server(self) -> ServerMachine:
-        found = None
+        checkpoint = None
         if self.checkpoints:
-            # Whatever of them can still be read; its term is then that of the newest, see `CheckpointStore.load_newest`.
+            # The newest checkpoints may be unreadable. As in `CheckpointStore.load_newest`, the term is still the
+            # newest one.
             readable = self.checkpoints[: self.random.randrange(len(self.checkpoints) + 1)]
             if readable:
-                found = replace(readable[-1], replica=readable[-1].replica.copy(), term=self.checkpoints[-1].term)
-        return ServerMachine(self.config, self.limits, self.run_id, self.now, found)
+                checkpoint = replace(readable[-1], replica=readable[-1].replica.copy(), term=self.checkpoints[-1].term)
+        return ServerMachine(self.config, self.limits, self.run_id, self.now, checkpoint)
 
-    # --- what the machines want -----------------------------------------------------------------------------
+    # --- server effects -------------------------------------------------------------------------------------
 
     def carry_out(self, server: ServerMachine, effects: list[fx.ServerEffect]) -> None:
         self._idle.pop(server, None)
@@ -253,7 +253,7 @@ class Cluster(Audit):
     # --- moving messages ------------------------------------------------------------------------------------
 
     def deliver_up(self, worker: SimWorker) -> None:
-        """The server reads the worker's oldest message."""
+        """Deliver the worker's oldest queued message to the server."""
         stream = worker.stream
         if stream is not None and stream.up and not stream.closing:
             self._receive(stream)
@@ -266,7 +266,7 @@ class Cluster(Audit):
         self.carry_out(server, server.on_message(stream.peer, message, self.now))
 
     def transmit(self, worker: SimWorker, most: int = 1) -> None:
-        """The server's network takes messages for a worker."""
+        """Move messages for a worker from the server's outbox to the wire."""
         stream = worker.stream
         if stream is None or not stream.outbox:
             return
@@ -276,7 +276,7 @@ class Cluster(Audit):
             self.carry_out(stream.server, stream.server.on_drained(stream.peer, self.now))
 
     def deliver_down(self, worker: SimWorker) -> None:
-        """The worker reads the oldest message of its server."""
+        """Deliver the server's oldest queued message to the worker."""
         stream = worker.stream
         if stream is None:
             return
@@ -295,15 +295,15 @@ class Cluster(Audit):
             self._worker_lost(stream)
 
     def haunt(self) -> None:
-        """A server reads what is left of a broken stream, or notices that it is broken."""
+        """Let a server read one leftover message from a broken stream, or notice that the stream is broken."""
         if not self.ghosts:
             return
-        ghost = self.random.choice(self.ghosts)
-        if ghost.up and self.random.random() < 0.8 and ghost.server is not None:
-            self._receive(ghost)
+        broken_stream = self.random.choice(self.ghosts)
+        if broken_stream.up and self.random.random() < 0.8 and broken_stream.server is not None:
+            self._receive(broken_stream)
             return
-        self.ghosts.remove(ghost)
-        self._server_lost(ghost)
+        self.ghosts.remove(broken_stream)
+        self._server_lost(broken_stream)
 
     def train(self, worker: SimWorker) -> None:
         if worker.out:
@@ -325,7 +325,7 @@ class Cluster(Audit):
                 self.carry_out(server, server.tick(self.now))
 
     def pass_time(self, seconds: float) -> None:
-        """Servers and workers wake up when something is due."""
+        """Advance the clock and run the server and worker timers that are due."""
         self.now += seconds
         for worker in self.workers:
             if not worker.out:
@@ -341,27 +341,27 @@ class Cluster(Audit):
             self._idle[server] = late if due is None else min(late, due)
 
     def step(self) -> None:
-        """One random event."""
+        """Perform one random event."""
         worker = self.random.choice(self.workers)
-        what = self.random.random()
-        if what < 0.35:
+        draw = self.random.random()
+        if draw < 0.35:
             self.deliver_up(worker)
-        elif what < 0.80:
+        elif draw < 0.80:
             if self.random.random() < worker.link:
-                if what < 0.50:
+                if draw < 0.50:
                     self.transmit(worker, self.random.randrange(1, 6))
                 else:
                     self.deliver_down(worker)
-        elif what < 0.83:
+        elif draw < 0.83:
             self.hand_over(worker)
-        elif what < 0.84:
+        elif draw < 0.84:
             self.haunt()
         elif self.random.random() < worker.speed:
             self.train(worker)
         self.pass_time(0.01)
 
     def run(self, most: int = 300_000, until: Callable[[], bool] | None = None) -> None:
-        """Random events until a condition holds, or every worker is finished."""
+        """Perform random events until `until` holds or, by default, all workers have stopped."""
         for _ in range(most):
             if until() if until is not None else all(w.out for w in self.workers):
                 return
@@ -369,7 +369,7 @@ class Cluster(Audit):
         raise AssertionError(f"no end: {self.describe()}")
 
     def drain(self, *workers: SimWorker) -> None:
-        """Deliver everything that is on its way, without any training."""
+        """Deliver all messages in flight without training."""
         for _ in range(10_000):
             moved = False
             for worker in workers or self.workers:
@@ -382,7 +382,7 @@ class Cluster(Audit):
                     moved = True
             if not moved:
                 return
-        raise AssertionError("messages without end")
+        raise AssertionError("the exchange of messages does not terminate")
 
     def describe(self) -> str:
         lines = [
@@ -396,20 +396,20 @@ class Cluster(Audit):
                 f"server {s.phase} term {s.term} round {s.open_round and (s.open_round.plan, s.open_round.slots)}"
             )
             lines += [
-                f"  {m.name} slot {m.slot} {m.state} ready={m.is_ready} following={m.is_streaming} behind={m.replication.backlog_rounds} "
-                f"stream={m.replication.transfer}"
+                f"  {m.name} slot {m.slot} {m.state} ready={m.is_ready} streaming={m.is_streaming} "
+                f"backlog={m.replication.backlog_rounds} stream={m.replication.transfer}"
                 for m in s.members.by_peer.values()
             ]
         return "\n".join(lines)
 
 
 def cluster_of(n: int, *, seed: int = 0, schedule: int = 0, sizes: Sizes = Sizes(), **config: Any) -> Cluster:
-    """A connected cluster of short runs; `schedule` seeds the order of events, `seed` everything else."""
-    usual = {"seed": 5, "rounds": 6, "local_steps": 2, "wire_dtype": WireDtype.FLOAT32}
-    made = Cluster(n, RunConfig(**(usual | config)), seed=seed, sizes=sizes)
-    made.random = random.Random(schedule)
-    made.connect_all()
-    return made
+    """Return a connected cluster for a short run. `schedule` seeds the event order and `seed` everything else."""
+    defaults = {"seed": 5, "rounds": 6, "local_steps": 2, "wire_dtype": WireDtype.FLOAT32}
+    cluster = Cluster(n, RunConfig(**(defaults | config)), seed=seed, sizes=sizes)
+    cluster.random = random.Random(schedule)
+    cluster.connect_all()
+    return cluster
 
 
 __all__ = ["RUN", "Cluster", "SimWorker", "Stream", "cluster_of"]

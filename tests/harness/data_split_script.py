@@ -1,6 +1,8 @@
-"""A machine that trains its share of a data set, and writes down what it has trained: `data_split_script.py KIND SERVER FILE
-PAUSE`. KIND is a loop of one's own over `torch`, `files`, `datasets` or a `stream` of these, or another's: `script`,
-`trainer` or `lightning`."""
+"""A worker that trains on its assigned part of a dataset and logs the samples that it used.
+
+Usage: `data_split_script.py KIND SERVER FILE PAUSE`. The kinds `torch`, `files`, `datasets` and `stream` select the
+data source of a custom training loop. The kinds `script`, `trainer` and `lightning` select an integration.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ NUMBERS = [{"x": number} for number in range(LENGTH)]
 
 
 class Files:
-    """A stream in whole files, as that of `datasets`."""
+    """A streaming dataset that is sharded by file, like those of the `datasets` library."""
 
     num_shards = FILES
 
@@ -31,8 +33,8 @@ class Files:
         return ({"x": number} for number in range(index * size, (index + 1) * size))
 
 
-class Book(nn.Module):
-    """A model that writes down what it is trained with, on a slow machine."""
+class RecordingModel(nn.Module):
+    """A model that appends its inputs to a file and sleeps to emulate a slow machine."""
 
     def __init__(self, file: str, pause_s: float) -> None:
         super().__init__()
@@ -40,8 +42,8 @@ class Book(nn.Module):
         self.layer, self._file, self._pause_s = nn.Linear(1, 1), Path(file), pause_s
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
-        with self._file.open("a") as book:
-            print(*x.tolist(), file=book)
+        with self._file.open("a") as sample_log:
+            print(*x.tolist(), file=sample_log)
         time.sleep(self._pause_s)
         return {"loss": self.layer(x[:, None] / LENGTH).square().mean()}
 
@@ -50,12 +52,12 @@ def with_datasets(kind: str) -> Any:
     import datasets
 
     table = datasets.table.InMemoryTable.from_pydict({"x": list(range(LENGTH))})
-    found = datasets.Dataset(table, fingerprint="numbers")
-    return found.to_iterable_dataset(num_shards=FILES) if kind == "stream" else found
+    dataset = datasets.Dataset(table, fingerprint="numbers")
+    return dataset.to_iterable_dataset(num_shards=FILES) if kind == "stream" else dataset
 
 
 def batches_of(session: loscar.Session, kind: str) -> Iterator[Tensor]:
-    """Endless epochs of this machine's share."""
+    """Yield the batches assigned to this worker, epoch after epoch."""
     if kind in ("files", "stream"):
         stream = Files() if kind == "files" else with_datasets(kind)
         while True:
@@ -68,7 +70,7 @@ def batches_of(session: loscar.Session, kind: str) -> Iterator[Tensor]:
             yield batch["x"]
 
 
-def own_loop(kind: str, server: str, model: Book, name: str) -> None:
+def custom_loop(kind: str, server: str, model: RecordingModel, name: str) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     with loscar.join(server, model, name=name) as session:
         for x in batches_of(session, kind):
@@ -81,8 +83,8 @@ def own_loop(kind: str, server: str, model: Book, name: str) -> None:
                 break
 
 
-def script(server: str, model: Book, name: str) -> None:
-    """It knows nothing of the run, but for the first line."""
+def script(server: str, model: RecordingModel, name: str) -> None:
+    """Train with a script whose only change for LOSCAR is the call to `attach`."""
     with loscar.attach(server, name=name, split_data=True) as run:
         optimizer, data = torch.optim.SGD(model.parameters(), lr=1e-3), DataLoader(NUMBERS, 4, True, num_workers=2)  # type: ignore[arg-type]
         while not run.finished:
@@ -92,7 +94,7 @@ def script(server: str, model: Book, name: str) -> None:
                 optimizer.zero_grad()
 
 
-def trainer(server: str, model: Book, name: str) -> None:
+def trainer(server: str, model: RecordingModel, name: str) -> None:
     from transformers import Trainer, TrainingArguments
 
     from loscar.integrations.huggingface import LoscarCallback
@@ -104,7 +106,7 @@ def trainer(server: str, model: Book, name: str) -> None:
         Trainer(model, arguments, train_dataset=NUMBERS, callbacks=[callback]).train()  # type: ignore[arg-type]
 
 
-def lightning(server: str, model: Book, name: str) -> None:
+def lightning(server: str, model: RecordingModel, name: str) -> None:
     from lightning.pytorch import LightningModule, Trainer
 
     from loscar.integrations.lightning import LoscarCallback
@@ -128,12 +130,12 @@ def lightning(server: str, model: Book, name: str) -> None:
 
 
 def main(kind: str, server: str, file: str, pause_s: float) -> None:
-    model, name = Book(file, pause_s), Path(file).stem
-    others = {"script": script, "trainer": trainer, "lightning": lightning}
-    if kind in others:
-        others[kind](server, model, name)
+    model, name = RecordingModel(file, pause_s), Path(file).stem
+    integrations = {"script": script, "trainer": trainer, "lightning": lightning}
+    if kind in integrations:
+        integrations[kind](server, model, name)
     else:
-        own_loop(kind, server, model, name)
+        custom_loop(kind, server, model, name)
 
 
 if __name__ == "__main__":

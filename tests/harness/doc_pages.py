@@ -1,4 +1,4 @@
-"""What the tests of the documentation share: its pages, their fenced blocks, and the commands that they show."""
+"""Helpers for the documentation tests: the pages, their fenced blocks, and the commands that they show."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ PROGRAMS = (
     *("tc", "modprobe", "ip", "iptables", "install", "openssl", "export", "sudo", "mkdir", "tail", "journalctl"),
 )
 INDENTED = re.compile(rf"^ {{4}}((?:\S*/)?(?:{'|'.join(PROGRAMS)}) .*(?:\\\n.*)*)$", re.MULTILINE)
-"""Commands in an indented block. Equations and messages are such blocks too, so it is the programs that tell."""
+"""Matches commands in indented blocks. The program name distinguishes them from equations and messages."""
 
 
 def fences(page: Path) -> Iterator[tuple[str, str]]:
-    """(language, body) of a page's fenced blocks."""
+    """Yield the language and body of each fenced block of a page."""
     for match in FENCE.finditer(page.read_text(encoding="utf-8")):
         yield match[1], match[2]
 
 
 def shown_commands(page: Path) -> list[str]:
-    """The commands of a page in its order, each in one line: after `$ ` in console blocks, and indented ones.
+    """Return the commands of a page, one line each: those after `$ ` in console blocks, then the indented ones.
 
-    The `&` of a command in the background is left out, and so is a comment.
+    Trailing comments and a trailing `&` are removed.
     """
-    found = []
+    commands = []
     for language, body in fences(page):
         if language == "console":
-            found += [line[2:] for line in joined(body).splitlines() if line.startswith("$ ")]
-    found += [joined(match) for match in INDENTED.findall(FENCE.sub("", page.read_text(encoding="utf-8")))]
-    return [re.sub(r"\s+#.*$", "", line).strip().removesuffix("&").strip() for line in found]
+            commands += [line[2:] for line in joined(body).splitlines() if line.startswith("$ ")]
+    commands += [joined(match) for match in INDENTED.findall(FENCE.sub("", page.read_text(encoding="utf-8")))]
+    return [re.sub(r"\s+#.*$", "", line).strip().removesuffix("&").strip() for line in commands]
 
 
 def joined(text: str) -> str:
-    """Without the line breaks that a backslash continues."""
+    """Join lines that are continued with a backslash."""
     return re.sub(r" *\\\n *", " ", text)

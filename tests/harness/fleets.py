@@ -22,7 +22,7 @@ LEARNING_RATES = {"sgd": 0.03, "adam": 3e-3}
 
 
 class Imitation(Task):
-    """A perceptron imitates a fixed random one. There is so much data that more steps always lower the test loss."""
+    """An MLP learns to imitate a fixed random MLP, with enough data that more steps always lower the test loss."""
 
     def __init__(self, optimizer: str = "sgd", *, batch_norm: bool = False) -> None:
         generator = torch.Generator().manual_seed(0)

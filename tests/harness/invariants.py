@@ -1,4 +1,4 @@
-"""What must hold in a run in memory, at any moment and at its end: see `book`, which knows the truth."""
+"""Invariants of an in-memory run, checked against the `oracle` during the run and at its end."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from loscar_core.server.phases.handler import Phase
 
 @dataclass
 class Watch:
-    """What is remembered of one server process.
+    """Observations about one server process.
 
     Attributes:
-        open: its open round.
-        since: when that was opened.
-        missed: rounds in a row without a member, for each stream that was there when they opened.
+        open: The server's open round.
+        since: Time at which that round was first seen open.
+        missed: Number of consecutive rounds that did not include the member, by connected peer.
     """
 
     open: RoundAccumulator | None = None
@@ -37,14 +37,14 @@ class Watch:
 
 
 class Audit:
-    """The checks of a cluster; it says who there is.
+    """Base class that checks the invariants of a cluster. The subclass provides the servers and workers.
 
     Attributes:
-        watchful: everything is checked whenever it changes; otherwise only at the end.
-        starving: rounds in a row that a member may be left out of, though its stream never broke.
-        left_out: the most rounds in a row that any was.
-        complete: the final model must have all that the workers have learned, whoever was cut off on the way.
-        kept: states that the end must go on from.
+        check_continuously: Whether to check after every change rather than only at the end.
+        missed_rounds_limit: Number of consecutive rounds that a connected member may miss, or None for no limit.
+        max_missed_rounds: Largest number of consecutive rounds that any member has missed.
+        expect_all_progress: Whether the final model must include all progress of every finished worker.
+        durable_states: States that must be ancestors of the final state.
     """
 
     server: ServerMachine | None
@@ -61,10 +61,10 @@ class Audit:
     complete = False
 
     def __init__(self) -> None:
-        self._watches: dict[ServerMachine, Watch] = {}
+        self._observations: dict[ServerMachine, Watch] = {}
         self._terms: dict[bytes, int] = {}
-        self._newest = 0
-        self._after: dict[ServerMachine, int] = {}
+        self._newest_term = 0
+        self._stale_commits: dict[ServerMachine, int] = {}
         self.kept: list[Node] = []
 
     @property
@@ -72,48 +72,52 @@ class Audit:
         return self.server is not None and self.server.phase is Phase.FINISHED
 
     def check_worker(self, worker: SimWorker) -> None:
-        """(b), (c) and (e) for one worker, at any moment."""
+        """Check the oracle's properties (b), (c) and (e) for one worker."""
         engine = worker.engine
         if self.book is None or not engine.initialized or worker.crashed:
             return
-        anchor, ledger = engine.anchor, engine.contribution_log
+        anchor, contribution_log = engine.anchor, engine.contribution_log
         if ends_with_async_round(anchor.history.last(1)) or is_newer(
             anchor.inclusion.entry_for(engine.incarnation), anchor
         ):
-            return  # nobody else has this state
+            return  # This state is private to a straggler.
         node = self.book.node_of(anchor)
         assert node is not None, f"{worker.name} holds {anchor.position}, which nobody committed"
         self.book.check_equal(anchor, node, worker.name)
-        assert engine.term >= self._terms.get(engine.incarnation, 0), "a term that was met is forgotten"
+        assert engine.term >= self._terms.get(engine.incarnation, 0), "the worker's term decreased"
         self._terms[engine.incarnation] = engine.term
-        taken = self.book.taken.get(engine.incarnation, [])
-        assert ledger.sent == len(taken)
-        assert ledger.included == node.count.get(engine.incarnation, 0), "included"
-        assert ledger.deferred + ledger.outstanding == len(taken) - ledger.included
-        assert min(ledger.included, ledger.deferred, ledger.outstanding) >= 0
+        contributions = self.book.taken.get(engine.incarnation, [])
+        assert contribution_log.sent == len(contributions)
+        assert contribution_log.included == node.count.get(engine.incarnation, 0), "included"
+        assert (
+            contribution_log.deferred + contribution_log.outstanding == len(contributions) - contribution_log.included
+        )
+        assert min(contribution_log.included, contribution_log.deferred, contribution_log.outstanding) >= 0
         if worker.finished and engine.config is not None and engine.config.final_round is FinalRound.DENSE:
-            assert worker.live.tobytes() == anchor.vector.tobytes(), "the end is not the consensus"
+            assert worker.live.tobytes() == anchor.vector.tobytes(), "the final local model is not the global model"
             return
-        settled = worker.settled(self.twin)
-        if settled is not None and engine.config is not None and engine.config.merge is MergeKind.DELAY_CORRECTED:
-            # A server that goes on without the remainder gives back what no round had carried.
-            sums, nothing = (node.own, node.content.carried), np.zeros(settled.size)
-            own = np.stack([each.get(engine.incarnation, nothing) for each in sums])
-            left = settled - anchor.vector.astype(np.float64) - worker.progress + own
-            for plan in [each.plan for each in node.chain() if each.plan is not None]:
-                if plan.kind is RoundKind.FINAL:  # there the model has given way to the consensus
-                    left[:, plan.indices(engine.config.seed, settled.size)] = 0
-            worst = float(np.abs(left).max(1).min())
+        merged = worker.settled(self.twin)
+        if merged is not None and engine.config is not None and engine.config.merge is MergeKind.DELAY_CORRECTED:
+            # If a server loses the residual, the progress in it returns to the workers.
+            sums, zeros = (node.own, node.content.carried), np.zeros(merged.size)
+            included = np.stack([by_owner.get(engine.incarnation, zeros) for by_owner in sums])
+            error = merged - anchor.vector.astype(np.float64) - worker.progress + included
+            for plan in [ancestor.plan for ancestor in node.chain() if ancestor.plan is not None]:
+                if plan.kind is RoundKind.FINAL:  # The global model replaced the local values here.
+                    error[:, plan.indices(engine.config.seed, merged.size)] = 0
+            worst = float(np.abs(error).max(1).min())
             scale = 1 + float(np.abs(worker.progress).max()) / 10
-            assert worst <= self.tolerance * scale, f"{worker.name} at {anchor.position}: the ledger is off by {worst}"
+            assert worst <= self.tolerance * scale, (
+                f"{worker.name} at {anchor.position}: the progress is off by {worst}"
+            )
 
     def look_at(self, worker: SimWorker) -> None:
-        """Something has happened to a worker."""
+        """Check a worker after an event, if continuous checking is enabled."""
         if self.watchful:
             self.check_worker(worker)
 
     def check(self) -> None:
-        """Everything, at any moment."""
+        """Check the server and all workers. This is valid at any time."""
         if self.server is not None and self.server.replica is not None:
             self.check_server(self.server)
         for worker in self.workers:
@@ -127,7 +131,7 @@ class Audit:
         return node
 
     def check_end(self) -> None:
-        """Everything about a finished run: every worker has ended or says why, and holds the consensus."""
+        """Check a finished run: every worker has finished, crashed or reported an error, and all invariants hold."""
         self.check()
         assert self.book is not None
         assert self.server is not None
@@ -141,24 +145,26 @@ class Audit:
             assert node in last.chain(), f"{node.position}, which a majority held when its server died, is lost"
 
     def _check_last_steps(self, last: Node) -> None:
-        """Nothing is trained after what goes into the final round, since the model gives way to the consensus."""
+        """Check that no worker trained after its final contribution, since the global model overwrites such steps."""
         if last.plan is None or last.plan.kind is not RoundKind.FINAL:
             return
         ends = [{t.incarnation for t in n.came_in} for n in last.chain() if n.plan and n.plan.kind is last.plan.kind]
         for worker in self.workers:
-            own = last.own.get(worker.engine.incarnation)  # none if it came at the very end
+            included = last.own.get(worker.engine.incarnation)  # None if the worker joined at the very end.
             if worker.began and not all(worker.engine.incarnation in end for end in ends):
-                continue  # it came when the end had begun
+                continue  # The worker joined after the final rounds had begun.
             skipped = f"the final model lacks the last progress of worker {worker.name}: it has taken no steps"
             if any(isinstance(event, fx.Notice) and event.text.startswith(skipped) for event in self.events):
-                continue  # An idle worker has no weight, and the log has said so.
-            if self.complete and worker.finished and own is not None:
-                lost, most = (float(np.abs(values).max()) for values in (worker.progress - own, worker.progress))
-                rounded = most / (13 if last.plan.wire_dtype is WireDtype.INT4 else 100)
+                continue  # An idle worker has no weight, and the server logged that.
+            if self.complete and worker.finished and included is not None:
+                lost, largest = (
+                    float(np.abs(values).max()) for values in (worker.progress - included, worker.progress)
+                )
+                rounded = largest / (13 if last.plan.wire_dtype is WireDtype.INT4 else 100)
                 assert lost <= 0.3 + rounded, f"{worker.name}: {lost} of its progress is not in the final model"
 
     def active(self) -> list[SimWorker]:
-        """Workers that the server counts."""
+        """Return the workers that the server considers active."""
         if self.server is None:
             return []
         states = {m.incarnation: m.state for m in self.server.members.by_peer.values()}
@@ -167,12 +173,12 @@ class Audit:
     # --- waiting --------------------------------------------------------------------------------------------
 
     def note(self, server: ServerMachine, effect: fx.ServerEffect) -> None:
-        """A server has closed a round: the run is one, and nobody that keeps sending is left out for long."""
+        """After a commit, check that the run has not split and that no connected member is starved."""
         if isinstance(effect, fx.RoundCommitted):
             self.check_one_run(server, effect.position.term)
         if not isinstance(effect, fx.RoundCommitted) or server is not self.server or server.replica is None:
             return
-        missed = self._watch(server).missed
+        missed = self._observations_of(server).missed
         for peer, member in server.members.by_peer.items():
             if peer in self.streams:
                 included = server.replica.inclusion.entry_for(member.incarnation).round == effect.position.round
@@ -181,38 +187,44 @@ class Audit:
                 assert self.starving is None or missed[peer] <= self.starving, f"{member.name} starves"
 
     def check_one_run(self, server: ServerMachine, term: int) -> None:
-        """Where workers know two addresses, a server closes at most the round that was open when the run went on at the
-        other one."""
-        if term < self._newest and any(w.engine._route.has_other_servers for w in self.workers):
-            self._after[server] = self._after.get(server, 0) + 1
-            assert self._after[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
-        self._newest = max(self._newest, term)
+        """Check that, with two addresses, a superseded server commits at most the round that it had open."""
+        if term < self._newest_term and any(w.engine._route.has_other_servers for w in self.workers):
+            self._stale_commits[server] = self._stale_commits.get(server, 0) + 1
+            assert self._stale_commits[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
+        self._newest_term = max(self._newest_term, term)
 
-    def _watch(self, server: ServerMachine) -> Watch:
-        return self._watches.setdefault(server, Watch())
+    def _observations_of(self, server: ServerMachine) -> Watch:
+        return self._observations.setdefault(server, Watch())
 
     def check_waiting(self, server: ServerMachine) -> float:
-        """Nobody waits past a deadline: a round in which a quorum of those who are there is whole is not open for
-        longer than any member may hold it up; and what is due has been done. No round waits for a member that cannot
-        contribute. Returns until when this holds if nothing reaches the server."""
-        cannot = [
+        """Check that the server does not wait longer than it should.
+
+        No round waits for a member that cannot contribute, no timer is overdue, and no round stays open past its
+        timeout once half of the active members have contributed.
+
+        Returns:
+            The time until which these conditions hold if no event reaches the server.
+        """
+        catching_up = [
             m.name
             for m in server.members.active()
             if not (m.is_ready and m.is_streaming and m.replication.transfer is None)
         ]
-        assert not cannot, f"rounds wait for {cannot}, which are still being brought to the state"
-        watch, current = self._watch(server), server.open_round
-        if watch.open is not current:
-            watch.open, watch.since = current, self.now
+        assert not catching_up, f"rounds wait for {catching_up}, which are still catching up"
+        observed, current = self._observations_of(server), server.open_round
+        if observed.open is not current:
+            observed.open, observed.since = current, self.now
         due = server.next_wakeup()
         assert due is None or due > self.now, f"the server sleeps through {due}: it is {self.now}"
         if current is None or server.phase is not Phase.RUNNING:
             return math.inf
         assert server.aggregator is not None
-        late = max(watch.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
-        if self.now <= late:
-            return late
-        there = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]
-        have = min((len(current.contributors(i)) for i in current.open_buckets()), default=len(there))
-        assert not there or 2 * have < len(there), f"round {current.plan.round} waits for more than a quorum"
+        deadline = max(observed.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
+        if self.now <= deadline:
+            return deadline
+        expected = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]
+        num_contributed = min((len(current.contributors(i)) for i in current.open_buckets()), default=len(expected))
+        assert not expected or 2 * num_contributed < len(expected), (
+            f"round {current.plan.round} waits for more than a quorum"
+        )
         return math.inf

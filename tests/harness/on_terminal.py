@@ -1,4 +1,4 @@
-"""Makes standard input the controlling terminal, then becomes the given command: `on_terminal.py COMMAND …`."""
+"""Makes standard input the controlling terminal and executes a command. Usage: `on_terminal.py COMMAND …`."""
 
 import fcntl
 import os

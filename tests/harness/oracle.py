@@ -1,14 +1,14 @@
-"""The truth about a run, kept beside the machines: what every committed state is made of.
+"""An independent model of a run that knows which contributions each committed state includes.
 
-The book is told each contribution when it is taken, and reads what a server says of its rounds. What is in a state, and
-whose, it takes from the account that also audits runs of real processes. From it follow the properties that everything
-else serves:
+The oracle records every contribution and observes the server's effects. It recomputes the states with
+`chaos_run.accounting`, which also audits real processes. With global model c, residual e, local model x and anchor
+a, the checked properties are:
 
-    a   c + e = the parent's c + e + (1/n) Σ of the δ̂ that came in, from the round and from aside, bit for bit
-    b   x − a = the worker's own steps − its contributions that are in the state that a replicates
-    c   equal states are equal bit for bit
-    d   a state's round follows its parent's, and no contribution is in a state twice
-    e   the ledger's counters are the numbers of contributions that are in, are not in, and are undecided
+(a) c + e equals the parent's c + e plus the aggregate of the new synchronous and straggler updates δ̂, bit for bit.
+(b) x − a equals the worker's steps minus its contributions that the anchor's state includes.
+(c) Replicas of the same state are bitwise equal.
+(d) A state's round follows its parent's round, and no state includes a contribution twice.
+(e) The contribution log counts the included, deferred and outstanding contributions correctly.
 """
 
 from __future__ import annotations
@@ -37,33 +37,36 @@ Key = tuple[Position, int, frozenset[tuple[bytes, InclusionEntry]]]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Taken(accounting.Taken):
-    """One contribution as its worker took it, with its statistics: NaN where it says that they are as they were."""
+    """A contribution together with its buffer values, which are NaN where the worker reported no change."""
 
     statistics: Floats = field(default_factory=lambda: np.empty(0, np.float32))
 
     @classmethod
     def of(cls, engine: WorkerEngine, record: ContributionRecord) -> Taken:
-        """What a worker has just recorded."""
-        statistics = np.full(engine.layout.buffer_size, np.nan, np.float32)
+        """Create the contribution from a record that the worker has just made."""
+        buffers = np.full(engine.layout.buffer_size, np.nan, np.float32)
         for message in record.messages:
-            part = record.buckets[message.bucket]
-            if part.is_buffer and message.values:
-                told = np.frombuffer(message.values, "<f4")
-                at = slice(part.start + message.offset, part.start + message.offset + told.size)
-                statistics[at] = told
-        (term,), whose = record.terms, engine.incarnation
-        chosen = record.indices.copy() if record.plan.is_top_k else None
-        return cls(whose, record.plan, term, engine.anchor.digest, record.sent.copy(), chosen, whose, statistics)
+            bucket = record.buckets[message.bucket]
+            if bucket.is_buffer and message.values:
+                values = np.frombuffer(message.values, "<f4")
+                span = slice(bucket.start + message.offset, bucket.start + message.offset + values.size)
+                buffers[span] = values
+        (term,), incarnation = record.terms, engine.incarnation
+        indices = record.indices.copy() if record.plan.is_top_k else None
+        return cls(
+            incarnation, record.plan, term, engine.anchor.digest, record.sent.copy(), indices, incarnation, buffers
+        )
 
 
 @dataclass(eq=False)
 class Node:
-    """One committed state.
+    """A committed state.
 
     Attributes:
-        content: what it is made of, and the remainder that the server had then; without `inside`.
-        came_in: the contributions that came in since the state before, with a bitmap of their parts.
-        own, count: by incarnation the sum of its contributions that are in, and how many are, at least in part.
+        content: Breakdown of the state, with the server's residual at that time and an empty `included`.
+        newly_included: Bucket bitmap of each contribution that was included since the parent state.
+        included_sum: Sum of the included contributions, by incarnation.
+        count: Number of fully or partly included contributions, by incarnation.
     """
 
     position: Position
@@ -85,18 +88,18 @@ class Node:
         self.count += Counter() if self.parent is None else self.parent.count
 
     def chain(self) -> list[Node]:
-        """From the run's start to this state."""
-        found: list[Node] = []
+        """Return the states from the start of the run up to this one."""
+        nodes: list[Node] = []
         node: Node | None = self
         while node is not None:
-            found.append(node)
+            nodes.append(node)
             node = node.parent
-        return found[::-1]
+        return nodes[::-1]
 
 
 @dataclass
 class Held:
-    """What a server has: the last committed state, and what it is made of with all that came from aside since then."""
+    """A server's last committed state and its content, including the straggler updates applied since."""
 
     state: Replica
     node: Node
@@ -106,20 +109,20 @@ class Held:
 
 
 class Book:
-    """All states of a run, whichever server process closed them; `seed` is the run's."""
+    """Tracks the states that any server process of a run has committed. `seed` is the seed of the run."""
 
     def __init__(self, seed: int, dimension: int, statistics: int = 0, sizes: Sizes = Sizes()) -> None:
         self.nodes: dict[tuple[Position, int], Node] = {}
         self.taken: dict[bytes, list[Taken]] = {}
         self.adoptions = 0
-        self._cut = seed, dimension, statistics, sizes
-        self._account = Account(seed, dimension, sizes)
-        self._held: dict[int, Held] = {}
+        self._bucket_args = seed, dimension, statistics, sizes
+        self._accountant = Account(seed, dimension, sizes)
+        self._tracked: dict[int, Held] = {}
         self._saved: dict[Key, tuple[Content, set[accounting.Taken]]] = {}
 
     def take(self, taken: Taken) -> None:
         self.taken.setdefault(taken.incarnation, []).append(taken)
-        self._account.take(taken)
+        self._accountant.take(taken)
 
     def node_of(self, state: Replica) -> Node | None:
         return self.nodes.get((state.position, state.digest))
@@ -127,110 +130,112 @@ class Book:
     # --- servers --------------------------------------------------------------------------------------------
 
     def hold(self, machine: ServerMachine) -> Held:
-        """What a server holds; a new state must be a start, or one that some server had committed."""
+        """Return the tracked state of a server. A new replica must be an initial or previously committed state."""
         state = machine.replica
         assert state is not None
-        held = self._held.get(id(machine))
-        if held is None or held.state is not state:
-            held = self._held[id(machine)] = self._adopted(machine, state)
-        return held
+        tracked = self._tracked.get(id(machine))
+        if tracked is None or tracked.state is not state:
+            tracked = self._tracked[id(machine)] = self._adopted(machine, state)
+        return tracked
 
     def _adopted(self, machine: ServerMachine, state: Replica) -> Held:
         node, table = self.node_of(state), state.inclusion.entries()
         if node is None:
             assert state.position.round == 0, f"a server took over {state.position}, which nobody committed"
-            content = self._account.initial(state.vector)
-            node = self._note(state, None, None, content)
+            content = self._accountant.initial(state.vector)
+            node = self._add_node(state, None, None, content)
             return Held(state, node, content, table)
         self.adoptions += 1
         assert machine.aggregator is not None
-        content, came_in = self._saved.get(_key(state), (node.content, set[accounting.Taken]()))
+        content, newly_included = self._saved.get(_key(state), (node.content, set[accounting.Taken]()))
         if machine.aggregator.residual_lost_round >= state.position.round:
-            content, came_in = node.content, set()
+            content, newly_included = node.content, set()
         content = content.copy()
-        for each in node.chain():
-            content.inside |= each.came_in
-        content.inside |= dict.fromkeys(came_in, -1)
+        for ancestor in node.chain():
+            content.inside |= ancestor.came_in
+        content.inside |= dict.fromkeys(newly_included, -1)
         if machine.aggregator.residual_lost_round >= state.position.round:
-            self._account.lose_remainder(content)
-        return Held(state, node, content, table, came_in.copy())
+            self._accountant.lose_remainder(content)
+        return Held(state, node, content, table, newly_included.copy())
 
     def saved(self, machine: ServerMachine, state: SavedState) -> None:
-        """A server's state was saved, with its remainder."""
-        held = self.hold(machine)
-        self._saved[_key(state.replica)] = _without_inside(held.content), held.came_in.copy()
+        """Record that a server saved a checkpoint, which includes its residual."""
+        tracked = self.hold(machine)
+        self._saved[_key(state.replica)] = _copy_without_included(tracked.content), tracked.came_in.copy()
 
-    def _note(self, state: Replica, plan: RoundPlan | None, parent: Held | None, content: Content) -> Node:
+    def _add_node(self, state: Replica, plan: RoundPlan | None, parent: Held | None, content: Content) -> Node:
         key, table = (state.position, state.digest), {} if parent is None else parent.table.copy()
         assert key not in self.nodes, f"{state.position} was committed twice"
         before = None if parent is None else parent.node
-        came_in = {} if parent is None else {taken: content.inside[taken] for taken in parent.came_in}
-        made_of, statistics = _without_inside(content), state.buffers.copy()
-        node = self.nodes[key] = Node(*key, before, plan, made_of, statistics, table, state.term_history, came_in)
+        newly_included = {} if parent is None else {taken: content.inside[taken] for taken in parent.came_in}
+        content_copy, buffers = _copy_without_included(content), state.buffers.copy()
+        node = self.nodes[key] = Node(
+            *key, before, plan, content_copy, buffers, table, state.term_history, newly_included
+        )
         return node
 
     def read(self, machine: ServerMachine, effects: Sequence[fx.ServerEffect]) -> None:
-        """A server has done something; at most one round of it is closed."""
+        """Process the effects of one server event, which may commit at most one round."""
         if machine.replica is None:
             return
         for effect in effects:
             match effect:
                 case fx.AsyncUpdateApplied(position, plan, weights, incarnation, base):
-                    held = self.hold(machine)
-                    aside = FromAside(incarnation, plan, machine.term, weights, base)
-                    held.came_in.add(self._account.take_in(held.content, aside))
-                    parts = len(plan.buckets(*self._cut))
-                    held.table[incarnation] = InclusionEntry(position.round, (1 << parts) - 1, plan.round)
+                    tracked = self.hold(machine)
+                    update = FromAside(incarnation, plan, machine.term, weights, base)
+                    tracked.came_in.add(self._accountant.take_in(tracked.content, update))
+                    num_buckets = len(plan.buckets(*self._bucket_args))
+                    tracked.table[incarnation] = InclusionEntry(position.round, (1 << num_buckets) - 1, plan.round)
                 case fx.RoundCommitted():
                     self._committed(machine, self.hold(machine), effect)
-        held = self.hold(machine)
+        tracked = self.hold(machine)
         if machine.residual is not None:
-            assert machine.residual.tobytes() == held.content.remainder.tobytes(), f"e after {held.node.position}"
+            assert machine.residual.tobytes() == tracked.content.remainder.tobytes(), f"e after {tracked.node.position}"
 
-    def _committed(self, machine: ServerMachine, held: Held, r: fx.RoundCommitted) -> None:
-        state, content, parent = held.state, held.content, held.node
+    def _committed(self, machine: ServerMachine, tracked: Held, r: fx.RoundCommitted) -> None:
+        state, content, parent = tracked.state, tracked.content, tracked.node
         assert state.position == r.position
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
-        parts = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(part)) for part in r.bitmaps)
-        self._account.close(content, Closed(r.plan, machine.term, r.weights, parts))
+        contributors = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(bitmap)) for bitmap in r.bitmaps)
+        self._accountant.close(content, Closed(r.plan, machine.term, r.weights, contributors))
         assert state.vector.tobytes() == content.vector.tobytes(), f"c of {r.position}"
-        for part, members, weights in zip(r.plan.buckets(*self._cut), parts, r.weights, strict=True):
-            if part.is_buffer:
-                at = slice(part.start, part.stop)
-                taken = [self._account.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
-                known = parent.statistics[at]
-                told = [each.statistics[at] for each in taken if isinstance(each, Taken)]
-                values = [np.where(np.isnan(each), known, each) for each in told]
+        for bucket, members, weights in zip(r.plan.buckets(*self._bucket_args), contributors, r.weights, strict=True):
+            if bucket.is_buffer:
+                span = slice(bucket.start, bucket.stop)
+                taken = [self._accountant.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
+                known = parent.statistics[span]
+                reported = [item.statistics[span] for item in taken if isinstance(item, Taken)]
+                values = [np.where(np.isnan(item), known, item) for item in reported]
                 mean = (
                     np.average(values, axis=0, weights=weights.buffer_weights) if any(weights.buffer_weights) else known
                 )
-                np.testing.assert_allclose(state.buffers[at], mean, rtol=0, atol=1e-4)
-        for incarnation in {incarnation for members in parts for incarnation in members}:
-            mask = sum(1 << index for index, members in enumerate(parts) if incarnation in members)
-            held.table[incarnation] = InclusionEntry(r.position.round, mask)
-            held.came_in.add(self._account.find(incarnation, r.plan, machine.term)[-1])
-        held.node, held.came_in = self._note(state, r.plan, held, content), set()
+                np.testing.assert_allclose(state.buffers[span], mean, rtol=0, atol=1e-4)
+        for incarnation in {incarnation for members in contributors for incarnation in members}:
+            mask = sum(1 << index for index, members in enumerate(contributors) if incarnation in members)
+            tracked.table[incarnation] = InclusionEntry(r.position.round, mask)
+            tracked.came_in.add(self._accountant.find(incarnation, r.plan, machine.term)[-1])
+        tracked.node, tracked.came_in = self._add_node(state, r.plan, tracked, content), set()
 
     # --- checks ---------------------------------------------------------------------------------------------
 
-    def check_equal(self, state: Replica, node: Node, whose: str) -> None:
-        """(c) a replica is the state that it says it is, bit for bit."""
-        assert state.vector.tobytes() == node.content.vector.tobytes(), f"{whose}: the vector at {state.position}"
-        assert state.buffers.tobytes() == node.statistics.tobytes(), f"{whose}: the statistics at {state.position}"
-        # Who was aside hears at once of what was taken in after the round, the others with the next one.
-        told = {i: entry for i, entry in state.inclusion.entries().items() if is_newer(entry, state)}
-        assert state.inclusion.entries() == node.table | told, f"{whose}: the inclusion table at {state.position}"
-        assert state.term_history == node.lineage, f"{whose}: the lineage at {state.position}"
+    def check_equal(self, state: Replica, node: Node, holder: str) -> None:
+        """Check property (c): the replica is bitwise equal to the state that it claims to hold."""
+        assert state.vector.tobytes() == node.content.vector.tobytes(), f"{holder}: the vector at {state.position}"
+        assert state.buffers.tobytes() == node.statistics.tobytes(), f"{holder}: the buffers at {state.position}"
+        # A straggler learns at once of updates applied after the round. Other workers learn with the next commit.
+        newer = {i: entry for i, entry in state.inclusion.entries().items() if is_newer(entry, state)}
+        assert state.inclusion.entries() == node.table | newer, f"{holder}: the inclusion table at {state.position}"
+        assert state.term_history == node.lineage, f"{holder}: the term history at {state.position}"
 
 
 def is_newer(entry: InclusionEntry, state: Replica) -> bool:
-    """Whether a contribution was made aside, and taken in after a state's last round."""
+    """Return whether `entry` is a straggler update that was applied after the last round of `state`."""
     return entry.async_round > 0 and entry.round == state.position.round
 
 
-def _without_inside(content: Content) -> Content:
-    """A copy that takes the same time however long the run is."""
+def _copy_without_included(content: Content) -> Content:
+    """Copy `content` without `included`, so that the cost does not grow with the length of the run."""
     return replace(content, inside={}).copy()
 
 

@@ -1,10 +1,8 @@
-"""One worker process of the comparison with the paper: joins one run after the other, each time from the same start.
+"""A worker process for the comparison with the paper. Usage: `paper_worker.py JOBS.json`.
 
-    python paper_worker.py JOBS.json
-
-JOBS is a list of {"address", "name", "slot", "workers", "local", "overlap", "seed", "out"}; `out` gets the live vector
-at the run's end. Several runs in one process only save the import of torch: each has a session, a server and a model
-of its own.
+JOBS is a list of objects with the keys address, name, slot, workers, local, overlap, seed and out. The worker joins
+each run in turn and saves its final parameters and step count to `out`. The runs share a process only to import
+torch once: each has its own session, server and model.
 """
 
 from __future__ import annotations
@@ -34,9 +32,9 @@ def main(path: str) -> None:
         optimizer = PlainSgd(list(model.parameters()), task.lr)
         indices = partition(task.labels(), "iid", job["workers"], job["slot"], job["seed"])
         batches = BatchIterator(task.train, indices, task.batch_size, seed=job["seed"], slot=job["slot"])
-        own = {"local_steps": job["local"], "overlap_steps": job["overlap"]}
+        schedule = {"local_steps": job["local"], "overlap_steps": job["overlap"]}
         losses = (partial(task.loss, model, batch) for batch in batches)
-        with loscar.join(job["address"], model, name=job["name"], slot=job["slot"], **own) as session:
+        with loscar.join(job["address"], model, name=job["name"], slot=job["slot"], **schedule) as session:
             is_mixvr = isinstance(session.method, MixVr)
             mixvr = MixVR(model, lr=task.lr, minibatch=partial(next, losses))
             while not session.finished:

@@ -1,7 +1,8 @@
-"""`loscar` as a fork of a process that has imported everything: it starts in a tenth of a second, not in seconds.
+"""Starts `loscar` commands in about 0.1 s by forking a process that has already imported everything.
 
-Run as a script, this is the process that forks; it has no threads and has computed nothing. Each connection to its
-socket is one command: a line of JSON says what to start, the answers are its process id and, at its end, its exit code.
+Run as a script, this module is the fork server, which starts no threads and computes nothing. Each connection to its
+socket runs one command: the client sends a JSON line, and the server replies with the process id and later with the
+exit code.
 """
 
 from __future__ import annotations
@@ -32,27 +33,27 @@ MODULES = (
 
 
 class Command:
-    """One `loscar` command, with what tests need of `subprocess.Popen`."""
+    """A forked `loscar` command with the subset of the `subprocess.Popen` interface that tests need."""
 
     _socket: Path | None = None
-    _forks: subprocess.Popen[bytes] | None = None
-    """Ends when its standard input closes: with this process."""
+    _fork_server: subprocess.Popen[bytes] | None = None
+    """The fork server. It exits when its standard input closes, which happens when this process exits."""
 
     def __init__(self, arguments: Sequence[str], out: Path, err: Path, cwd: Path | None, env: dict[str, str]) -> None:
-        if Command._forks is None:
+        if Command._fork_server is None:
             Command._socket = Path(tempfile.mkdtemp(prefix="loscar-warm-")) / "socket"
             command = [sys.executable, __file__, str(Command._socket)]
-            quiet = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE"}  # both are read at imports
-            Command._forks = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=quiet)
-            assert Command._forks.stdout is not None
-            assert Command._forks.stdout.readline() == b"ready\n"
+            quiet = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE"}  # Both are read at import time.
+            Command._fork_server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=quiet)
+            assert Command._fork_server.stdout is not None
+            assert Command._fork_server.stdout.readline() == b"ready\n"
         self._connection = socket.socket(socket.AF_UNIX)
         self._connection.connect(str(Command._socket))
-        self._answers = self._connection.makefile("r")
-        folder = str(cwd or Path.cwd())
-        request = {"arguments": arguments, "out": str(out), "err": str(err), "cwd": folder, "environment": env}
+        self._replies = self._connection.makefile("r")
+        directory = str(cwd or Path.cwd())
+        request = {"arguments": arguments, "out": str(out), "err": str(err), "cwd": directory, "environment": env}
         self._connection.sendall(json.dumps(request).encode() + b"\n")
-        self.pid = int(self._answers.readline())
+        self.pid = int(self._replies.readline())
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
@@ -64,8 +65,8 @@ class Command:
         if self.returncode is None:
             if not select.select([self._connection], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired("loscar", timeout or 0)
-            self.returncode = int(self._answers.readline())
-            self._answers.close()
+            self.returncode = int(self._replies.readline())
+            self._replies.close()
             self._connection.close()
         return self.returncode
 
@@ -77,8 +78,8 @@ class Command:
         self.send_signal(signal.SIGKILL)
 
 
-def become(request: dict[str, Any]) -> NoReturn:
-    """Go on as `loscar ARGUMENTS`, as if it had been started just now."""
+def run_command(request: dict[str, Any]) -> NoReturn:
+    """Turn this fork into a freshly started `loscar` command."""
     os.setsid()
     for target, path, flags in (
         (0, os.devnull, os.O_RDONLY),
@@ -95,9 +96,9 @@ def become(request: dict[str, Any]) -> NoReturn:
 
     try:
         code = main()
-    except SystemExit as done:
-        code = done.code if isinstance(done.code, int) else 0
-    # What an interpreter does at its end, but for taking down every module: that would copy all their memory first.
+    except SystemExit as exit_request:
+        code = exit_request.code if isinstance(exit_request.code, int) else 0
+    # Shut down like the interpreter, but skip module teardown, which would copy all shared pages.
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     sys.stdout.flush()
@@ -105,7 +106,7 @@ def become(request: dict[str, Any]) -> NoReturn:
 
 
 def serve(path: str) -> None:
-    """Fork a command for each connection, and beside it a process that waits for its end."""
+    """For each connection, fork a supervisor that forks the command and waits for it to exit."""
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(path)
         listening.listen(16)
@@ -128,17 +129,17 @@ def serve(path: str) -> None:
             connection.sendall(f"{pid}\n".encode())
             ended, status = 0, 0
             while not ended:
-                if select.select([connection], [], [], 0.03)[0]:  # the tests have died
+                if select.select([connection], [], [], 0.03)[0]:  # The test process has died.
                     os.kill(pid, signal.SIGKILL)
                     os._exit(1)
                 ended, status = os.waitpid(pid, os.WNOHANG)
             connection.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
             os._exit(0)
-    become(request)
+    run_command(request)
 
 
 if __name__ == "__main__":
     for name in MODULES:
         importlib.import_module(name)
-    gc.freeze()  # collections in the forks would copy its memory
+    gc.freeze()  # Garbage collection in the forks would otherwise copy the shared pages.
     serve(sys.argv[1])

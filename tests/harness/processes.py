@@ -1,4 +1,4 @@
-"""Real processes in tests: started, watched by condition, and gone when the test is."""
+"""Starts real processes for tests, waits for conditions, and kills the processes when the test ends."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.channel import STATUS_METHOD
 
 DEADLINE_S = 45.0
-"""How long anything may take; far more than it does, so that a loaded machine does not fail a test."""
+"""Default timeout. It is generous so that a loaded machine does not fail tests."""
 
 
 def wait_until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
-    """Poll until the condition gives something true, which is returned."""
+    """Poll `condition` until it returns a true value, and return that value."""
     end = time.monotonic() + deadline_s
     while True:
         value = condition()
@@ -39,7 +39,7 @@ def wait_until(condition: Callable[[], Any], what: str, deadline_s: float = DEAD
 
 
 def descendants(pid: int) -> list[psutil.Process]:
-    """A process's children, theirs, and so on; kept as objects, so that a pid that is used again is not mistaken."""
+    """Return all descendants of a process as `psutil` objects, which are safe against pid reuse."""
     try:
         return psutil.Process(pid).children(recursive=True)
     except psutil.NoSuchProcess:
@@ -54,7 +54,7 @@ def alive(process: psutil.Process) -> bool:
 
 
 def kill_tree(popen: subprocess.Popen[Any] | Command) -> None:
-    """End a process and what it has started. One that has ended is left alone: its number may be another's by now."""
+    """Kill a process and its descendants. Skip a process that has exited, because its pid may have been reused."""
     if popen.poll() is None:
         children = descendants(popen.pid)
         popen.kill()
@@ -65,7 +65,7 @@ def kill_tree(popen: subprocess.Popen[Any] | Command) -> None:
 
 
 class Process:
-    """One started process with its output in files."""
+    """A started process whose output goes to files."""
 
     def __init__(self, arguments: Sequence[str], log: Path, cwd: Path | None, environment: dict[str, str]) -> None:
         self._out, self._err = log.with_suffix(".out"), log.with_suffix(".err")
@@ -100,7 +100,7 @@ class Process:
         return self._err.read_text(errors="replace")
 
     def wait(self, deadline_s: float = DEADLINE_S) -> int:
-        """The exit code; the test fails when there is none in time."""
+        """Wait for the process and return its exit code. Fail the test on timeout."""
         try:
             return self.popen.wait(deadline_s)
         except subprocess.TimeoutExpired:
@@ -112,19 +112,19 @@ class Process:
         self.popen.send_signal(number)
 
     def says(self, text: str, deadline_s: float = DEADLINE_S) -> None:
-        """Wait until the text is in its output."""
+        """Wait until `text` appears in the standard output or standard error of the process."""
 
-        def found() -> bool:
+        def has_text() -> bool:
             if text in self.out or text in self.err:
                 return True
-            assert self.popen.poll() is None, f"ended without saying {text!r}:\n{self.out}\n{self.err}"
+            assert self.popen.poll() is None, f"exited without printing {text!r}:\n{self.out}\n{self.err}"
             return False
 
-        wait_until(found, f"{text!r} from {self.arguments[1:]}; it said\n{self.out}\n{self.err}", deadline_s)
+        wait_until(has_text, f"{text!r} from {self.arguments[1:]}; its output was\n{self.out}\n{self.err}", deadline_s)
 
 
 class Server(Process):
-    """A `loscar server`; `address` once it listens."""
+    """A `loscar server` process. `address` is set once it is listening."""
 
     address = ""
 
@@ -133,12 +133,12 @@ class Server(Process):
             assert self.popen.poll() is None, f"the server ended:\n{self.err}"
             return json.loads(self.out) if self.out.endswith("\n") else None
 
-        told: dict[str, Any] = wait_until(line, "the server listens")
-        self.address = told["listening"]
-        self.run_id = told["run_id"]
+        announcement: dict[str, Any] = wait_until(line, "the server listens")
+        self.address = announcement["listening"]
+        self.run_id = announcement["run_id"]
 
     def end_run(self) -> None:
-        """Ctrl+C twice: the run ends for all its workers, and then the server."""
+        """Send Ctrl+C twice, which ends the run for all workers and then stops the server."""
         self.signal(signal.SIGINT)
         self.says("Ctrl+C again ends the run")
         self.signal(signal.SIGINT)
@@ -148,25 +148,25 @@ P = TypeVar("P", bound=Process)
 
 
 class Processes:
-    """Starts processes, each with log files of its own under `folder`."""
+    """Starts processes and keeps their log files in one directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._started: list[Process] = []
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
 
     def python(self, *arguments: str, cwd: Path | None = None, **environment: str) -> Process:
         return self._start(Process, [sys.executable, *arguments], cwd, environment)
 
     def loscar(self, *arguments: str, cwd: Path | None = None, **environment: str) -> Process:
-        """`loscar ARGUMENTS`."""
+        """Start `loscar` with the given arguments."""
         return self._start(Process, [sys.executable, "-m", "loscar_cli", *arguments], cwd, environment)
 
     def line(self, text: str, cwd: Path | None = None, **environment: str) -> Process:
-        """A command line, as people enter it; `loscar`, `python` and `make` are those of this environment."""
+        """Run a shell command line, with this environment's `loscar` and `python` first on the path."""
         path = f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"
-        alone = re.match(r"loscar |python ", text)  # it takes the shell's place, so that signals reach it
-        command = ["bash", "-c", f"exec {text}" if alone else text]
+        use_exec = re.match(r"loscar |python ", text)  # Replace the shell, so that signals reach the command.
+        command = ["bash", "-c", f"exec {text}" if use_exec else text]
         return self._start(Process, command, cwd, {"PATH": path, **environment})
 
     def server(
@@ -176,30 +176,30 @@ class Processes:
         wait: bool = True,
         program: Sequence[str] = ("-m", "loscar_cli"),
     ) -> Server:
-        """A `loscar server` on a free port; `program` is what runs the command line."""
+        """Start `loscar server`, by default on a free port. `program` gives the Python arguments that run the CLI."""
         arguments = ["server", "--listen", listen, "--json", *flags]
         server = self._start(Server, [sys.executable, *program, *arguments], None, {})
         if wait:
             server.wait_listening()
         return server
 
-    def _start(self, kind: type[P], arguments: Sequence[str], cwd: Path | None, environment: dict[str, str]) -> P:
-        own = {k: v for k, v in os.environ.items() if k not in ("LOSCAR_TOKEN", "LOSCAR_JOIN", "LOSCAR_DATA_DIR")}
-        own.update(PYTHONUNBUFFERED="1", OMP_NUM_THREADS="1", **environment)
+    def _start(self, cls: type[P], arguments: Sequence[str], cwd: Path | None, environment: dict[str, str]) -> P:
+        env = {k: v for k, v in os.environ.items() if k not in ("LOSCAR_TOKEN", "LOSCAR_JOIN", "LOSCAR_DATA_DIR")}
+        env.update(PYTHONUNBUFFERED="1", OMP_NUM_THREADS="1", **environment)
         if "PYTHONPATH" in environment:
-            own["PYTHONPATH"] += os.pathsep + os.environ["PYTHONPATH"]
-        process = kind(arguments, self._folder / f"{len(self._started)}", cwd, own)
+            env["PYTHONPATH"] += os.pathsep + os.environ["PYTHONPATH"]
+        process = cls(arguments, self._directory / f"{len(self._started)}", cwd, env)
         self._started.append(process)
         return process
 
     def kill_all(self) -> None:
-        """Every process that was started here, and what they have started."""
+        """Kill every started process and its descendants."""
         for process in self._started:
             kill_tree(process.popen)
 
 
 def status_of(address: str) -> RunStatus:
-    """What `loscar status` asks for, over a blocking channel."""
+    """Fetch the run's status over a blocking channel, as `loscar status` does."""
     with grpc.insecure_channel(address) as channel:
         call = channel.unary_unary(STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
         return from_json(call(pb.StatusRequest(), timeout=DEADLINE_S).json)

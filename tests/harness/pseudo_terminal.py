@@ -1,4 +1,4 @@
-"""A `loscar` command on a pseudo-terminal of a chosen size."""
+"""Runs a `loscar` command on a pseudo-terminal of a given size."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class Terminal:
-    """Runs the command until the block's end; whatever is left of it is killed there.
+    """Context manager that runs a command and kills its remaining processes on exit.
 
     Args:
-        arguments: of `loscar`.
-        columns, lines: the terminal's size.
-        environment: variables to set.
+        arguments: Arguments of `loscar`.
+        columns: Width of the terminal.
+        lines: Height of the terminal.
+        environment: Environment variables to set.
     """
 
     def __init__(self, *arguments: str, columns: int, lines: int, **environment: str) -> None:
@@ -34,7 +35,7 @@ class Terminal:
         self._environment = {"TERM": "xterm", **environment}
         self._size = (lines, columns)
         self.text = ""
-        """All that was written, without what moves the cursor or sets colours."""
+        """Output since the last match, without cursor and color escape sequences."""
 
     def __enter__(self) -> Self:
         self._master, slave = pty.openpty()
@@ -52,24 +53,24 @@ class Terminal:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         kill_tree(self._popen)
         os.close(self._master)
 
     def read_until(self, pattern: str, deadline_s: float = DEADLINE_S) -> None:
-        """Until something matches in what was written after the last match."""
+        """Read until `pattern` matches, and discard the output up to the end of the match."""
         end = time.monotonic() + deadline_s
-        while not (found := re.search(pattern, self.text)):
+        while not (match := re.search(pattern, self.text)):
             assert time.monotonic() < end, f"{pattern!r} is not in {self.text[-3000:]!r}"
             if not self._read():
-                found = re.search(pattern, self.text)
-                assert found, self.text[-3000:]
+                match = re.search(pattern, self.text)
+                assert match, self.text[-3000:]
                 break
-        self.text = self.text[found.end() :]
+        self.text = self.text[match.end() :]
 
     def wait(self, deadline_s: float = DEADLINE_S) -> int:
-        """The exit status; reads on, so that the command can write."""
+        """Wait for the exit status, reading the output so that the command does not block."""
         end = time.monotonic() + deadline_s
         while self._popen.poll() is None:
             assert time.monotonic() < end, self.text[-3000:]
@@ -82,7 +83,7 @@ class Terminal:
             return True
         try:
             data = os.read(self._master, 1 << 16)
-        except OSError:  # how Linux says that the other side is closed
+        except OSError:  # Linux reports a closed terminal this way.
             return False
         self.text += _CONTROL.sub("", data.decode(errors="replace"))
         return bool(data)

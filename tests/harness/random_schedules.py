@@ -1,9 +1,9 @@
-"""Random schedules: a run that is cut, killed and crashed at seeded moments, checked against the book all the way.
+"""Random schedules: in-memory runs with seeded disconnects and crashes, checked against the oracle throughout.
 
-What is lost is bounded by an assumption, which the schedules keep (`Chaos.covered`): a server dies only while more than
-half of the workers that know the run hold the furthest round or the one before it, and those that are further behind
-are too few to be a majority of the round that they last saw. (The furthest has then forgotten nothing that could still
-be taken back.) Without it a recovery may undo what nobody can give back, and says so.
+The schedules respect the protocol's fault assumption (`_Schedule._can_recover`). A server dies only while more than
+half of the initialized workers hold the latest round or the one before, and the workers further behind are too few
+to form a majority of the last round that they saw. The most advanced worker has then pruned nothing that could still
+be undone. Without this assumption, a recovery may lose progress, which it reports.
 """
 
 from __future__ import annotations
@@ -31,36 +31,35 @@ from loscar_core.worker.machine import WorkerEngine
 
 @dataclass
 class Chaos:
-    """What may happen, and how often; probabilities are per event.
+    """Specification of a random schedule. Probabilities are per event, and each run draws one value from a tuple.
 
     Attributes:
-        workers: how many, each with its own pace.
-        rounds: of the run, before the final one.
-        cut, kill, crash: how likely a stream breaks, the server dies, a worker's process dies and is replaced.
-        cuts, kills, crashes: how often at most.
-        barely: servers die only when a minority has heard of the last round.
-        zombies: a dead server may only have been cut off: it goes on with what it has received, and workers may
-            come back to it by mistake.
-        standby: there is a second address with a server that waits; workers try the two in turn, and do not stay
-            where there is no run for long. A server that died is away for a while, so the run moves between the two.
-        restarts: how likely the processes of so many workers that a majority is new die at once, and are started again.
-        garbled: how likely the next commit that a worker reads has another digest: it asks for the whole state.
-        saves: how likely the server writes a checkpoint. Its successor goes on from the newest that can still be read.
-        replays: how likely a worker sends again what it has sent before.
-        jumps: how likely the clock leaps ahead, now and then beyond all leases; workers send heartbeats.
-        deadlines: rounds do not wait for everybody.
-        slow: some workers train or receive much more slowly than others.
-        thin: how likely a link becomes thin, or good again.
-        backlog: `max_backlog_rounds`.
-        joiners: so many further workers come while rounds go on.
-        stops: the run may be told to stop early (and told again after a server's death).
-        traitors: so many further workers turn on the others at some moment, perhaps before the run begins: see
-            `_Schedule._betray`.
-        asks: the run has no last round: it ends since a worker asks for it, once.
-        unready: one of the workers never says that it is ready.
-        paces: N and Q that are chosen from; None leaves them to the server.
-        late_snapshots: values are handed over some time after they were taken.
-        sizes: how the model is cut.
+        workers: Possible numbers of workers.
+        rounds: Number of rounds before the final round.
+        cut: Probability that a stream breaks, at most `cuts` times.
+        kill: Probability that the server dies, at most `kills` times.
+        crash: Probability that a worker crashes and is replaced, at most `crashes` times.
+        barely: Kill the server only when a minority of the workers has received the last commit.
+        zombies: A killed server may only be partitioned. It keeps running, and workers may reconnect to it.
+        standby: Add a standby server at a second address. Workers alternate between the addresses until they find
+            the run, and a killed server stays down for a while, so the run moves between the two.
+        restarts: Probability that a majority of the workers crash and restart at once.
+        garbled: Probability that a commit's digest is corrupted, which makes the worker request a snapshot.
+        saves: Probability that the server writes a checkpoint. Its successor loads the newest readable one.
+        replays: Probability that a worker resends an earlier contribution.
+        jumps: Probability that the clock jumps ahead, sometimes past all leases. Enables heartbeats.
+        deadlines: Use a short round timeout.
+        slow: Make some workers train or receive much more slowly than others.
+        thin: Probability that the speed of a link changes.
+        backlog: Value of `max_backlog_rounds`.
+        joiners: Number of additional workers that join during the run.
+        stops: Request an early stop at some point, and again after a server crash.
+        traitors: Number of additional workers that turn malicious at some point (see `_Schedule._misbehave`).
+        asks: Run without a round limit until one worker requests the end.
+        unready: Make one worker never report that it is ready.
+        paces: Possible local steps (N) and overlap steps (Q). None lets the server choose.
+        late_snapshots: Delay the handoff of a snapshot to the I/O thread.
+        sizes: Bucket and message sizes of the run.
     """
 
     workers: tuple[int, ...] = (2, 3, 4, 5)
@@ -106,14 +105,15 @@ class Chaos:
     events: int = 60_000
 
     def run(self, seed: int, *, watchful: bool = True) -> Cluster:
-        """One whole run.
+        """Run one schedule to its end and return the cluster.
 
         Args:
-            watchful: check everything whenever it changes, and not only at the end.
+            seed: Seed of the schedule.
+            check_continuously: Check the invariants after every change rather than only at the end.
 
         Raises:
-            AssertionError: a property is violated, or the run does not end.
-            LoscarError: somebody was refused who should not have been.
+            AssertionError: If an invariant is violated or the run does not finish.
+            LoscarError: If a worker was rejected unexpectedly.
         """
         schedule = _Schedule(self, seed)
         schedule.cluster.watchful = watchful
@@ -157,30 +157,30 @@ class _Schedule:
             sizes=chaos.sizes,
         )
         self.cluster.late_snapshots = chaos.late_snapshots
-        # Who is late for the final round loses something. A worker may be at a stale server for longer than it waits.
+        # A worker that misses the final round loses progress. That can happen with a round timeout or a stale server.
         self.cluster.complete = limits.round_timeout_s >= 1e6 and not chaos.zombies
-        self.cluster.retried = (RoundMismatchError, RejectedError)  # who has lost its way tries again, or elsewhere
+        self.cluster.retried = (RoundMismatchError, RejectedError)  # These errors make a worker reconnect.
         self.traitors = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.traitors)]
         if self.traitors:
             for worker in self.cluster.workers:
-                worker.engine._membership.requested_slot = None  # a slot that is taken is refused, whoever has it
+                worker.engine._membership.requested_slot = None  # A malicious worker might occupy the slot.
         if chaos.slow:
             for worker in self.cluster.workers:
                 worker.speed = pick([1.0, 1.0, 0.2, 0.05])
                 worker.link = pick([1.0, 1.0, 0.3, 0.1])
         if chaos.unready:
             self.cluster.workers[-1].engine.withhold_ready()
-        self.asked: SimWorker | None = None
+        self.stop_requester: SimWorker | None = None
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
         self.stopping = False
-        self.away: dict[SimWorker, float] = {}
+        self.absent_until: dict[SimWorker, float] = {}
         self.addresses: list[ServerMachine | None] = [self.cluster.server]
         self.dead: ServerMachine | None = None
-        self.returns = 0.0
-        """When the address at which nobody answers does so again."""
-        self.tried: dict[SimWorker, int] = {}
-        self.patience: dict[SimWorker, float] = {}
+        self.reachable_at = 0.0
+        """Time at which the unreachable address becomes reachable again."""
+        self.attempts: dict[SimWorker, int] = {}
+        self.leave_at: dict[SimWorker, float] = {}
         if chaos.standby:
             self.addresses.append(self.cluster.add_standby())
 
@@ -188,11 +188,11 @@ class _Schedule:
         cluster, chaos = self.cluster, self.chaos
         cluster.expected = (SupersededError,) if chaos.crash else ()
         for worker in cluster.workers:
-            self._come_back(worker)
+            self._reconnect(worker)
         for _ in range(chaos.events):
             if all(w.out for w in cluster.workers):
                 break
-            self._happen()
+            self._inject_faults()
             cluster.step()
         else:
             raise AssertionError(f"no end\n{cluster.describe()}")
@@ -200,113 +200,118 @@ class _Schedule:
         cluster.faults = self.cuts + self.kills + self.crashes
         if chaos.traitors:
             worst = max(float(np.abs(w.live).max()) for w in cluster.workers if not w.turned)
-            assert worst < 1e4, f"a model was spoilt: {worst}"
+            assert worst < 1e4, f"a model was corrupted: {worst}"
         return cluster
 
-    # --- what happens ---------------------------------------------------------------------------------------
+    # --- fault injection ------------------------------------------------------------------------------------
 
-    def _happen(self) -> None:
+    def _inject_faults(self) -> None:
         cluster, chaos, chance = self.cluster, self.chaos, self.random.random
         if chance() < chaos.cut and self.cuts < chaos.cuts:
             worker = self.random.choice(cluster.workers)
-            if not worker.out and self._may_go(worker):
+            if not worker.out and self._may_disconnect(worker):
                 cluster.cut(worker, noticed=chance() < 0.5)
                 self.cuts += 1
         for worker in cluster.workers:
-            if worker.stream is None and not worker.out and chance() < 0.02 and self.away.get(worker, 0) <= cluster.now:
-                self._come_back(worker)
+            if (
+                worker.stream is None
+                and not worker.out
+                and chance() < 0.02
+                and self.absent_until.get(worker, 0) <= cluster.now
+            ):
+                self._reconnect(worker)
         if self.joiners and chance() < 0.003 and self._round() > 0:
             self.joiners -= 1
             joiner = cluster.add_worker(f"j{self.joiners}", seed=self.joiners + 1)
-            self._come_back(joiner)
+            self._reconnect(joiner)
         if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is Phase.RUNNING:
             worker = self.random.choice(cluster.workers)
-            if not worker.out and self._may_go(worker, forever=True):
+            if not worker.out and self._may_disconnect(worker, forever=True):
                 self.crashes += 1
-                self._come_back(cluster.crash(worker, noticed=chance() < 0.5))
+                self._reconnect(cluster.crash(worker, noticed=chance() < 0.5))
         if chaos.restarts and chance() < chaos.restarts and cluster.machine.phase is Phase.RUNNING:
-            self._restart_most()
-        if chaos.saves and chance() < chaos.saves:  # others keep their schedules
+            self._restart_majority()
+        if chaos.saves and chance() < chaos.saves:  # Draw only if enabled, to keep other schedules stable.
             cluster.save()
-        if chance() < chaos.kill and self.kills < chaos.kills and None not in self.addresses and self._covered():
+        if chance() < chaos.kill and self.kills < chaos.kills and None not in self.addresses and self._can_recover():
             self.kills += 1
-            self._choose_comebacks()
+            self._choose_reconnect_order()
             self._kill(zombie=chaos.zombies and self._round() > 0 and chance() < 0.5)
             self.stopping = False
         if chaos.stops and not self.stopping and self._round() > chaos.rounds // 3 and chance() < 0.005:
             self.stopping = True
             cluster.carry_out(cluster.machine, cluster.machine.request_stop("enough", cluster.now))
-        if chaos.asks and (self.asked is None or self.asked.crashed):
-            self._ask()
+        if chaos.asks and (self.stop_requester is None or self.stop_requester.crashed):
+            self._request_stop()
         if chaos.standby:
             self._failover()
-        self._look_elsewhere()
-        for traitor in self.traitors:
-            self._betray(traitor)
+        self._leave_idle_servers()
+        for attacker in self.traitors:
+            self._misbehave(attacker)
         if chaos.thin and chance() < chaos.thin:
             self.random.choice(cluster.workers).link = self.random.choice([1.0, 0.2, 0.05])
         if chance() < chaos.replays:
             self._replay(self.random.choice(cluster.workers))
         if chaos.garbled and chance() < chaos.garbled:
-            self._garble(self.random.choice(cluster.workers))
+            self._corrupt_commit(self.random.choice(cluster.workers))
         if chaos.jumps:
-            self._beat_and_jump()
+            self._heartbeat_and_jump_clock()
         elif cluster.config.density is None and chance() < 0.03:
-            self._beat(self.random.choice(cluster.workers))
+            self._send_heartbeat(self.random.choice(cluster.workers))
 
-    def _restart_most(self) -> None:
-        """The server lives, so that nothing is lost which was in a round."""
+    def _restart_majority(self) -> None:
+        """Restart a majority of the workers. The server survives, so no committed progress is lost."""
         cluster = self.cluster
         live = [w for w in cluster.workers if not w.out]
         if len(live) > 1 and self.crashes < self.chaos.crashes and self._round() > 0:
             self.crashes += 1
             for worker in self.random.sample(live, self.random.randint(len(live) // 2 + 1, len(live))):
-                self._come_back(cluster.crash(worker, noticed=self.random.random() < 0.5))
+                self._reconnect(cluster.crash(worker, noticed=self.random.random() < 0.5))
 
     def _kill(self, *, zombie: bool) -> None:
         cluster = self.cluster
-        self._note_what_stays()
+        self._record_durable_state()
         if not self.chaos.standby:
             cluster.kill_server(zombie=zombie)
             cluster.start_server()
             return
         dead = cluster.machine
-        at = self.addresses.index(dead)
-        if self.addresses[1 - at].replica is not None:  # type: ignore[union-attr]
-            self._replace(1 - at)
+        index = self.addresses.index(dead)
+        if self.addresses[1 - index].replica is not None:  # type: ignore[union-attr]
+            self._replace(1 - index)
         cluster.kill_server(zombie=zombie)
-        self.dead, self.addresses[at] = dead if zombie else None, None
-        self.returns = cluster.now + self.random.choice([0.0, 5.0, 20.0])
+        self.dead, self.addresses[index] = dead if zombie else None, None
+        self.reachable_at = cluster.now + self.random.choice([0.0, 5.0, 20.0])
         other = next(s for s in self.addresses if s is not None)
         cluster.zombies.remove(other)
         cluster.server = other
 
-    def _replace(self, at: int) -> None:
-        """A stale server does not stay for ever: a new process waits in its place."""
-        stale = self.addresses[at]
+    def _replace(self, index: int) -> None:
+        """Replace a stale server with a new standby process."""
+        stale = self.addresses[index]
         assert stale is not None
         for worker in self.cluster.workers:
             if worker.stream is not None and worker.stream.server is stale:
                 self.cluster.cut(worker)
         self.cluster.zombies.remove(stale)
-        self.addresses[at] = self.cluster.add_standby()
+        self.addresses[index] = self.cluster.add_standby()
 
     def _restart(self) -> None:
-        """Somebody answers again at the address that was silent: a new process, or the old one with all it knew."""
-        cluster, silent = self.cluster, self.addresses.index(None)
+        """Bring the unreachable address back, with either a new process or the partitioned server."""
+        cluster, unreachable = self.cluster, self.addresses.index(None)
         if self.dead is None:
-            self.addresses[silent] = cluster.add_standby()
+            self.addresses[unreachable] = cluster.add_standby()
         else:
-            self.addresses[silent] = self.dead  # it has been among the zombies all the while
+            self.addresses[unreachable] = self.dead  # It has kept running as a zombie.
 
     def _failover(self) -> None:
-        """The server that holds the run is the one that is meant."""
+        """Bring back an unreachable server when due, and point `cluster.server` to the server that has the run."""
         cluster = self.cluster
-        # A server that was only cut off is back when the others have gone on without it, or never will: no run begins
-        # at the standby.
-        gone_on = cluster.machine.phase in (Phase.RUNNING, Phase.FINISHED)
-        may_return = self.dead is None or gone_on or all(w.engine.anchor.position.round == 0 for w in cluster.workers)
-        if None in self.addresses and cluster.now >= self.returns and may_return:
+        # A partitioned server returns once the workers have resumed without it. If no round was committed they never
+        # will, because a standby does not start a run.
+        resumed = cluster.machine.phase in (Phase.RUNNING, Phase.FINISHED)
+        may_return = self.dead is None or resumed or all(w.engine.anchor.position.round == 0 for w in cluster.workers)
+        if None in self.addresses and cluster.now >= self.reachable_at and may_return:
             self._restart()
         for other in [s for s in self.addresses if s is not None and s is not cluster.server]:
             ours = cluster.machine
@@ -316,25 +321,25 @@ class _Schedule:
                 cluster.zombies.append(ours)
                 cluster.server = other
 
-    def _look_elsewhere(self) -> None:
-        """Workers do not stay for long where there is no run, when there is another address."""
+    def _leave_idle_servers(self) -> None:
+        """Disconnect workers that have waited too long at a server without a run, if another server exists."""
         cluster = self.cluster
         for worker in cluster.workers:
             stream = worker.stream
             if stream is None or worker.engine.plan is not None or worker.out:
-                self.patience.pop(worker, None)
+                self.leave_at.pop(worker, None)
                 continue
             if not self.chaos.standby and stream.server is cluster.server:
                 continue
             first = stream.server is self.addresses[0]
-            until = self.patience.setdefault(
+            until = self.leave_at.setdefault(
                 worker, cluster.now + self.random.uniform(0.5, 1.5) * (30 if first else 10)
             )
             if cluster.now >= until:
                 cluster.cut(worker, noticed=self.random.random() < 0.5)
 
     def _replay(self, worker: SimWorker) -> None:
-        """The worker sends something again that it has sent to this server before."""
+        """Make the worker resend a contribution that it has already sent to this server."""
         engine, stream = worker.engine, worker.stream
         records = [r for r in engine.contribution_log.all_records() if r.messages[0].term == engine.term]
         if stream is None or not records or worker.followed is not stream.server:
@@ -343,12 +348,15 @@ class _Schedule:
         if record.decided or engine.plan == record.plan:
             stream.up.extend(record.messages)
 
-    def _betray(self, traitor: SimWorker) -> None:
-        """A worker that has turned goes on saying that it is ready, and contributes nothing. What it is asked for it
-        does not give. It says hellos under the names and incarnations of the others, which every member is told."""
-        cluster, stream = self.cluster, traitor.stream
-        if not traitor.turned:
-            traitor.turned = self.random.random() < 0.001
+    def _misbehave(self, attacker: SimWorker) -> None:
+        """Turn a worker malicious at random, or let it act if it already is.
+
+        A malicious worker keeps reporting that it is ready but contributes nothing and withholds requested
+        snapshots. It also sends hellos with the names and incarnations of other workers, which every member knows.
+        """
+        cluster, stream = self.cluster, attacker.stream
+        if not attacker.turned:
+            attacker.turned = self.random.random() < 0.001
             return
         if stream is None:
             return
@@ -359,18 +367,18 @@ class _Schedule:
         if self.random.random() < 0.02:
             victim = self.random.choice([w for w in cluster.workers if not w.turned])
             claimed = self.random.choice([victim.engine.incarnation, self.random.randbytes(16)])
-            secret = self.random.choice([b"", traitor.engine.secret])
+            secret = self.random.choice([b"", attacker.engine.secret])
             size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
-            liar = WorkerEngine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
-            cluster.say(liar.make_hello())
-        # In the first round, after what it had contributed before it turned, and in the last one.
+            impostor = WorkerEngine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
+            cluster.say(impostor.make_hello())
+        # It may delay the first round, the round after its last contribution, and the final round.
         member = cluster.machine.members.by_peer.get(stream.peer)
-        assert member is None or member.stats.rounds_missed <= 3, f"rounds wait for {traitor.name} again and again"
+        assert member is None or member.stats.rounds_missed <= 3, f"rounds wait for {attacker.name} again and again"
 
-    def _garble(self, worker: SimWorker) -> None:
+    def _corrupt_commit(self, worker: SimWorker) -> None:
         stream, engine = worker.stream, worker.engine
-        # Twice in a row would be its end; while it catches up it compares nothing.
+        # Two mismatches in a row are fatal, and a worker does not compare digests while it catches up.
         if (
             stream is None
             or not stream.wire
@@ -379,46 +387,48 @@ class _Schedule:
         ):
             return
         commit = stream.wire[0]
-        if isinstance(commit, Commit) and commit.round > 2:  # before, it could as well hold another run
+        if isinstance(commit, Commit) and commit.round > 2:  # An earlier mismatch looks like a different run.
             stream.wire[0] = replace(commit, digest=commit.digest ^ 1)
 
-    def _beat_and_jump(self) -> None:
+    def _heartbeat_and_jump_clock(self) -> None:
         cluster = self.cluster
         if self.random.random() < 0.03:
-            self._beat(self.random.choice(cluster.workers))
-        if self.random.random() < self.chaos.jumps and cluster.machine.phase is Phase.RUNNING and self._covered():
+            self._send_heartbeat(self.random.choice(cluster.workers))
+        if self.random.random() < self.chaos.jumps and cluster.machine.phase is Phase.RUNNING and self._can_recover():
             cluster.pass_time(self.random.choice([1.0, 20.0, 100.0]))
 
-    def _beat(self, worker: SimWorker) -> None:
+    def _send_heartbeat(self, worker: SimWorker) -> None:
         worker.send([worker.session.make_heartbeat(0, rtt_s=0.1 / worker.link)])
 
-    def _ask(self) -> None:
-        """A worker asks for the run's end, also while no server is there."""
+    def _request_stop(self) -> None:
+        """Make a worker request the end of the run, even if it is disconnected."""
         worker = self.random.choice(self.cluster.workers)
         if worker.engine.anchor.position.round > self.chaos.rounds // 3 and not worker.out:
-            self.asked = worker
+            self.stop_requester = worker
             worker.send(worker.engine.request_stop("enough"))
 
     def _round(self) -> int:
         state = self.cluster.machine.replica
         return 0 if state is None else state.position.round
 
-    def _choose_comebacks(self) -> None:
-        """The order in which workers find a new server decides what it adopts: now and then the furthest come last,
-        or those that are furthest behind come first."""
-        known = [w for w in self.cluster.workers if not w.out]
-        known.sort(key=lambda w: w.engine.anchor.position.round)
-        how = self.random.random()
-        now = self.cluster.now
-        late = known[-1:] if how < 0.4 else known[1:] if how < 0.6 else []
-        self.away = {w: now + self.random.uniform(0, 5 if self.chaos.standby else 15) for w in late}
+    def _choose_reconnect_order(self) -> None:
+        """Choose which workers reconnect late after a server crash.
 
-    def _come_back(self, worker: SimWorker) -> None:
-        """Connect, now and then to a server that others have left behind: it must not get a worker that has been at
-        its successor."""
+        The order decides which state the new server recovers. Sometimes the most advanced worker comes last, and
+        sometimes the least advanced comes first.
+        """
+        holders = [w for w in self.cluster.workers if not w.out]
+        holders.sort(key=lambda w: w.engine.anchor.position.round)
+        draw = self.random.random()
+        now = self.cluster.now
+        late = holders[-1:] if draw < 0.4 else holders[1:] if draw < 0.6 else []
+        self.absent_until = {w: now + self.random.uniform(0, 5 if self.chaos.standby else 15) for w in late}
+
+    def _reconnect(self, worker: SimWorker) -> None:
+        """Reconnect a worker, sometimes to a stale server, which must reject a worker that has seen its successor."""
         cluster = self.cluster
         if self.chaos.standby:
-            attempt = self.tried[worker] = self.tried.get(worker, -1) + 1
+            attempt = self.attempts[worker] = self.attempts.get(worker, -1) + 1
             server = self.addresses[attempt % len(self.addresses)]
             worker.engine.set_addresses(has_other_servers=True, is_fallback_address=server is not self.addresses[0])
             other = self.addresses[(attempt + 1) % len(self.addresses)]
@@ -433,48 +443,52 @@ class _Schedule:
                 cluster.deliver_up(worker)
                 cluster.expected = expected
                 if worker.stream is not None:
-                    return  # it goes on there
+                    return  # The stale server accepted the worker.
                 worker.error = None
         cluster.connect(worker)
 
-    # --- what the schedules keep ----------------------------------------------------------------------------
+    # --- fault assumptions ----------------------------------------------------------------------------------
 
-    def _may_go(self, worker: SimWorker, *, forever: bool = False) -> bool:
-        """A minority is away at a time, also of the last round's members; whoever dies for good is not missed by a
-        recovery."""
+    def _may_disconnect(self, worker: SimWorker, *, forever: bool = False) -> bool:
+        """Return whether a worker may disconnect or crash without endangering a recovery.
+
+        Only a minority of the workers, and of the last round's members, may be absent at a time.
+        """
         cluster = self.cluster
         live = [w for w in cluster.workers if not w.out]
-        here = [w for w in cluster.active() if w in live and w is not worker]
+        present = [w for w in cluster.active() if w in live and w is not worker]
         if self.chaos.kill == 0:
-            return not forever or len(here) > 0
+            return not forever or len(present) > 0
         if self.chaos.standby:
-            here = [w for w in here if w.stream is not None and w.stream.server is cluster.server]
+            present = [w for w in present if w.stream is not None and w.stream.server is cluster.server]
             state = cluster.machine.replica
-            if state is not None and len(live) - len(here) > state.members // 2:
+            if state is not None and len(live) - len(present) > state.members // 2:
                 return False
-        return 2 * len(here) > len(live)
+        return 2 * len(present) > len(live)
 
-    def _known(self) -> list[SimWorker]:
-        """Those that hold a state which others may have, too."""
+    def _replica_holders(self) -> list[SimWorker]:
+        """Return the running, initialized workers that do not hold a straggler's private state."""
         return [w for w in self.cluster.workers if not w.out and w.engine.initialized and not aside(w)]
 
-    def _note_what_stays(self) -> None:
-        """The furthest state, when a majority holds it and the others cannot be taken for one."""
+    def _record_durable_state(self) -> None:
+        """Record the latest state as durable if a majority holds it and the other workers cannot form a majority."""
         cluster = self.cluster
-        known = self._known()
-        if not known or cluster.book is None:
+        holders = self._replica_holders()
+        if not holders or cluster.book is None:
             return
-        top = max((w.engine.anchor for w in known), key=lambda a: (a.position.round, a.position.term))
-        others = [w for w in known if (w.engine.anchor.position, w.engine.anchor.digest) != (top.position, top.digest)]
-        needed = min((w.engine.anchor.members // 2 + 1 for w in others), default=len(known))
+        top = max((w.engine.anchor for w in holders), key=lambda a: (a.position.round, a.position.term))
+        others = [
+            w for w in holders if (w.engine.anchor.position, w.engine.anchor.digest) != (top.position, top.digest)
+        ]
+        needed = min((w.engine.anchor.members // 2 + 1 for w in others), default=len(holders))
         node = cluster.book.node_of(top)
-        if node is not None and node.parent is not None and 2 * len(others) < len(known) and len(others) < needed:
+        if node is not None and node.parent is not None and 2 * len(others) < len(holders) and len(others) < needed:
             cluster.kept.append(node)
 
-    def _covered(self) -> bool:
+    def _can_recover(self) -> bool:
         cluster = self.cluster
-        held = [w.engine.anchor.position.round for w in cluster.workers if not w.out and not aside(w)]
-        if self.chaos.barely and not 0 < 2 * held.count(self._round()) < len(held):
+        rounds_held = [w.engine.anchor.position.round for w in cluster.workers if not w.out and not aside(w)]
+        if self.chaos.barely and not 0 < 2 * rounds_held.count(self._round()) < len(rounds_held):
             return False
         if cluster.machine.phase is Phase.FINISHED or cluster.book is None:
             return False
@@ -483,29 +497,29 @@ class _Schedule:
             and self.chaos.restarts
             and any(w.engine.has_never_contributed for w in cluster.workers if not w.out)
         ):
-            return False  # only the server has what the last processes knew
-        known = self._known()
-        rounds = [w.engine.anchor.position.round for w in known]
-        if not known or max(rounds) == 0:
+            return False  # Only the server knows the state of the crashed processes.
+        holders = self._replica_holders()
+        rounds = [w.engine.anchor.position.round for w in holders]
+        if not holders or max(rounds) == 0:
             return True
-        furthest = max(known, key=lambda w: (w.engine.anchor.position.round, w.engine.anchor.position.term))
+        furthest = max(holders, key=lambda w: (w.engine.anchor.position.round, w.engine.anchor.position.term))
         top = cluster.book.node_of(furthest.engine.anchor)
         assert top is not None
         chain = {id(node) for node in top.chain()}
-        close = []
-        for w in known:
+        recent = []
+        for w in holders:
             node = cluster.book.node_of(w.engine.anchor)
             assert node is not None
             before = node.parent if id(node) not in chain else node
             if node.position.round >= top.position.round - 1 and (before is None or id(before) in chain):
-                close.append(w)
-        behind = [w for w in known if w not in close]
+                recent.append(w)
+        behind = [w for w in holders if w not in recent]
         few = all(w.engine.anchor.members // 2 + 1 > len(behind) for w in behind)
-        return 2 * len(close) > len(known) and few
+        return 2 * len(recent) > len(holders) and few
 
 
 def aside(worker: SimWorker) -> bool:
-    """Whether it holds a state that no other has."""
+    """Return whether the worker holds a straggler's private state."""
     return ends_with_async_round(worker.engine.anchor.history.last(1))
 
 
@@ -520,4 +534,4 @@ DEFAULTS = Chaos(
     paces=((None,), (None,)),
     events=200_000,
 )
-"""What `loscar run` does without options, with slow workers, and over links that become thin and good again."""
+"""The default settings of `loscar run`, with slow workers and links of changing speed."""

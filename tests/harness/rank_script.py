@@ -1,6 +1,6 @@
-"""One of two processes that are one worker, by `torch.distributed` over gloo: `rank_script.py PART SERVER`.
+"""One of the two `torch.distributed` ranks that form a worker. Usage: `rank_script.py SCENARIO SERVER`.
 
-The environment has RANK, and in LOSCAR_STORE a file by which the processes find each other.
+The environment must set RANK, and LOSCAR_STORE to the path of the rendezvous file.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ if DEVICE.type != "cpu":
 
 
 def model_of(seed: int) -> nn.Module:
-    """With a normalisation layer, whose statistics differ between the ranks while they train."""
+    """Return a model with batch normalization, whose buffers differ between ranks during training."""
     torch.manual_seed(seed)
     return nn.Sequential(nn.Linear(20, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 1)).to(DEVICE)
 
 
-def alike(value: Any) -> bool:
-    """Whether all ranks have the same value."""
-    found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, value)
-    return len(set(found)) == 1
+def same_on_all_ranks(value: Any) -> bool:
+    """Return whether all ranks have the same value."""
+    values: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return len(set(values)) == 1
 
 
 def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -> None:
-    """For so many steps, or until the run is over. At every step boundary the ranks compare their models."""
+    """Train for `steps` steps or until the run finishes, comparing the ranks' models after every step."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=0.01)
     schedule = loscar.lr_scheduler(optimizer, session)
     data = torch.Generator().manual_seed(10 * session.slot + RANK)
@@ -58,21 +58,25 @@ def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -
         schedule.step()
         session.step(loss=loss)
         values = session.copy_local_values()
-        assert alike((session.finished, session.round, zlib.crc32(values[: session.layout.num_parameters].tobytes())))
-        assert session.round == merged or alike(zlib.crc32(values.tobytes())), "the statistics differ after a merge"
+        assert same_on_all_ranks(
+            (session.finished, session.round, zlib.crc32(values[: session.layout.num_parameters].tobytes()))
+        )
+        assert session.round == merged or same_on_all_ranks(zlib.crc32(values.tobytes())), (
+            "the buffers differ after a merge"
+        )
 
 
-# --- parts ---------------------------------------------------------------------------------------------------
+# --- scenarios-----------------------------------------------------------------------------------------------
 
 
 def wrap_first(server: str) -> None:
-    """The ranks' models differ before they join."""
+    """Wrap the model in DDP before joining, starting from different models on the ranks."""
     model = Ddp(model_of(RANK))
     with loscar.join(server, model, name="first") as session:
         assert session.name == "first"
         assert torch.equal(session.all_reduce(torch.tensor([2.0, 6.0]) * RANK), torch.tensor([1.0, 3.0]))
         train(session, model)
-        for _ in range(2):  # steps after the run's end; the second is undone when the block is left
+        for _ in range(2):  # Steps after the run has finished. Leaving the block undoes the second update.
             session.step()
             with torch.no_grad():
                 model.module[0].weight.add_(0.01)  # type: ignore[operator, index]
@@ -83,12 +87,12 @@ def join_first(server: str) -> None:
     model = model_of(2 + RANK)
     with loscar.join(server, model) as session:
         session.all_reduce(torch.tensor([1.0, 3.0]))
-        train(session, Ddp(model), 10)  # and wait for the others' end
+        train(session, Ddp(model), 10)  # Leaving the block waits for the run to finish.
     print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
 def mixvr(server: str) -> None:
-    """Two gradients on the same samples, which DistributedDataParallel does not average; and the worker's metrics."""
+    """Train with MixVR, whose two gradients per batch DDP does not average, and check the worker's metrics."""
     model, metrics = Ddp(model_of(RANK)), WorkerMetrics()
     data = torch.Generator().manual_seed(RANK)
 
@@ -102,16 +106,16 @@ def mixvr(server: str) -> None:
         while not session.finished:
             optimizer.synchronize(session)
             session.step(loss=optimizer.take_step(minibatch()))
-            assert alike(zlib.crc32(session.copy_local_values()[: session.layout.num_parameters].tobytes()))
-    found = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
-    assert found["loscar_worker_round"] == session.round
-    assert found["loscar_worker_term"] == 1
-    assert found["loscar_worker_steps_total"] == session.steps > 0
+            assert same_on_all_ranks(zlib.crc32(session.copy_local_values()[: session.layout.num_parameters].tobytes()))
+    samples = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
+    assert samples["loscar_worker_round"] == session.round
+    assert samples["loscar_worker_term"] == 1
+    assert samples["loscar_worker_steps_total"] == session.steps > 0
     print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
-def apart(server: str) -> None:
-    """Rank 1 finds out that it does not do what rank 0 does."""
+def check_rank_mismatch(server: str) -> None:
+    """Check that rank 1 detects when its model or its calls differ from those of rank 0."""
     model = model_of(0)
     for act, message in ((drift, "with model"), (save_alone, "but rank 0 state_dict")):
         session = loscar.join(server, model)
@@ -124,12 +128,12 @@ def apart(server: str) -> None:
 
 
 def interrupted(record: object) -> None:
-    """As Ctrl+C does, on rank 0 only."""
+    """Simulate Ctrl+C. The round callback runs only on rank 0."""
     raise KeyboardInterrupt
 
 
 def drift(session: loscar.Session, model: nn.Module) -> None:
-    """Without averaged gradients."""
+    """Change the model differently on each rank, as if gradients were not averaged."""
     with torch.no_grad():
         model[0].weight.add_(0.01 * RANK)  # type: ignore[index]
     session.step()
@@ -143,7 +147,7 @@ def save_alone(session: loscar.Session, model: nn.Module) -> None:
 
 
 def errors(server: str) -> None:
-    """What goes wrong is raised on both ranks; the last case leaves them apart."""
+    """Check that errors are raised on both ranks. The last case leaves the ranks out of step."""
     with pytest.raises(loscar.ConfigError, match="not the group over which DistributedDataParallel"):
         loscar.join(server, Ddp(model_of(0)), process_group=None)
     with pytest.raises(loscar.ModelMismatchError, match=r"0\.weight"):
@@ -154,12 +158,12 @@ def errors(server: str) -> None:
     model = Ddp(model_of(0))
     session = loscar.join(server, model, name="again")
     train(session, model, 10)
-    own = session.copy_local_values()
+    local_values = session.copy_local_values()
     with session.global_model():
-        assert not np.array_equal(session.copy_local_values(), own)
-        assert alike(zlib.crc32(session.copy_local_values().tobytes()))
+        assert not np.array_equal(session.copy_local_values(), local_values)
+        assert same_on_all_ranks(zlib.crc32(session.copy_local_values().tobytes()))
     size = session.layout.num_parameters
-    assert np.array_equal(session.copy_local_values()[:size], own[:size])
+    assert np.array_equal(session.copy_local_values()[:size], local_values[:size])
     state = session.state_dict()
     assert bool(state) == (RANK == 0)
     session.close()
@@ -174,7 +178,7 @@ def errors(server: str) -> None:
     with pytest.raises(KeyboardInterrupt if RANK == 0 else loscar.InterruptedRunError):
         train(loscar.join(server, model, on_round=interrupted), model)
 
-    apart(server)
+    check_rank_mismatch(server)
     if RANK == 0:
         with pytest.raises(loscar.ConfigError, match="but not all ranks of its worker do"):
             loscar.join(server, model_of(0), connect_timeout_s=1)
@@ -191,7 +195,7 @@ def pieces(server: str) -> None:
 
 
 def shares(server: str) -> None:
-    """Each rank reads its part, as data-parallel training does."""
+    """Check that `split_data` is rejected when the ranks use a `DistributedSampler`."""
     model, numbers = model_of(0), TensorDataset(torch.randn(8, 20))
 
     def train_once() -> None:
@@ -207,6 +211,6 @@ if __name__ == "__main__":
     backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
     backend = ",".join(map(":".join, backends.items()))
     dist.init_process_group(backend, f"file://{os.environ['LOSCAR_STORE']}", rank=RANK, world_size=2)
-    parts = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr, shares)}
-    parts[sys.argv[1]](sys.argv[2])
+    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr, shares)}
+    scenarios[sys.argv[1]](sys.argv[2])
     dist.destroy_process_group()  # otherwise its threads may abort the process at its end

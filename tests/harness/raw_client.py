@@ -1,4 +1,4 @@
-"""Calls below the client library: streams whose every byte is the test's own, and a worker that is driven by hand."""
+"""Low-level clients that bypass the library: raw HTTP/2, raw gRPC streams and a manually driven worker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from loscar_proto.convert.messages import decode_server_messages, encode_worker_
 from loscar_proto.rpc.channel import TRAIN_METHOD
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
-"""What a client begins a connection of HTTP/2 with, settings included."""
+"""The HTTP/2 client connection preface, followed by an empty SETTINGS frame."""
 
 NO_STATISTICS = np.empty(0, np.float32)
 
@@ -35,25 +35,27 @@ def layout_of(dimension: int) -> Layout:
 
 
 def engine_of(name: str, dimension: int, incarnation: bytes | None = None) -> WorkerEngine:
-    """A worker's half of the protocol whose model is all zeros."""
-    told = name.encode()[:16].ljust(16, b".") if incarnation is None else incarnation
-    return WorkerEngine(name, told, layout_of(dimension), np.zeros(dimension, np.float32), NO_STATISTICS)
+    """Return a worker engine whose model is all zeros."""
+    resolved_incarnation = name.encode()[:16].ljust(16, b".") if incarnation is None else incarnation
+    return WorkerEngine(
+        name, resolved_incarnation, layout_of(dimension), np.zeros(dimension, np.float32), NO_STATISTICS
+    )
 
 
 class Http2:
-    """A connection whose every frame is the test's own, closed at the end of its `with`.
+    """Context manager for an HTTP/2 connection on which the test writes every frame.
 
     Args:
-        address: the server's.
+        address: Address of the server.
     """
 
     def __init__(self, address: str) -> None:
         host, port = address.rsplit(":", 1)
         self._socket = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
         self._buffer = b""
-        self._initial = 65535
-        self._room = {0: 65535}
-        """What the server takes still, of each stream and of all together."""
+        self._initial_window = 65535
+        self._windows = {0: 65535}
+        """Remaining flow-control window by stream id. Id 0 is the connection."""
         self.open: set[int] = set()
         self._socket.sendall(PREFACE)
 
@@ -68,28 +70,28 @@ class Http2:
         self._socket.sendall(head + payload)
 
     def call(self, path: str, message_bytes: int) -> int:
-        """Begin a call, and announce a message; returns the stream."""
+        """Start a call, send the length prefix of a message, and return the stream id."""
         headers = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "x", "te": "trailers"}
         headers["content-type"] = "application/grpc"
         plain = (b"\0%c%b%c%b" % (len(k), k.encode(), len(v), v.encode()) for k, v in headers.items())
-        stream = 2 * len(self._room) - 1
-        self._room[stream] = self._initial
+        stream = 2 * len(self._windows) - 1
+        self._windows[stream] = self._initial_window
         self.open.add(stream)
         self.frame(1, 4, stream, b"".join(plain))
         self.send(stream, b"\0" + message_bytes.to_bytes(4, "big"))
         return stream
 
     def send(self, stream: int, data: bytes) -> int:
-        """As much of it as the server takes now; how much that is."""
-        size = min(len(data), self._room[stream], self._room[0], 16384)
+        """Send as much of `data` as flow control allows in one frame, and return the number of bytes sent."""
+        size = min(len(data), self._windows[stream], self._windows[0], 16384)
         if size > 0:
             self.frame(0, 0, stream, data[:size])
-            self._room[stream] -= size
-            self._room[0] -= size
+            self._windows[stream] -= size
+            self._windows[0] -= size
         return max(0, size)
 
     def read(self, wait_s: float = 0.0) -> None:
-        """Take in what the server says within a time: which calls are over, and what else may be sent."""
+        """Process the frames that arrive within `wait_s`, updating the open streams and flow-control windows."""
         self._socket.settimeout(wait_s)
         with contextlib.suppress(TimeoutError, BlockingIOError):
             while data := self._socket.recv(1 << 16):
@@ -98,11 +100,11 @@ class Http2:
         self._socket.settimeout(DEADLINE_S)
         while len(self._buffer) >= 9 and len(self._buffer) >= 9 + (size := int.from_bytes(self._buffer[:3], "big")):
             kind, flags, stream = self._buffer[3], self._buffer[4], int.from_bytes(self._buffer[5:9], "big")
-            self._take(kind, flags, stream, self._buffer[9 : 9 + size])
+            self._on_frame(kind, flags, stream, self._buffer[9 : 9 + size])
             self._buffer = self._buffer[9 + size :]
 
     def ended(self) -> bool:
-        """Whether the server has closed the connection."""
+        """Return whether the server has closed the connection."""
         self._socket.settimeout(0)
         try:
             return not self._socket.recv(1 << 16)
@@ -111,28 +113,31 @@ class Http2:
         except ConnectionResetError:
             return True
 
-    def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+    def _on_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         match kind:
             case 1 if flags & 1:
                 self.open.discard(stream)
             case 3:
                 self.open.discard(stream)
             case 4 if not flags & 1:
-                for at in range(0, len(payload), 6):
-                    if payload[at : at + 2] == b"\0\4":
-                        told = int.from_bytes(payload[at + 2 : at + 6], "big")
-                        self._room = {s: room + (told - self._initial if s else 0) for s, room in self._room.items()}
-                        self._initial = told
+                for offset in range(0, len(payload), 6):
+                    if payload[offset : offset + 2] == b"\0\4":
+                        initial_window = int.from_bytes(payload[offset + 2 : offset + 6], "big")
+                        self._windows = {
+                            s: window + (initial_window - self._initial_window if s else 0)
+                            for s, window in self._windows.items()
+                        }
+                        self._initial_window = initial_window
                 self.frame(4, 1, 0)
             case 6 if not flags & 1:
                 self.frame(6, 1, 0, payload)
             case 8:
-                self._room[stream] += int.from_bytes(payload, "big")
+                self._windows[stream] += int.from_bytes(payload, "big")
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a round did: Δ̂, n, and for each part the bitmap of slots in its sum."""
+    """Result of a round: the aggregate update, the number of members, and each bucket's bitmap of included slots."""
 
     change: np.ndarray
     members: int
@@ -140,12 +145,12 @@ class Outcome:
 
 
 class RawStream:
-    """A Train stream of bytes, closed at the end of its `with`.
+    """Context manager for a `Train` stream that can send arbitrary bytes.
 
     Args:
-        channel: to the server.
-        metadata: with a token, say.
-        deadline_s: the longest that it may take from beginning to end.
+        channel: Channel to the server.
+        metadata: Call metadata, such as a token.
+        deadline_s: Timeout of the entire call.
     """
 
     def __init__(
@@ -155,7 +160,7 @@ class RawStream:
         requests = iter(self._requests.get, None)
         self.call = channel.stream_stream(TRAIN_METHOD)(requests, timeout=deadline_s, metadata=metadata)
         self.together: list[int] = []
-        """How many messages came at a time."""
+        """Number of protocol messages in each received gRPC message."""
         self._waiting: deque[ServerMessage] = deque()
 
     def __enter__(self) -> Self:
@@ -169,18 +174,18 @@ class RawStream:
         self._requests.put(message if isinstance(message, bytes) else encode_worker_message(message))
 
     def half_close(self) -> None:
-        """Nothing more will be sent."""
+        """Close the sending side of the stream."""
         self._requests.put(None)
 
     def read(self) -> ServerMessage:
-        """The next message; those that ride along come one after the other."""
+        """Return the next message. Batched messages are returned one at a time."""
         if not self._waiting:
             self._waiting.extend(decode_server_messages(next(self.call)))
             self.together.append(len(self._waiting))
         return self._waiting.popleft()
 
     def status(self) -> tuple[grpc.StatusCode, str]:
-        """How the stream ends, whatever is received before."""
+        """Discard the remaining messages and return the final status code and details."""
         try:
             for _ in self.call:
                 pass
@@ -190,11 +195,11 @@ class RawStream:
 
 
 class HandWorker:
-    """An honest worker in the test's hands: it does nothing but what it is told to, one thing after the other.
+    """A well-behaved worker that the test drives one action at a time.
 
     Args:
-        stream: to the server.
-        engine: its half of the protocol.
+        stream: Stream to the server.
+        engine: Protocol state machine of the worker.
     """
 
     def __init__(self, stream: RawStream, engine: WorkerEngine) -> None:
@@ -205,7 +210,7 @@ class HandWorker:
         stream.send(engine.make_hello())
 
     def pump(self) -> list[WorkerEffect]:
-        """Take one message in and answer it; returns what else it asks for."""
+        """Receive one message, send any replies, and return the engine's effects."""
         message = self.stream.read()
         self.received.append(message)
         effects = self.engine.on_message(message)
@@ -220,13 +225,13 @@ class HandWorker:
         return effects
 
     def wait_open(self) -> RoundOpened:
-        """Until a round is open that nothing was contributed to."""
+        """Receive messages until a round is open that this worker has not contributed to."""
         while self.opened is None or self.opened.contributed:
             self.pump()
         return self.opened
 
     def contribute(self, value: float) -> Any:
-        """δ = `value` on all of the open round's coordinates; returns its plan."""
+        """Contribute `value` on every coordinate of the open round, and return the round's plan."""
         opened = self.wait_open()
         self.opened = None
         plan, size = opened.plan, opened.indices.size
@@ -247,7 +252,7 @@ class HandWorker:
                     return Outcome(effect.new_anchor - effect.anchor, commit.members, included)
 
     def keep_alive(self) -> None:
-        """Send heartbeats until the stream is closed, whatever else is done meanwhile."""
+        """Send heartbeats from a background thread until the stream closes."""
 
         def beat() -> None:
             while self.stream.call.is_active():

@@ -1,10 +1,10 @@
-"""A Ray cluster of several nodes on this machine, on its loopback interface alone, until standard input closes.
+"""Runs a multi-node Ray cluster on the loopback interface until standard input closes.
 
-    python ray_nodes.py FOLDER '[{"num_cpus": 1}, {"num_cpus": 2, "resources": {"fast": 1}}]'
+    python ray_nodes.py DIRECTORY '[{"num_cpus": 1}, {"num_cpus": 2, "resources": {"fast": 1}}]'
 
-The first node is the head. Prints a JSON line with the addresses and each node's process id once all nodes are there,
-and one for each line on standard input, which names a node to kill: all of its processes at once, as when a machine
-loses power.
+The first node is the head. Once all nodes are up, the script prints a JSON line with the addresses and the process
+id of each node. Each input line is the index of a node to kill abruptly, as in a power failure, and is acknowledged
+with a JSON line.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import socket
 import sys
 
 os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-os.environ["RAY_TMPDIR"] = sys.argv[1]  # for `auto` as well, whose address is kept there
-os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # otherwise 127.0.0.1 is taken for another of its addresses
+os.environ["RAY_TMPDIR"] = sys.argv[1]  # The address `auto` is also resolved through this directory.
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Otherwise Ray replaces 127.0.0.1 with another address.
 
 from ray.cluster_utils import Cluster
 
-MEMORY = 80 << 20  # of each node's object store; Ray takes no less than 75 MB
+MEMORY = 80 << 20  # Object store size of each node. Ray requires at least 75 MB.
 
 
 def free_port() -> int:
@@ -30,16 +30,16 @@ def free_port() -> int:
         return port
 
 
-def main(wanted: list[dict[str, object]]) -> None:
+def main(node_specs: list[dict[str, object]]) -> None:
     client = free_port()
     common = {"node_ip_address": "127.0.0.1", "object_store_memory": MEMORY, "include_dashboard": False}
     head = {"ray_client_server_port": client, "include_log_monitor": False}
     cluster = Cluster()
     try:
-        nodes = [cluster.add_node(**common, **spec, **(head if i == 0 else {})) for i, spec in enumerate(wanted)]
+        nodes = [cluster.add_node(**common, **spec, **(head if i == 0 else {})) for i, spec in enumerate(node_specs)]
         raylets = [node.all_processes["raylet"][0].process.pid for node in nodes]
-        told = {"cluster": cluster.address, "client": f"ray://127.0.0.1:{client}", "raylets": raylets}
-        print(json.dumps(told), flush=True)
+        announcement = {"cluster": cluster.address, "client": f"ray://127.0.0.1:{client}", "raylets": raylets}
+        print(json.dumps(announcement), flush=True)
         for line in sys.stdin:
             cluster.remove_node(nodes[int(line)], allow_graceful=False)
             print(json.dumps({"killed": int(line)}), flush=True)

@@ -1,4 +1,4 @@
-"""The protocol's rules, each with a way to switch it off: what a test that has teeth must notice."""
+"""Mutations that each disable one protocol rule and return a schedule that must then fail."""
 
 from __future__ import annotations
 
@@ -46,38 +46,38 @@ CUTS = Chaos(cut=0.008, cuts=20)
 
 
 def commit_by_part(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: commit by round. A worker takes every part over as it is answered."""
-    received = WorkerEngine.on_message
+    """Apply each bucket as soon as its aggregate arrives instead of waiting for the commit."""
+    original = WorkerEngine.on_message
 
     def eager(self: WorkerEngine, message: ServerMessage) -> list[WorkerEffect]:
-        effects, current = received(self, message), self.open_round
+        effects, current = original(self, message), self.open_round
         if not isinstance(message, AggregateChunk) or current is None or self.snapshot_receiver.incoming is not None:
             return effects
-        part = current.buckets[message.bucket]
-        if part.is_buffer or current.filled[part.index] < part.size:
+        bucket = current.buckets[message.bucket]
+        if bucket.is_buffer or current.filled[bucket.index] < bucket.size:
             return effects
-        at = as_indices(current.indexer)[part.start : part.stop]
-        old = self.anchor.vector[at].copy()
-        self.anchor.vector[at] += current.delta[part.start : part.stop]
-        current.delta[part.start : part.stop] = 0
-        return [*effects, CatchUpUpdate(at, old, self.anchor.vector[at].copy(), None, long_absence=False)]
+        indices = as_indices(current.indexer)[bucket.start : bucket.stop]
+        old = self.anchor.vector[indices].copy()
+        self.anchor.vector[indices] += current.delta[bucket.start : bucket.stop]
+        current.delta[bucket.start : bucket.stop] = 0
+        return [*effects, CatchUpUpdate(indices, old, self.anchor.vector[indices].copy(), None, long_absence=False)]
 
     patch.setattr(WorkerEngine, "on_message", eager)
     return KILLS
 
 
 def no_inclusion(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: what a caught-up state includes decides. A contribution whose answer was not heard counts as not in."""
+    """Ignore the inclusion table on catch-up, so that a contribution whose aggregate was lost counts as excluded."""
 
     def resolve(
-        self: ContributionLog, own: InclusionEntry | None, round_: int, lineage: TermHistory
+        self: ContributionLog, entry: InclusionEntry | None, round_: int, term_history: TermHistory
     ) -> list[tuple[ContributionRecord, int, int]]:
         todo = []
         for record in self.all_records():
             if record.plan.round > round_:
                 todo.append((record, 0, self.revert_outcome(record)))
             else:
-                self.record_outcome(record, record.subtracted_mask, lineage.term_of(record.plan.round))
+                self.record_outcome(record, record.subtracted_mask, term_history.term_of(record.plan.round))
         return todo
 
     patch.setattr(ContributionLog, "reconcile", resolve)
@@ -85,13 +85,13 @@ def no_inclusion(patch: pytest.MonkeyPatch) -> Chaos:
 
 
 def no_undo(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: abandoned rounds are undone. What they held stays subtracted."""
-    undecide = ContributionLog.revert_outcome
+    """Keep the contributions to abandoned rounds subtracted instead of undoing them."""
+    original = ContributionLog.revert_outcome
 
     def keep(self: ContributionLog, record: ContributionRecord) -> int:
-        was = record.subtracted_mask
-        undecide(self, record)
-        record.subtracted_mask = was
+        mask = record.subtracted_mask
+        original(self, record)
+        record.subtracted_mask = mask
         return 0
 
     patch.setattr(ContributionLog, "revert_outcome", keep)
@@ -99,16 +99,16 @@ def no_undo(patch: pytest.MonkeyPatch) -> Chaos:
 
 
 def no_terms(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: every server process opens a new term."""
+    """Use term 1 for every server process instead of starting a new term."""
     patch.setattr(TermTracker, "current", property(lambda self: 1, lambda self, value: None), raising=False)
     return Chaos(cut=0.004, kill=0.0012, kills=6, zombies=True)
 
 
 def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a majority decides what is recovered. The first worker that holds anything does."""
+    """Recover from the first worker that holds any state instead of the state that a majority confirms."""
 
-    def first(claims: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
-        holders = [c for c in claims if c.position.round > 0]
+    def first(reports: list[ReplicaReport], *, timed_out: bool) -> RecoverySource | None:
+        holders = [c for c in reports if c.position.round > 0]
         if not holders:
             return None
         chosen = holders[0]
@@ -119,49 +119,49 @@ def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
 
 
 def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a contribution is never re-taken. After a break the worker takes another one for the same round."""
-    announce = WorkerEngine._enter_round
+    """Make a new contribution to the same round after a reconnect instead of resending the first."""
+    original = WorkerEngine._enter_round
 
     def forget(self: WorkerEngine) -> list[WorkerEffect]:
         record = None if self.open_round is None else self.contribution_log.in_flight_record(self.open_round.plan.round)
         if record is not None:
             self.contribution_log.record_outcome(record, 0)
             del self.contribution_log.records[record.plan.round]
-        return announce(self)
+        return original(self)
 
     patch.setattr(WorkerEngine, "_enter_round", forget)
     return CUTS
 
 
 def forgotten_at_once(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: what was sent is kept until a majority has gone on. It is dropped with the answer."""
+    """Prune contribution records immediately instead of keeping them until a majority has advanced."""
     patch.setattr(ContributionLog, "prune_before", lambda self, round_, *, term_unconfirmed: self.records.clear() or [])
     return KILLS
 
 
 def own_slot(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: the roster says whose a slot was when the round opened. A worker goes by the slot that it has now."""
+    """Identify the worker's contribution by its current slot instead of the roster at the start of the round."""
 
-    received = WorkerEngine.on_message
+    original = WorkerEngine.on_message
 
     def present(self: WorkerEngine, message: ServerMessage) -> list[WorkerEffect]:
         if isinstance(message, Commit):
             self.anchor.local_slots = (self.slot,)
-        return received(self, message)
+        return original(self, message)
 
     patch.setattr(WorkerEngine, "on_message", present)
     return Chaos(crash=0.004, crashes=8, rounds=20)
 
 
 def no_attendance(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: where workers know other addresses, half of the last round's members are needed. Whoever is left goes on."""
+    """Continue without a quorum of the last round's members, although the workers know other servers."""
     patch.setattr(Quorum, "has_quorum", lambda self, members: True)
     patch.setattr(Quorum, "requires_majority", lambda self, position: False)
     return Chaos(workers=(3, 4), rounds=30, cut=0.01, cuts=30, standby=True, limits={"recovery_timeout_s": 3.0})
 
 
 def no_look_elsewhere(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a restarted process speaks for the one before it only if it has found the run nowhere else."""
+    """Let a restarted worker vote for its predecessor without having probed the other servers for the run."""
     patch.setattr(server_attendance, "can_vote_for", lambda process, member, limit: True)
     return RESTARTS
 
@@ -170,52 +170,51 @@ TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_ti
 
 
 def names_for_all(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a name and an incarnation belong to their worker. The newest process that says them has them."""
+    """Give a name and an incarnation to the latest process that claims them, without checking ownership."""
     patch.setattr(server_members, "require_owner", lambda secret, incarnation: None)
     patch.setattr(NameRegistry, "resolve", lambda self, hello, lease_s, now: hello.name)
     return TRAITORS
 
 
 def waits_for_promises(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: rounds wait for members that contribute. They wait for all that say that they are ready."""
+    """Make rounds wait for every member that reports ready, even if it never contributes."""
     patch.setattr(Member, "is_contributing", property(lambda self: True, lambda self, value: None), raising=False)
     return TRAITORS
 
 
 def patient_with_donors(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a worker that does not give the model that it is asked for is replaced."""
+    """Never replace a donor that does not send the requested model."""
     patch.setattr(Recovery, "_replace_slow_donor", lambda self: None)
     return replace(TRAITORS, kill=0.01, kills=3)
 
 
 def final_answer_at_once(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: the final round's answer is taken over at once. It waits for the fixed Q steps, which are lost."""
-    following = SyncSchedule.next_action
+    """Delay the aggregate of the final round by the Q overlap steps, which are then lost."""
+    original = SyncSchedule.next_action
 
     def late(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
-        own = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
-        return Action.TRAIN if own and self._too_early() else following(self, update, opened, now)
+        is_in_flight = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
+        return Action.TRAIN if is_in_flight and self._too_early() else original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", late)
     return Chaos(paces=((1,), (4,)))
 
 
 def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: an update waits for the fixed Q steps only while it answers what is in flight. Each round's answer does,
-    though the next step may wait for the service."""
-    following = SyncSchedule.next_action
+    """Delay every aggregate by the Q overlap steps, even with no contribution in flight, which can deadlock."""
+    original = SyncSchedule.next_action
 
     def stuck(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
         if isinstance(update, AggregateUpdate) and self.in_flight_round is None and self._too_early():
             return Action.WAIT if self._snapshot_due(now) else Action.TRAIN
-        return following(self, update, opened, now)
+        return original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", stuck)
     return Chaos(cut=0.02, cuts=50, kill=0.002, kills=6, paces=((0,), (4,)))
 
 
 def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a worker that wants the run to end tells every server that goes on with it. It tells the present one."""
+    """Send a stop request only to the current server instead of repeating it after a reconnect."""
     hello = WorkerEngine.make_hello
 
     def forget(self: WorkerEngine) -> Hello:
@@ -227,31 +226,30 @@ def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
 
 
 def the_start_has_a_limit(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: round 1 opens without a worker that is never ready. All others wait for it."""
+    """Make round 1 wait indefinitely for a worker that never becomes ready."""
     patch.setattr(Training, "_latest_start", lambda self: float("inf"))
     return Chaos(deadlines=True, unready=True)
 
 
 def only_the_server_knows(patch: pytest.MonkeyPatch) -> Links:
-    """Off: all members hear what was taken in from aside. Only the server's own inclusion table has it."""
-    tell = SyncAggregator.make_commit_message
+    """Leave applied straggler updates out of commits, so that only the server's inclusion table has them."""
+    original = SyncAggregator.make_commit_message
 
     def forget(self: SyncAggregator, plan: RoundPlan, elapsed_s: float) -> Commit:
-        return replace(tell(self, plan, elapsed_s), async_applied={})
+        return replace(original(self, plan, elapsed_s), async_applied={})
 
     patch.setattr(SyncAggregator, "make_commit_message", forget, raising=False)
     return Links(DEATHS)
 
 
 def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
-    """Off: what was taken in from aside, and no round had carried, is given back if a server goes on without its
-    remainder. It counts as included."""
+    """Count straggler updates in a lost residual as included instead of returning them to their workers."""
     patch.setattr(reconcile, "_uncovered_values", lambda *_: None)
     return Links(("a thin link", "the server dies"))
 
 
 def the_end_waits(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: the final round waits for workers that were lost a moment ago. It is held with those that are here."""
+    """Hold the final round without waiting for recently disconnected workers."""
     patch.setattr(DisconnectedWorkers, "return_deadlines", lambda self, now: {})
     return Chaos(cut=0.01, cuts=50, rounds=5)
 
@@ -281,46 +279,46 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
         the_remainder_is_gone,
     )
 }
-"""The rules of docs/protocol.md, in its order."""
+"""Mutations for the rules of docs/protocol.md, by function name."""
 
 
-# --- the training side, and what the server chooses, with default settings ------------------------------------
-# What a worker sends from old copies is subtracted from its model like anything else. So mistakes there lose nothing,
-# but hold the others up: see `test_promises`.
+# --- mutations of the training thread and of automatic tuning, with default settings ------------------------
+# A contribution from a stale copy is subtracted from the worker's model like any other. Such bugs lose no progress but
+# delay the other workers, so `test_guarantees.py` covers them.
 
 
 def waiting_averages_are_joined(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: of two averages that wait for the same coordinates, the model takes both. It takes the later one."""
-    joined = UpdateCompactor.compact
+    """Keep only the later of two pending aggregates for the same coordinates instead of combining them."""
+    original = UpdateCompactor.compact
 
     def last(self: UpdateCompactor, new: PreparedUpdate) -> PreparedUpdate:
         values = [values.clone() for values in new.values]
-        found = joined(self, new)
-        return found if found is new else replace(new, values=values)
+        compacted = original(self, new)
+        return compacted if compacted is new else replace(new, values=values)
 
     patch.setattr(UpdateCompactor, "compact", last)
     return DEFAULTS
 
 
 def pauses_have_a_reason(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: a pause is as long as measured rounds ask for. It grows with every look."""
-    adapt = AutoTuner.autotune
+    """Increase the sync interval at every tuning step instead of deriving it from measured rounds."""
+    original = AutoTuner.autotune
 
     def slower(self: AutoTuner, speeds: Collection[SpeedEstimator], now: float) -> str | None:
-        told = adapt(self, speeds, now)
+        notice = original(self, speeds, now)
         self.pause_s = 1000 * max(self.pause_s, 1.0)
-        return told
+        return notice
 
     patch.setattr(AutoTuner, "autotune", slower)
     return replace(DEFAULTS, events=40_000)
 
 
 def aside_with_the_others_table(patch: pytest.MonkeyPatch) -> Chaos:
-    """Off: who is put aside is told what the others have taken in. Its copy of the inclusion table lacks that."""
-    begin = StragglerAggregator.__init__
+    """Start a new straggler without the updates applied for other stragglers, leaving its inclusion table stale."""
+    original = StragglerAggregator.__init__
 
     def forget(self: StragglerAggregator, *arguments: Any) -> None:
-        begin(self, *arguments)
+        original(self, *arguments)
         self.async_applied = {}
 
     patch.setattr(StragglerAggregator, "__init__", forget)

@@ -1,4 +1,4 @@
-"""Scrapes: what a metrics endpoint answers, parsed by Prometheus' own library, and the rules for names."""
+"""Scrapes a metrics endpoint with the Prometheus parser and checks the naming conventions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from prometheus_client import Metric, disable_created_metrics
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-disable_created_metrics()  # as --metrics does
+disable_created_metrics()  # The --metrics option does the same.
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
 NAME = re.compile(r"(loscar_server|loscar_worker|process)(_[a-z]+)*")
 UNITS = ("seconds", "bytes", "ratio", "coordinates", "steps")
@@ -22,11 +22,11 @@ Labels = tuple[tuple[str, str], ...]
 
 
 class Scrape:
-    """One answer of an endpoint.
+    """One response of a metrics endpoint.
 
     Attributes:
-        families: by name, as the library has it: a counter's without `_total`.
-        values: every sample, by its name and labels.
+        families: Metric families by name. Counter names lack the `_total` suffix.
+        values: Value of each sample, by name and labels.
     """
 
     def __init__(self, families: Iterable[Metric]) -> None:
@@ -35,20 +35,24 @@ class Scrape:
         for family in self.families.values():
             for sample in family.samples:
                 key = sample.name, tuple(sorted(sample.labels.items()))
-                assert key not in self.values, f"{key} is there twice"
+                assert key not in self.values, f"{key} occurs twice"
                 self.values[key] = sample.value
 
     def value(self, name: str, **labels: str) -> float:
         return self.values[name, tuple(sorted(labels.items()))]
 
     def total(self, name: str, **labels: str) -> float:
-        """The sum over all series of a name with these labels."""
-        found = [v for (n, own), v in self.values.items() if n == name and labels.items() <= dict(own).items()]
-        assert found, name
-        return sum(found)
+        """Return the sum of all series with this name that have the given labels."""
+        values = [
+            v
+            for (n, series_labels), v in self.values.items()
+            if n == name and labels.items() <= dict(series_labels).items()
+        ]
+        assert values, name
+        return sum(values)
 
     def nonzero(self, name: str) -> dict[Labels, float]:
-        """The series of a name that are not 0."""
+        """Return the nonzero series with this name."""
         return {labels: value for (n, labels), value in self.values.items() if n == name and value}
 
     @property
@@ -56,24 +60,24 @@ class Scrape:
         return set(self.values)
 
     def labels(self, name: str) -> dict[str, str]:
-        """Of the one series of this name."""
+        """Return the labels of the only series with this name."""
         [labels] = [dict(labels) for n, labels in self.values if n == name]
         return labels
 
 
 def scrape(address: str, *, openmetrics: bool = False) -> Scrape:
-    """What a process says at http://ADDRESS/metrics."""
+    """Fetch and parse http://ADDRESS/metrics."""
     headers = {"Accept": OPENMETRICS} if openmetrics else {}
     request = urllib.request.Request(f"http://{address}/metrics", headers=headers)
-    with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
-        assert answer.headers["Content-Type"].startswith("application/openmetrics" if openmetrics else "text/plain")
-        text = answer.read().decode()
+    with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
+        assert response.headers["Content-Type"].startswith("application/openmetrics" if openmetrics else "text/plain")
+        text = response.read().decode()
     return Scrape((parse_openmetrics if openmetrics else parse_text)(text))
 
 
-def check_conventions(found: Scrape) -> None:
-    """Prometheus' conventions for names, units and types."""
-    for family in found.families.values():
+def check_conventions(scraped: Scrape) -> None:
+    """Check the Prometheus conventions for names, units and types."""
+    for family in scraped.families.values():
         assert NAME.fullmatch(family.name), family.name
         assert not NOT_BASE.search(family.name), family.name
         assert not family.name.endswith(("_total", "_count", "_sum", "_bucket", "_created")), family.name
@@ -86,13 +90,13 @@ def check_conventions(found: Scrape) -> None:
         elif family.type == "histogram":
             assert samples == {"_bucket", "_count", "_sum"}, family.name
             assert family.name.endswith(UNITS), family.name
-            _check_buckets(found, family.name)
+            _check_buckets(scraped, family.name)
         else:
             assert samples <= {"", "_info"}, family.name
 
 
-def _check_buckets(found: Scrape, name: str) -> None:
-    buckets = [(float(dict(labels)["le"]), v) for (n, labels), v in found.values.items() if n == f"{name}_bucket"]
+def _check_buckets(scraped: Scrape, name: str) -> None:
+    buckets = [(float(dict(labels)["le"]), v) for (n, labels), v in scraped.values.items() if n == f"{name}_bucket"]
     assert [bound for bound, _ in buckets] == sorted({bound for bound, _ in buckets})
     assert [count for _, count in buckets] == sorted(count for _, count in buckets), "cumulative"
-    assert buckets[-1] == (math.inf, found.value(f"{name}_count"))
+    assert buckets[-1] == (math.inf, scraped.value(f"{name}_count"))

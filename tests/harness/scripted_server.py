@@ -1,4 +1,4 @@
-"""One server machine and hand-made peers: every message and every moment is the test's own."""
+"""A single server machine for which the test scripts every message and the clock."""
 
 from __future__ import annotations
 
@@ -46,11 +46,12 @@ def layout(dimension: int = 8, statistics: int = 0, name: str = "w") -> Layout:
 
 
 class Desk:
-    """A server whose clock and peers are in the test's hands.
+    """A server machine whose clock and peers the test controls.
 
     Args:
-        config, limits: changes to a run of dense float32 rounds without an end and to a patient server.
-        sizes: how the model is cut.
+        config: Overrides for the `RunConfig`, which defaults to dense rounds with one local step.
+        limits: Overrides for the `ServerLimits`, which default to long timeouts.
+        sizes: Bucket and message sizes of the run.
     """
 
     def __init__(
@@ -62,13 +63,13 @@ class Desk:
         limits: dict[str, Any] | None = None,
         sizes: Sizes = Sizes(),
     ) -> None:
-        given: dict[str, Any] = {"selection": SelectionKind.ALL, "local_steps": 1} | (config or {})
-        patience: dict[str, Any] = {"worker_timeout_s": 1e6, "recovery_timeout_s": 60.0, "start_delay_s": 5.0} | (
+        config_fields: dict[str, Any] = {"selection": SelectionKind.ALL, "local_steps": 1} | (config or {})
+        limit_fields: dict[str, Any] = {"worker_timeout_s": 1e6, "recovery_timeout_s": 60.0, "start_delay_s": 5.0} | (
             limits or {}
         )
-        patience["sizes"] = sizes
+        limit_fields["sizes"] = sizes
         self.now = 0.0
-        self.machine = ServerMachine(RunConfig(**given), ServerLimits(**patience), RUN, self.now)
+        self.machine = ServerMachine(RunConfig(**config_fields), ServerLimits(**limit_fields), RUN, self.now)
         self.layout = layout(dimension, statistics)
         self.vector = np.arange(dimension, dtype=np.float32)
         self.statistics = np.zeros(statistics, np.float32)
@@ -111,7 +112,7 @@ class Desk:
 
     def hello(self, peer: int, name: str | None = None, **changes: Any) -> list[fx.ServerEffect]:
         name = f"w{peer}" if name is None else name
-        told = Hello(
+        message = Hello(
             PROTOCOL_VERSION,
             b"",
             name,
@@ -120,7 +121,7 @@ class Desk:
             self.layout,
             state_checksum(self.vector, self.statistics),
         )
-        return self.send(peer, replace(told, **changes))
+        return self.send(peer, replace(message, **changes))
 
     def give_model(self, peer: int) -> None:
         values = np.concatenate([self.vector, self.statistics])
@@ -133,7 +134,7 @@ class Desk:
             self.send(peer, Ready(state.position))
 
     def start(self, *peers: int, **changes: Any) -> Desk:
-        """All of them join at once, the first gives the model, and round 1 opens."""
+        """Join all peers, send the initial model from the donor, and open round 1."""
         for peer in peers:
             self.hello(peer, **changes)
         self.tick(self.now + self.machine.limits.start_delay_s)
@@ -145,12 +146,12 @@ class Desk:
         return self
 
     def contribution(self, value: float = 1.0, *, part: int = 0, **changes: Any) -> Contribution:
-        """One whole part of the open round, all of it the same value."""
+        """Return a contribution that fills one bucket of the open round with `value`."""
         current = self.machine.open_round
         assert current is not None
-        which = current.buckets[part]
-        kind = WireDtype.FLOAT32 if which.is_buffer else current.plan.wire_dtype
-        payload = encode(np.full(which.size, value, np.float32), kind)
+        selected = current.buckets[part]
+        dtype = WireDtype.FLOAT32 if selected.is_buffer else current.plan.wire_dtype
+        payload = encode(np.full(selected.size, value, np.float32), dtype)
         message = Contribution(self.machine.term, current.plan.round, part, 0, payload, current.checksum)
         return replace(message, **changes)
 
@@ -160,14 +161,14 @@ class Desk:
         for message in [self.contribution(value, part=p.index) for p in current.buckets]:
             self.send(peer, message)
 
-    # --- what came of it ------------------------------------------------------------------------------------
+    # --- results --------------------------------------------------------------------------------------------
 
     def got(self, peer: int, kind: type[M]) -> list[M]:
         return [m for m in self.sent.get(peer, []) if isinstance(m, kind)]
 
     def last(self, peer: int, kind: type[M]) -> M | None:
-        found = self.got(peer, kind)
-        return found[-1] if found else None
+        messages = self.got(peer, kind)
+        return messages[-1] if messages else None
 
     def error(self, peer: int) -> LoscarError | None:
         return self.closed[peer].error if peer in self.closed else None
@@ -177,7 +178,7 @@ class Desk:
 
     @property
     def round(self) -> int:
-        """The last committed one."""
+        """Number of the last committed round."""
         assert self.machine.replica is not None
         return self.machine.replica.position.round
 

@@ -1,4 +1,4 @@
-"""`loscar` with little patience: what no option changes is a hundred times shorter than it is."""
+"""Runs `loscar` with much lower values for the timeouts and limits that have no command-line option."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ MILLISECONDS = {"grpc.server_handshake_timeout_ms": 500, "grpc.max_connection_id
 
 
 @dataclass(frozen=True, slots=True)
-class Impatient(config.StreamLimits):
-    """What is not among the options would not be shortened: then a test waits in vain."""
+class ShortStreamLimits(config.StreamLimits):
+    """Stream limits that are low enough for a test to reach."""
 
     max_fetches: int = FETCHES
     hello_timeout_s: float = HELLO_S
@@ -23,6 +23,6 @@ class Impatient(config.StreamLimits):
 
 
 if __name__ == "__main__":
-    config.StreamLimits = Impatient  # type: ignore[misc]
+    config.StreamLimits = ShortStreamLimits  # type: ignore[misc]
     channel.SERVER_OPTIONS[:] = [(name, MILLISECONDS.get(name, value)) for name, value in channel.SERVER_OPTIONS]
     sys.exit(main())

@@ -1,6 +1,6 @@
-"""A worker of a run in memory: production's session, a model that is a vector, and training that adds random steps.
+"""A worker for in-memory runs: the production sync code, a vector as the model, and random training steps.
 
-What a real worker's background thread would do for its training thread waits here until the schedule lets it happen.
+Work that a real worker hands to its I/O thread is queued here until the schedule runs it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Stream:
     outbox: deque[ServerMessage] = field(default_factory=deque)
     wire: deque[ServerMessage] = field(default_factory=deque)
     closing: bool = False
-    """The server has ended it; what is queued still goes out."""
+    """Whether the server has closed the stream. Queued messages are still delivered."""
 
     @property
     def down(self) -> list[ServerMessage]:
@@ -46,7 +46,7 @@ class Stream:
 
 
 class Vector(nn.Module):
-    """A model of one parameter, and perhaps one buffer."""
+    """A model with one parameter tensor and an optional buffer."""
 
     def __init__(self, values: Floats, statistics: int = 0) -> None:
         super().__init__()
@@ -56,26 +56,28 @@ class Vector(nn.Module):
 
 
 class SimWorker:
-    """One worker process.
+    """A simulated worker process.
 
     Args:
-        model, view: its model, with its first values.
-        engine: its half of the protocol.
-        rng: makes its steps.
-        clock: of the cluster, in seconds.
-        take: is told its contributions.
+        model: The local model with its initial values.
+        view: Flat view of `model`.
+        engine: Protocol state machine of the worker.
+        rng: Source of the random training steps.
+        clock: Returns the cluster's time in seconds.
+        record_contribution: Called with each contribution.
 
     Attributes:
-        session: production's.
-        stream: its connection.
-        followed: the server whose rounds it has taken part in last.
-        speed, link: shares of its chances to train, and to receive, that it takes.
-        turned: it works against the others from now on, see `chaos`.
-        progress: the sum of its steps since it took over the run's model, and of what others gave it, float64.
-        began: the round whose consensus it took over as its first model; 0 for the run's initial one, or a saved one.
-        resumed: it went on from a saved state.
-        posted: what its background thread has to do for its training thread.
-        history: the updates that it has merged.
+        session: The production synchronization code.
+        stream: Current connection, if any.
+        last_server: Server that most recently opened a round for this worker.
+        speed: Probability that the worker trains when the schedule picks it.
+        link: Probability that the worker receives when the schedule picks it.
+        malicious: Whether the worker has started to misbehave (see `random_schedules`).
+        progress: Sum of the steps since the model was initialized, adjusted after long absences, float64.
+        joined_round: Round whose global model initialized this worker, or 0 for an initial or restored model.
+        resumed: Whether the worker resumed from a checkpoint.
+        posted: Callbacks queued for the I/O thread.
+        history: Updates that the worker has merged.
     """
 
     def __init__(
@@ -85,7 +87,7 @@ class SimWorker:
         engine: WorkerEngine,
         rng: np.random.Generator,
         clock: Callable[[], float],
-        take: Callable[[Taken], None],
+        record_contribution: Callable[[Taken], None],
     ) -> None:
         self.name = engine.name
         self.engine = engine
@@ -102,7 +104,7 @@ class SimWorker:
         self._model = model
         self._view = view
         self._clock = clock
-        self._take = take
+        self._record_contribution = record_contribution
         self._timers: list[tuple[float, Callable[[], None]]] = []
         self._before = self.live
         self.session = SimulatedSync(
@@ -110,7 +112,7 @@ class SimWorker:
             engine,
             lambda message: self.send([message]),
             clock=clock,
-            call_later=lambda seconds, what: self._timers.append((clock() + seconds, what)),
+            call_later=lambda seconds, callback: self._timers.append((clock() + seconds, callback)),
             call_soon=self.posted.append,
             hooks=SessionHooks(observer=self),
         )
@@ -119,9 +121,9 @@ class SimWorker:
 
     @property
     def live(self) -> Floats:
-        """The model's parameters; changes of the array change the model."""
-        found: Floats = self._view.storages[0].numpy()
-        return found
+        """Writable view of the model's parameters."""
+        parameters: Floats = self._view.storages[0].numpy()
+        return parameters
 
     @live.setter
     def live(self, values: Floats) -> None:
@@ -129,7 +131,7 @@ class SimWorker:
 
     @property
     def statistics(self) -> Floats:
-        """The model's statistics; changes of the array change the model."""
+        """Writable view of the model's buffer."""
         buffer = self._model.running_mean
         return np.empty(0, np.float32) if buffer is None else buffer.numpy()
 
@@ -161,41 +163,40 @@ class SimWorker:
 
     @property
     def open(self) -> we.RoundOpened | None:
-        """The round that waits for its training thread."""
-        found = self.session.mailbox.pending_round
-        return None if found is None else found.announcement
+        """The open round that is waiting for the training thread, if any."""
+        pending = self.session.mailbox.pending_round
+        return None if pending is None else pending.announcement
 
     @property
     def updates(self) -> list[we.ModelUpdate]:
-        """What it has not merged yet."""
+        """Updates that have not been merged yet."""
         return [ready.update for ready in self.session.mailbox.updates]
 
     @property
     def out(self) -> bool:
-        """Nothing more is to be expected of it."""
+        """Whether the worker has finished, crashed, failed or turned malicious."""
         return self.finished or self.crashed or self.turned or self.error is not None
 
-    def settled(self, twin: FlatModel) -> Floats | None:
-        """The live vector as it will be once everything that waits is merged; None if that depends on more than the
-        updates.
+    def settled(self, scratch_model: FlatModel) -> Floats | None:
+        """Return the parameters as they will be after all pending merges, or None after a long absence.
 
         Args:
-            twin: of a model like its own, whose values do not matter.
+            scratch_model: A model with the same layout, whose values are overwritten.
         """
         waiting = self.session.mailbox.updates
         if any(isinstance(ready.update, we.CatchUpUpdate) and ready.update.long_absence for ready in waiting):
             return None
         if not waiting:
             return self.live.copy()
-        twin.load_parameters(self.live)
+        scratch_model.load_parameters(self.live)
         for ready in waiting:
-            twin.update_values(ready.selection, ready.apply_to)
-        return twin.read_parameters()
+            scratch_model.update_values(ready.selection, ready.apply_to)
+        return scratch_model.read_parameters()
 
-    # --- what happens ---------------------------------------------------------------------------------------
+    # --- events ------ ---------------------------------------------------------------------------------------
 
     def train(self) -> None:
-        """One boundary: everything that is due between two steps, then perhaps a step."""
+        """Do the work that is due between two steps, then take a step if training may continue."""
         if self.session.try_join() and self.session.advance_until_trainable():
             self.step()
 
@@ -208,29 +209,29 @@ class SimWorker:
         self.session.record_step()
 
     def gather(self) -> None:
-        """Take a snapshot for the open round, whatever the pace says."""
+        """Take a snapshot for the open round, regardless of the sync schedule."""
         assert self.session.try_join()
         opened = self.session.mailbox.pending_round
         assert opened is not None
         self.half._snapshot(opened)
 
     def merge(self) -> None:
-        """Merge all that waits, whatever the pace says."""
+        """Merge all pending updates, regardless of the sync schedule."""
         self.half.merge_pending()
 
     def hand_over(self) -> None:
-        """Its background thread does what it was told to."""
+        """Run the callbacks queued for the I/O thread."""
         while self.posted:
             self.posted.popleft()()
 
     def pass_time(self) -> None:
-        """Its background thread does what it wanted to do by now."""
+        """Run the I/O thread's timers that are due."""
         if not self._timers:
             return
         due = [timer for timer in self._timers if timer[0] <= self._clock()]
         self._timers = [timer for timer in self._timers if timer not in due]
-        for _, what in due:
-            what()
+        for _, callback in due:
+            callback()
 
     def send(self, messages: Iterable[WorkerMessage]) -> None:
         if self.stream is not None:
@@ -248,7 +249,7 @@ class SimWorker:
     # --- as the session's observer --------------------------------------------------------------------------
 
     def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
-        self._take(Taken.of(engine, record))
+        self._record_contribution(Taken.of(engine, record))
 
     def before_merge(self, update: we.ModelUpdate) -> None:
         self._before = self.live.copy()
@@ -256,6 +257,6 @@ class SimWorker:
     def after_merge(self, update: we.ModelUpdate) -> None:
         self.history.append(update)
         if isinstance(update, we.CatchUpUpdate) and update.long_absence:
-            # By the rejoin rule it may have given up some of its progress.
-            at = slice(None) if update.indices is None else update.indices
-            self.progress[at] += (self.live - self._before)[at] - (update.new_anchor - update.anchor)
+            # Rejoining after a long absence may discard part of the progress.
+            indices = slice(None) if update.indices is None else update.indices
+            self.progress[indices] += (self.live - self._before)[indices] - (update.new_anchor - update.anchor)

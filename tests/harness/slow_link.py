@@ -1,4 +1,4 @@
-"""Workers of which one has a far slower link than the others."""
+"""An in-memory cluster in which one worker has a much slower link than the others."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState
 
 SLOW_S, QUICK_S = 1.0, 0.05
-"""From a round's opening to the slow worker's contribution, and to the others'."""
+"""Seconds from the opening of a round to the contribution of the slow worker and of the other workers."""
 LEASE_S = 60.0
 
 
 class Steady(np.random.Generator):
-    """Steps that add the same to every coordinate."""
+    """A generator whose training steps add the same value to every coordinate."""
 
     def __init__(self, value: float) -> None:
         super().__init__(np.random.PCG64(0))
@@ -31,7 +31,7 @@ class Steady(np.random.Generator):
 
 
 class Road(Cluster):
-    """Workers of which the last one, `thin`, hears and is heard only every `slow_s`."""
+    """A cluster whose last worker, `slow_worker`, exchanges messages only every `slow_s` seconds."""
 
     slow_s = SLOW_S
 
@@ -45,7 +45,7 @@ class Road(Cluster):
         limits: dict[str, Any] | None = None,
         **config: object,
     ) -> None:
-        patient = ServerLimits(
+        server_limits = ServerLimits(
             min_workers=workers,
             worker_timeout_s=LEASE_S,
             round_timeout_s=1e6,
@@ -55,10 +55,10 @@ class Road(Cluster):
             **(limits or {}),
         )
         settings: Any = {"seed": 5} | config
-        made = RunConfig(**settings)
-        given: Any = {"limits": patient, "sizes": sizes, "identical": identical, "seed": seed}
-        super().__init__(workers, made, dimension=dimension, **given)
-        self.watchful = False  # these runs are long
+        run_config = RunConfig(**settings)
+        options: Any = {"limits": server_limits, "sizes": sizes, "identical": identical, "seed": seed}
+        super().__init__(workers, run_config, dimension=dimension, **options)
+        self.watchful = False  # These runs are too long to check after every event.
         self.connect_all()
         for worker in self.workers:
             self.deliver_up(worker)
@@ -88,7 +88,7 @@ class Road(Cluster):
         self.exchange(*workers)
 
     def exchange(self, *workers: SimWorker) -> None:
-        """All that is on its way arrives; behind the thin link not the answers to that."""
+        """Deliver the messages in flight. On the slow link, the replies to them wait for the next turn."""
         if workers != (self.thin,) or self.slow_s <= QUICK_S:
             self.drain(*workers)
             return
@@ -126,7 +126,7 @@ class Road(Cluster):
 
     @property
     def held(self) -> np.ndarray:
-        """What the rounds have carried, and what they still have to carry, float64."""
+        """The global model plus the error-feedback residual, float64."""
         assert self.machine.residual is not None
         return self.replica.vector.astype(float) + self.machine.residual
 
@@ -137,7 +137,7 @@ class Road(Cluster):
 
     @property
     def learned(self) -> np.ndarray:
-        """What the workers' contributions have in them, as their mean, float64."""
+        """Mean over the workers of the progress that they have contributed, float64."""
         self.drain(*(self.quick if self.slow_s > QUICK_S else self.workers))
         total = np.zeros(self.replica.vector.size)
         for worker in self.workers:

@@ -1,4 +1,4 @@
-"""Sizes with which a model of a few dozen coordinates takes the ways of a large one."""
+"""Sizes that make a model with a few dozen parameters take the code paths of a large model."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ SMALL = Sizes(
     gather_block_size=3,
     memory=MemoryLimits(large_model_size=7),
 )
-"""Rounds of many parts, parts of several messages, catch-ups of many slices, and soon of the whole vector; several
-rounds that consolidate the model or end a run; merges and copies with steps between their slices."""
+"""Sizes that split everything: rounds into many buckets, buckets and catch-ups into many chunks, full syncs and
+final rounds into several rounds, and merges and copies into blocks with steps in between.
+"""
 
 POLICY_SIZES = {
     "standard": Sizes(),

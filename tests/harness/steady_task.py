@@ -1,7 +1,7 @@
-"""A task whose every step moves every parameter by the same, so that steps can be counted in a model.
+"""A task in which each step adds a constant to every parameter, so that a model reveals its number of steps.
 
-What a process does is written to the file $TRACE: a JSON line a step with the batch's checksum and the number of steps
-that the optimizer remembers.
+Each step appends a JSON line to the file $TRACE, with the process id, the optimizer's step count and the checksum of
+the batch.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from tiny_task import Tiny
 from torch import Tensor, nn
 
 STEP = 2.0**-7
-"""How far a step moves a parameter; sums of it are exact in float32."""
+"""Amount that a step adds to each parameter. Its multiples are exact in float32."""
 
 
 class Counter:
-    """p ← p + STEP; remembers how often."""
+    """An optimizer that adds `STEP` to every parameter and counts its steps."""
 
     def __init__(self, parameters: list[nn.Parameter]) -> None:
         self._parameters = parameters
@@ -50,7 +50,7 @@ def checksum(batch: tuple[Tensor, ...]) -> int:
 
 
 class Steady(Tiny):
-    """The gradients are nobody's affair."""
+    """A task with a zero-initialized model and an optimizer that ignores gradients."""
 
     batch = 0
 

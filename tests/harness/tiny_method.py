@@ -1,4 +1,4 @@
-"""A method of one's own, for tests."""
+"""A custom method for tests."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from loscar.methods import Merge, MergeInput, Method
 
 @dataclass(frozen=True)
 class Still(Method):
-    """Workers learn nothing from each other."""
+    """A method that never merges, so workers do not learn from each other."""
 
     def merge(self, merge_input: MergeInput) -> Merge | None:
         return None

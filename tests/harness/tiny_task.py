@@ -1,4 +1,4 @@
-"""Tasks that start fast: made-up data, and an optimizer that does not import torch's compiler."""
+"""Tasks that start quickly, with synthetic data and an optimizer that does not import torch's compiler."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from loscar.tasks.base import ArrayDataset, Evaluation, Task
 
 
 class PlainSgd:
-    """p ← p − lr · gradient, and nothing else."""
+    """SGD without momentum or weight decay."""
 
     def __init__(self, parameters: list[nn.Parameter], lr: float) -> None:
         self._parameters = parameters
@@ -38,7 +38,7 @@ class PlainSgd:
 
 
 class Tiny(Task):
-    """Three classes in twelve dimensions."""
+    """Classification of 12-dimensional inputs into three classes."""
 
     hidden = 16
     normalised = False
@@ -59,19 +59,19 @@ class Tiny(Task):
 
 
 class Other(Tiny):
-    """The same data, another model."""
+    """The same data with a different model shape."""
 
     hidden = 17
 
 
 class Normalised(Tiny):
-    """With running statistics."""
+    """A variant with batch normalization, and therefore with buffers."""
 
     normalised = True
 
 
 class Diverging(Tiny):
-    """NaN with the first step: nothing large and finite reaches the others before."""
+    """A variant that produces NaN in the first step, so that no large finite update reaches other workers."""
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
         return super().loss(model, batch) * float("nan")
@@ -82,7 +82,7 @@ def broken() -> Tiny:
 
 
 class Gated(Tiny):
-    """Its evaluation makes the file $GATE.reached, and goes on when there is $GATE.open."""
+    """A variant whose evaluation creates the file $GATE.reached and then waits for the file $GATE.open."""
 
     def evaluate(self, model: nn.Module) -> Evaluation:
         gate = os.environ["GATE"]
@@ -93,7 +93,7 @@ class Gated(Tiny):
 
 
 class Regression(Tiny):
-    """Targets that are no classes."""
+    """A variant with continuous targets."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""One process of a trainer of several, started by torchrun: `trainer_script.py huggingface|lightning SERVER FOLDER`."""
+"""One rank of a distributed trainer under torchrun: `trainer_script.py huggingface|lightning SERVER DIRECTORY`."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class Net(nn.Module):
         return {"loss": (self.net(x) - labels).square().mean()}
 
 
-def huggingface(server: str, folder: Path) -> nn.Module:
+def huggingface(server: str, directory: Path) -> nn.Module:
     from transformers import Trainer, TrainingArguments
 
     from loscar.integrations.huggingface import LoscarCallback
 
     arguments = TrainingArguments(
-        str(folder), use_cpu=True, ddp_backend="gloo", num_train_epochs=100_000, save_steps=5, report_to="none"
+        str(directory), use_cpu=True, ddp_backend="gloo", num_train_epochs=100_000, save_steps=5, report_to="none"
     )
     model = Net()
     with LoscarCallback(server, name="several") as callback:
@@ -45,7 +45,7 @@ def huggingface(server: str, folder: Path) -> nn.Module:
     return model
 
 
-def lightning(server: str, folder: Path) -> nn.Module:
+def lightning(server: str, directory: Path) -> nn.Module:
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -64,11 +64,11 @@ def lightning(server: str, folder: Path) -> nn.Module:
             return torch.optim.SGD(self.parameters(), lr=0.05)
 
     model = Module()
-    callbacks = [LoscarCallback(server, name="several"), ModelCheckpoint(folder, every_n_train_steps=5)]
+    callbacks = [LoscarCallback(server, name="several"), ModelCheckpoint(directory, every_n_train_steps=5)]
     options: dict[str, Any] = {"logger": False, "enable_progress_bar": False, "callbacks": callbacks}
     trainer = Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=-1, max_steps=100, **options)
     trainer.fit(model, DataLoader(Samples(), 4))
-    trainer.save_checkpoint(folder / "later.ckpt")
+    trainer.save_checkpoint(directory / "later.ckpt")
     return model
 
 

@@ -1,4 +1,4 @@
-"""Random schedules in which links become thin and good again, streams break, and servers die or are paused."""
+"""Random schedules in which links slow down and recover, streams break, and servers crash or shut down."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from loscar_core.server.phases.handler import Phase
 
 
 class Weather(Road):
-    """A run whose links change."""
+    """A cluster whose links change speed at random."""
 
     def __init__(self, seed: int, **config: Any) -> None:
         self.draw = random.Random(f"weather {seed}")
@@ -44,13 +44,13 @@ class Weather(Road):
                 self.carry_out(self.machine, self.machine.shut_down(self.now))
                 self.save()
                 self.resume(self.checkpoints[-1:])
-        away = [w for w in self.workers if w.stream is None]
-        for worker in self.draw.sample(away, len(away)):
+        disconnected = [w for w in self.workers if w.stream is None]
+        for worker in self.draw.sample(disconnected, len(disconnected)):
             self.connect(worker)
             self.go(self.draw.choice([0.0, QUICK_S]))
 
     def resume(self, checkpoints: list[SavedState]) -> ServerMachine:
-        """The server is started again with the newest checkpoint."""
+        """Restart the server from the given checkpoints."""
         self.kill_server()
         self.checkpoints, self.random = checkpoints, random.Random(1)
         while self.start_server().phase is Phase.WAITING and checkpoints:
@@ -69,13 +69,13 @@ DEATHS = (*CHANGES, "a checkpoint", "the server dies", "the server is paused")
 
 @dataclass(frozen=True)
 class Links:
-    """What may happen."""
+    """Specification of a schedule: the events to draw from, and the sizes of the run."""
 
     changes: tuple[str, ...] = CHANGES
     sizes: Sizes = Sizes()
 
     def play(self, seed: int) -> Weather:
-        """One whole run with default settings. Raises AssertionError if it does not end with one model."""
+        """Run one schedule with default settings. Raises AssertionError unless all workers end with the same model."""
         run = Weather(seed, sizes=self.sizes)
         for _ in range(6):
             run.change(run.draw.choice(self.changes))
@@ -89,7 +89,7 @@ class Links:
         return run
 
     def run(self, seed: int) -> Weather:
-        """The same, audited: raises AssertionError unless the model has all that each worker has learned, once."""
+        """Run and audit one schedule. Raises AssertionError if any progress was lost or counted twice."""
         run = self.play(seed)
         assert Records.of(run).audited().failures == []
         return run

@@ -1,11 +1,12 @@
-"""What every state of a run is made of: which contribution is in it, once, and whose.
+"""Recomputes the states of a run from its contributions, and tracks which contributions each state includes.
 
-The account is told facts only: what each worker has taken for a round (`Taken`), and what a server has closed a round
-with (`Closed`). From these it works out each state anew: the consensus c and the remainder e, which later rounds still
-have to carry, equal to the server's bit for bit; and for each owner the sum of its contributions in both. So digests
-tell whether a server has added up what it says, and a worker's own sums tell whether all that it has learned is there.
+The inputs are the contributions of the workers (`SentContribution`) and the rounds that the server committed
+(`CommittedRound`). From these, `Accountant` recomputes the global model c and the error-feedback residual e bit for
+bit, as well as the sum of each owner's contributions in both. The digests then show whether the server aggregated
+what it reported, and the sums show whether all progress of a worker is accounted for.
 
-It has no I/O and knows neither machines nor processes: schedules in memory and the audit of real processes share it.
+The module performs no I/O. In-memory schedules and the audit of real processes both use it. Below, d is the number
+of parameters.
 """
 
 from __future__ import annotations
@@ -30,21 +31,21 @@ Doubles = NDArray[np.float64]
 
 
 class UnaccountedError(AssertionError):
-    """The facts contradict each other."""
+    """The records of a run contradict each other."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Taken:
-    """One contribution, as its worker took it.
+    """A contribution as recorded by its worker.
 
     Attributes:
-        incarnation: the worker's.
-        plan: of its round.
-        term: of the server that it was taken for.
-        base: digest of the state that its progress is measured from.
-        sent: δ̂ as the server decodes it, float32.
-        chosen: with an explicit selection its coordinates, int64 ascending; otherwise None.
-        owner: whose progress it is; None if nobody asks.
+        incarnation: Incarnation of the worker.
+        plan: Plan of the round.
+        term: Term of the server that the contribution was made for.
+        base_digest: Digest of the state that the progress is measured from.
+        sent: The update δ̂ as the server decodes it, float32.
+        indices: Ascending int64 coordinates for a top-k selection, otherwise None.
+        owner: Key under which the progress is summed, or None to leave it out of the sums.
     """
 
     incarnation: bytes
@@ -58,14 +59,14 @@ class Taken:
 
 @dataclass(frozen=True, slots=True)
 class FromAside:
-    """A server has taken in what a member contributed to a round of its own.
+    """A straggler's contribution that the server applied to its residual.
 
     Attributes:
-        incarnation: the member's.
-        plan: of that round.
-        term: the server's.
-        weights: of the contributions, per part.
-        base: digest of the member's state before that round.
+        incarnation: Incarnation of the straggler.
+        plan: Plan of the asynchronous round.
+        term: Term of the server.
+        weights: Aggregation weights of each bucket.
+        base_digest: Digest of the straggler's state before the round.
     """
 
     incarnation: bytes
@@ -77,15 +78,15 @@ class FromAside:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """A server has committed a round.
+    """A round that a server committed.
 
     Attributes:
-        plan: of the round.
-        term: the server's.
-        weights: of the contributions, per part.
-        parts: for each part who is in its sum, by slot.
-        aside: what came from aside since the round before, in order.
-        remainder_lost: the server went on from a worker's copy of the state before, which has no remainder.
+        plan: Plan of the round.
+        term: Term of the server.
+        weights: Aggregation weights of each bucket.
+        contributors: For each bucket, the incarnations included in its sum, ordered by slot.
+        async_updates: Straggler updates applied since the previous round, in order.
+        residual_lost: Whether the server recovered the previous state from a worker, which has no residual.
     """
 
     plan: RoundPlan
@@ -98,13 +99,14 @@ class Closed:
 
 @dataclass
 class Content:
-    """What one state is made of.
+    """A state of the run, broken down by contribution.
 
     Attributes:
-        vector: c, d float32.
-        remainder: e, d float32.
-        carried, waiting: by owner the sum of its contributions in c, and in e; d float64.
-        inside: the contributions that are in, with a bitmap of their parts.
+        vector: Global model c, float32 of shape (d,).
+        residual: Error-feedback residual e, float32 of shape (d,).
+        in_model: Sum of each owner's contributions in c, float64 of shape (d,).
+        in_residual: Sum of each owner's contributions in e, float64 of shape (d,).
+        included: Bitmap of the included buckets of each contribution.
     """
 
     vector: Floats
@@ -114,38 +116,38 @@ class Content:
     inside: dict[Taken, int] = field(default_factory=dict)
 
     def copy(self) -> Content:
-        carried, waiting = ({whose: sum_.copy() for whose, sum_ in of.items()} for of in (self.carried, self.waiting))
+        carried, waiting = ({key: sum_.copy() for key, sum_ in sums.items()} for sums in (self.carried, self.waiting))
         return Content(self.vector.copy(), self.remainder.copy(), carried, waiting, self.inside.copy())
 
     def of(self, owner: Hashable) -> Doubles:
-        """All that an owner has in it, d float64."""
+        """Return the sum of an owner's contributions in the model and the residual, float64 of shape (d,)."""
         return self.carried.get(owner, np.zeros(self.vector.size)) + self.waiting.get(owner, 0.0)
 
-    def count(self, taken: Taken, parts: int) -> None:
-        """These parts of a contribution get in, as a bitmap. Raises UnaccountedError if one is in already."""
-        if self.inside.get(taken, 0) & parts:
-            raise UnaccountedError(f"round {taken.plan.round}: a contribution is in twice")
-        self.inside[taken] = self.inside.get(taken, 0) | parts
+    def count(self, contribution: Taken, bucket_mask: int) -> None:
+        """Mark the buckets in a bitmap as included. Raises AccountingError if one is already included."""
+        if self.inside.get(contribution, 0) & bucket_mask:
+            raise UnaccountedError(f"round {contribution.plan.round}: a contribution is in twice")
+        self.inside[contribution] = self.inside.get(contribution, 0) | bucket_mask
 
-    def add(self, to: dict[Hashable, Doubles], taken: Taken, where: Indices, values: Floats) -> None:
-        """Add values of a contribution to its owner's sum in c or e."""
-        if taken.owner is not None:
-            to.setdefault(taken.owner, np.zeros(self.vector.size))[where] += values
+    def add(self, sums: dict[Hashable, Doubles], contribution: Taken, indices: Indices, values: Floats) -> None:
+        """Add values of a contribution to its owner's sum in `in_model` or `in_residual`."""
+        if contribution.owner is not None:
+            sums.setdefault(contribution.owner, np.zeros(self.vector.size))[indices] += values
 
-    def carry(self, where: Indices) -> None:
-        """A round has carried what was waiting at these coordinates."""
+    def carry(self, indices: Indices) -> None:
+        """Move the owners' sums at the given coordinates from the residual to the model."""
         for owner, values in self.waiting.items():
-            self.carried.setdefault(owner, np.zeros(self.vector.size))[where] += values[where]
-            values[where] = 0
+            self.carried.setdefault(owner, np.zeros(self.vector.size))[indices] += values[indices]
+            values[indices] = 0
 
 
 class Account:
-    """All contributions of a run, and the content of its states.
+    """Stores the contributions of a run and recomputes its states from them.
 
     Args:
-        seed: the run's.
-        dimension: d.
-        sizes: how the model is cut.
+        seed: Seed of the run.
+        num_parameters: Number of parameters of the model.
+        sizes: Bucket and message sizes of the run.
     """
 
     def __init__(self, seed: int, dimension: int, sizes: Sizes) -> None:
@@ -155,98 +157,121 @@ class Account:
         self._taken: dict[tuple[bytes, RoundPlan], list[Taken]] = defaultdict(list)
 
     def initial(self, vector: Floats) -> Content:
-        """The content of the run's first state."""
+        """Return the content of the run's initial state."""
         return Content(vector.copy(), np.zeros_like(vector))
 
-    def take(self, taken: Taken) -> None:
-        """A worker has taken a contribution; tell them in order."""
-        for whose in {taken.incarnation, worker_id_of(taken.incarnation)}:
-            self._taken[whose, taken.plan].append(taken)
+    def take(self, contribution: Taken) -> None:
+        """Record a contribution. Contributions must be recorded in the order in which they were made."""
+        for key in {contribution.incarnation, worker_id_of(contribution.incarnation)}:
+            self._taken[key, contribution.plan].append(contribution)
 
-    def where(self, taken: Taken) -> Indices:
-        """A contribution's coordinates."""
-        return as_indices(taken.plan.indexer(self._seed, self._dimension)) if taken.chosen is None else taken.chosen
+    def where(self, contribution: Taken) -> Indices:
+        """Return the coordinates of a contribution."""
+        return (
+            as_indices(contribution.plan.indexer(self._seed, self._dimension))
+            if contribution.chosen is None
+            else contribution.chosen
+        )
 
     def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[Taken]:
-        """What a member contributed to a round: usually the last of these. One that was resumed from a saved state may
-        have sent again what its former process took. Raises UnaccountedError if there is nothing."""
-        for whose in (incarnation, worker_id_of(incarnation)):
-            found = [taken for taken in self._taken.get((whose, plan), ()) if taken.term <= term]
-            if found:
-                return found
+        """Return a member's contributions to a round, oldest first.
+
+        The last one is usually the one that the server included. A worker that resumed from a checkpoint may have
+        resent a contribution of its previous process.
+
+        Raises:
+            AccountingError: If no such contribution was recorded.
+        """
+        for key in (incarnation, worker_id_of(incarnation)):
+            candidates = [
+                contribution for contribution in self._taken.get((key, plan), ()) if contribution.term <= term
+            ]
+            if candidates:
+                return candidates
         raise UnaccountedError(f"round {plan.round} has a contribution of {incarnation.hex()} that nobody took")
 
     def lose_remainder(self, content: Content) -> None:
-        """A server goes on with this state from a worker's copy."""
+        """Discard the residual, as a server does when it recovers the state from a worker."""
         content.remainder[:] = 0
         content.waiting.clear()
 
-    def take_in(self, content: Content, aside: FromAside) -> Taken:
-        """A contribution that was made aside gets into the remainder. Returns it.
+    def take_in(self, content: Content, update: FromAside) -> Taken:
+        """Apply a straggler's contribution to the residual, and return the contribution.
 
         Raises:
-            UnaccountedError: nobody has taken it, or it is in already.
+            AccountingError: If the contribution was never recorded or is already included.
         """
-        found = self.find(aside.incarnation, aside.plan, aside.term)
-        # Who was aside twice may have been in two rounds with the same plan.
-        taken = next((taken for taken in reversed(found) if taken.base == aside.base), found[-1])
-        where = self.where(taken)
-        content.count(taken, -1)
-        content.add(content.waiting, taken, where, taken.sent)
-        parts = aside.plan.buckets(self._seed, self._dimension, sizes=self._sizes)
-        for part, weights in zip(parts, aside.weights, strict=False):  # The last weights are those of the buffers.
-            positions = slice(part.start, part.stop)
-            content.remainder[where[positions]] += aggregate(weights, [taken.sent[positions]], part.size)
-        return taken
+        candidates = self.find(update.incarnation, update.plan, update.term)
+        # A worker that was demoted twice may have had two asynchronous rounds with the same plan.
+        contribution = next(
+            (contribution for contribution in reversed(candidates) if contribution.base == update.base), candidates[-1]
+        )
+        indices = self.where(contribution)
+        content.count(contribution, -1)
+        content.add(content.waiting, contribution, indices, contribution.sent)
+        buckets = update.plan.buckets(self._seed, self._dimension, sizes=self._sizes)
+        for bucket, weights in zip(buckets, update.weights, strict=False):  # The last weights are those of the buffers.
+            positions = slice(bucket.start, bucket.stop)
+            content.remainder[indices[positions]] += aggregate(weights, [contribution.sent[positions]], bucket.size)
+        return contribution
 
-    def close(self, content: Content, closed: Closed) -> Indices:
-        """Turn the content of a state into that of the next one; returns the round's coordinates.
+    def close(self, content: Content, committed: Closed) -> Indices:
+        """Advance `content` by one round in place, and return the coordinates of the round.
 
         Raises:
-            UnaccountedError: nobody has taken one of its contributions, or one is in already.
+            AccountingError: If a contribution of the round was never recorded or is already included.
         """
-        if closed.remainder_lost:
+        if committed.remainder_lost:
             self.lose_remainder(content)
-        for aside in closed.aside:
-            self.take_in(content, aside)
-        plan, changed = closed.plan, [np.empty(0, np.int64)]
+        for async_update in committed.aside:
+            self.take_in(content, async_update)
+        plan, changed = committed.plan, [np.empty(0, np.int64)]
         selected = as_indices(plan.indexer(self._seed, self._dimension))
-        parts = plan.buckets(self._seed, self._dimension, sizes=self._sizes)
-        for index, members in enumerate(closed.parts):
-            taken = [self.find(incarnation, plan, closed.term)[-1] for incarnation in members]
-            for each in taken:
-                content.count(each, 1 << index)
-            if index >= len(parts):
-                continue  # statistics
-            part = parts[index]
-            pieces = [_piece(each, part) for each in taken]
-            where = selected[part.start : part.stop]
+        buckets = plan.buckets(self._seed, self._dimension, sizes=self._sizes)
+        for index, members in enumerate(committed.parts):
+            contributions = [self.find(incarnation, plan, committed.term)[-1] for incarnation in members]
+            for contribution in contributions:
+                content.count(contribution, 1 << index)
+            if index >= len(buckets):
+                continue  # This bucket holds buffers.
+            bucket = buckets[index]
+            bucket_values = [_bucket_values(contribution, bucket) for contribution in contributions]
+            indices = selected[bucket.start : bucket.stop]
             if plan.is_top_k:
-                where = np.unique(np.concatenate([changed[0], *(chosen for chosen, _ in pieces if chosen is not None)]))
-            updates = np.zeros((len(taken), where.size), np.float32)
-            for each, update, (chosen, values) in zip(taken, updates, pieces, strict=True):
-                update[slice(None) if chosen is None else np.searchsorted(where, chosen)] = values
-                content.add(content.carried, each, where if chosen is None else chosen, values)
-            mean = aggregate(closed.weights[index], updates, where.size) + content.remainder[where]
-            answer = self._rounded(mean, part, plan.wire_dtype)
-            content.vector[where] += answer
-            content.remainder[where] = mean - answer
-            content.carry(where)
-            changed.append(where)
+                indices = np.unique(
+                    np.concatenate(
+                        [
+                            changed[0],
+                            *(top_k_indices for top_k_indices, _ in bucket_values if top_k_indices is not None),
+                        ]
+                    )
+                )
+            updates = np.zeros((len(contributions), indices.size), np.float32)
+            for contribution, update, (top_k_indices, values) in zip(
+                contributions, updates, bucket_values, strict=True
+            ):
+                update[slice(None) if top_k_indices is None else np.searchsorted(indices, top_k_indices)] = values
+                content.add(content.carried, contribution, indices if top_k_indices is None else top_k_indices, values)
+            mean = aggregate(committed.weights[index], updates, indices.size) + content.remainder[indices]
+            decoded = self._rounded(mean, bucket, plan.wire_dtype)
+            content.vector[indices] += decoded
+            content.remainder[indices] = mean - decoded
+            content.carry(indices)
+            changed.append(indices)
         return np.concatenate(changed)
 
-    def _rounded(self, mean: Floats, part: Bucket, kind: WireDtype) -> Floats:
-        """What of a part's mean is in its answer, each message of which is encoded by itself."""
-        answer, whole = np.empty_like(mean), Bucket(part.index, 0, mean.size, alignment=part.alignment)
-        for offset, length in chunk_ranges(whole, int(self._sizes.message_bytes / kind.itemsize)):
-            piece = slice(offset, offset + length)
-            answer[piece] = decode(encode_view(mean[piece], kind), kind, length)
-        return answer
+    def _rounded(self, mean: Floats, bucket: Bucket, dtype: WireDtype) -> Floats:
+        """Return the mean of a bucket after a round trip through the codec, which encodes each chunk separately."""
+        decoded, full_bucket = np.empty_like(mean), Bucket(bucket.index, 0, mean.size, alignment=bucket.alignment)
+        for offset, length in chunk_ranges(full_bucket, int(self._sizes.message_bytes / dtype.itemsize)):
+            chunk = slice(offset, offset + length)
+            decoded[chunk] = decode(encode_view(mean[chunk], dtype), dtype, length)
+        return decoded
 
 
-def _piece(taken: Taken, part: Bucket) -> tuple[Indices | None, Floats]:
-    """A contribution's values in a part, and their coordinates if it has chosen them."""
-    if taken.chosen is None:
-        return None, taken.sent[part.start : part.stop]
-    start, stop = np.searchsorted(taken.chosen, (part.start, part.stop))
-    return taken.chosen[start:stop], taken.sent[start:stop]
+def _bucket_values(contribution: Taken, bucket: Bucket) -> tuple[Indices | None, Floats]:
+    """Return the top-k coordinates (or None) and the values of a contribution within a bucket."""
+    if contribution.chosen is None:
+        return None, contribution.sent[bucket.start : bucket.stop]
+    start, stop = np.searchsorted(contribution.chosen, (bucket.start, bucket.stop))
+    return contribution.chosen[start:stop], contribution.sent[start:stop]

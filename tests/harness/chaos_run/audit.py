@@ -1,17 +1,16 @@
-"""Audits a run: was anything that a worker has learned lost, or counted twice?
+"""Audits a finished run for worker progress that was lost or counted twice.
 
-It compares three independent records: the server's event log lists who is in each committed round, the workers' books
-hold the contributions themselves, and at the end each worker writes its model and the sum of what it has learned (see
-`audit_log`). From these it finds the history of the final state along the digest chain, works out each state anew (see
-`accounting`), and checks
+The audit compares three independent records: the server's event log lists the contributors of each round, the
+workers' audit logs hold the contributions, and each worker's final record holds its model and the sum of its steps
+(see `audit_log`). It follows the digest chain back from the final state, recomputes each state (see `accounting`),
+and checks:
 
-- replicas: all workers hold the same state, and after a final round their models are this state, to the bit;
-- rounds: each round's digest is that of the contributions that the server says are in it, each of them once;
-- balance: for each worker, what it has learned and still has (x − a, nothing after a final round) and what the final
-  state has of its contributions make all that it has learned.
+- Replicas: all workers hold the same state. After a final round, their models equal it bit for bit.
+- Rounds: each digest matches the contributions that the server reported, each included once.
+- Balance: a worker's unsent progress (x − a) plus its included contributions equal the sum of its steps.
 
-This holds for any settings, for members aside, and for workers that were resumed from a saved state: what a killed
-process did after its last save is lost, and not in the books. The model must have no buffers.
+The checks hold for any settings, for stragglers, and for workers that resumed from a checkpoint. Steps that a killed
+process took after its last checkpoint are lost and are not in the audit log. The model must have no buffers.
 """
 
 from __future__ import annotations
@@ -39,18 +38,21 @@ ROUNDING = 2e-5
 """Largest rounding error per coordinate after thousands of merges in float32; contributions are about 1e-2."""
 
 LAST_ROUNDING = {WireDtype.FLOAT32: 0.0, WireDtype.INT4: 1 / 13}
-"""Nobody sends what the last contribution rounds off: at most this share of its largest value, by type; int8 and others
-have `OTHERS`."""
+"""Bound on the rounding error of a worker's last contribution, as a fraction of its largest value. No later round
+corrects this error. Other dtypes use `DEFAULT_FINAL_ROUNDING`.
+"""
 OTHERS = 1 / 250
 
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """A worker's final record.
+    """The record that a worker writes when it exits.
 
     Attributes:
-        values: the contents of its JSON file.
-        live, anchor, learned: see `audit_log`.
+        values: Contents of the worker's JSON file.
+        live: Parameters of the local model.
+        anchor: The worker's replica of the global model.
+        learned: Sum of the worker's optimizer steps.
     """
 
     values: dict[str, Any]
@@ -68,9 +70,9 @@ class Evidence:
     """All records of a run.
 
     Attributes:
-        events: the server's event log.
-        sent: every contribution, by the name of its file, see `audit_log`.
-        endings: of the workers that ended properly.
+        events: The server's event log.
+        sent: Contributions by the name of the file that holds them (see `audit_log`).
+        final_records: Records of the workers that exited cleanly.
     """
 
     events: list[Event]
@@ -78,30 +80,32 @@ class Evidence:
     endings: list[Ending]
 
     @classmethod
-    def read(cls, folder: Path, names: Sequence[str]) -> Evidence:
-        endings = []
-        for path in (folder / f"{name}.json" for name in names):
+    def read(cls, directory: Path, names: Sequence[str]) -> Evidence:
+        final_records = []
+        for path in (directory / f"{name}.json" for name in names):
             if path.exists():
                 with np.load(path.with_suffix(".npz")) as arrays:
-                    endings.append(Ending(json.loads(path.read_text(encoding="utf-8")), **arrays))
-        sent = {path.name: list(read_sent(path)) for path in sorted(folder.glob("*.sent"))}
-        return cls(read_events(folder / "events.jsonl"), sent, endings)
+                    final_records.append(Ending(json.loads(path.read_text(encoding="utf-8")), **arrays))
+        sent = {path.name: list(read_sent(path)) for path in sorted(directory.glob("*.sent"))}
+        return cls(read_events(directory / "events.jsonl"), sent, final_records)
 
     def owned(self) -> Iterator[Taken]:
-        """The contributions, each with the worker in whose final balance it counts."""
+        """Yield each contribution with `owner` set to the worker in whose final balance it counts."""
         owners: dict[tuple[str, int], str] = {}
-        for ending in self.endings:
-            for file, first, end in ending.values["lives"]:
-                owners |= dict.fromkeys(((file, number) for number in range(first, end)), ending.name)
+        for final_record in self.endings:
+            for file, first, end in final_record.values["lives"]:
+                owners |= dict.fromkeys(((file, number) for number in range(first, end)), final_record.name)
         for file, contributions in self.sent.items():
-            for number, taken in enumerate(contributions):
-                yield replace(taken, owner=owners.get((file, number)))
+            for number, contribution in enumerate(contributions):
+                yield replace(contribution, owner=owners.get((file, number)))
 
 
 @dataclass
 class Audit:
-    """The result of an audit; `failures` is empty if everything is accounted for. `servers` is the number of server
-    processes that had the run, one after the other."""
+    """Result of an audit.
+
+    `failures` is empty if the audit passed. `servers` counts the server processes that served the run in succession.
+    """
 
     failures: list[str] = field(default_factory=list)
     rounds: int = 0
@@ -115,7 +119,7 @@ class Audit:
     live_mean: Doubles | None = None
 
     def figures(self) -> dict[str, Any]:
-        """The audit's part of the verdict."""
+        """Return the fields that the audit adds to the verdict."""
         return {
             "rounds": self.rounds,
             "rounds_committed": self.committed,
@@ -129,142 +133,152 @@ class Audit:
 
 
 def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Event, Closed]]:
-    """The rounds that lead to a state, oldest first, found by their digests."""
+    """Return the rounds that lead to a state, oldest first, by following the digest chain."""
     committed: dict[tuple[int, int], tuple[Event, Closed]] = {}
-    taken_in: dict[tuple[int, int], list[FromAside]] = defaultdict(list)  # by the position that they came after
-    aside: list[FromAside] = []  # since the last round of this process, or in the checkpoint that it went on from
+    applied_at: dict[tuple[int, int], list[FromAside]] = defaultdict(list)  # Keyed by the preceding position.
+    async_updates: list[FromAside] = []  # Applied since this server's last round, or restored from its checkpoint.
     lost = False
     for e in events:
         match e["event"]:
             case "running":
                 lost, known = not e["has_residual"], e["async_applied"]
-                before = taken_in[tuple(e["position"])] if e["has_residual"] else []
-                aside = [each for each in before if each.plan.round <= known.get(each.incarnation.hex(), 0)]
+                before = applied_at[tuple(e["position"])] if e["has_residual"] else []
+                async_updates = [
+                    update for update in before if update.plan.round <= known.get(update.incarnation.hex(), 0)
+                ]
             case "async-update":
                 weights = weights_from_fields(e)
-                aside.append(
+                async_updates.append(
                     FromAside(bytes.fromhex(e["member"]), plan_from_fields(e), e["term"], weights, e["previous"])
                 )
-                taken_in[tuple(e["position"])].append(aside[-1])
+                applied_at[tuple(e["position"])].append(async_updates[-1])
             case "round":
-                parts = tuple(tuple(map(bytes.fromhex, part)) for part in e["buckets"])
-                closed = Closed(plan_from_fields(e), e["term"], weights_from_fields(e), parts, tuple(aside), lost)
-                committed[e["round"], e["digest"]] = e, closed
-                aside, lost = [], False
-    found: list[tuple[Event, Closed]] = []
+                contributors = tuple(tuple(map(bytes.fromhex, bucket)) for bucket in e["buckets"])
+                committed_round = Closed(
+                    plan_from_fields(e), e["term"], weights_from_fields(e), contributors, tuple(async_updates), lost
+                )
+                committed[e["round"], e["digest"]] = e, committed_round
+                async_updates, lost = [], False
+    rounds: list[tuple[Event, Closed]] = []
     while entry := committed.get((round_, digest)):
-        found.append(entry)
+        rounds.append(entry)
         round_, digest = round_ - 1, entry[0]["previous"]
-    return found[::-1]
+    return rounds[::-1]
 
 
-def replay(account: Account, initial: Floats, rounds: Sequence[tuple[Event, Closed]]) -> Content:
-    """Work out the last state. Raises UnaccountedError if a round is not what the server says."""
-    content, nothing = account.initial(initial), np.empty(0, np.float32)
-    digest = Replica.initial(initial, nothing).digest
-    for event, closed in rounds:
+def replay(accountant: Account, initial: Floats, rounds: Sequence[tuple[Event, Closed]]) -> Content:
+    """Recompute the final state. Raises AccountingError if a round differs from the server's log."""
+    content, no_buffers = accountant.initial(initial), np.empty(0, np.float32)
+    digest = Replica.initial(initial, no_buffers).digest
+    for event, committed_round in rounds:
         if event["previous"] != digest:
-            raise UnaccountedError(f"round {closed.plan.round} does not build on the state before it")
-        where = account.close(content, closed)
-        before = Replica(initial, nothing, digest=digest)
-        digest = before.next_digest(closed.plan, where, content.vector[where], None)
+            raise UnaccountedError(f"round {committed_round.plan.round} does not build on the state before it")
+        indices = accountant.close(content, committed_round)
+        before = Replica(initial, no_buffers, digest=digest)
+        digest = before.next_digest(committed_round.plan, indices, content.vector[indices], None)
         if digest != event["digest"]:
-            raise UnaccountedError(f"round {closed.plan.round} cannot be computed from what was sent")
+            raise UnaccountedError(f"round {committed_round.plan.round} cannot be computed from what was sent")
     return content
 
 
-def balance(ending: Ending, own: Sequence[Taken], account: Account, content: Content) -> dict[str, Any]:
-    """Balance a worker's books: compare all that it has learned with what the final state has of it, and what it kept.
+def balance(
+    final_record: Ending, contributions: Sequence[Taken], accountant: Account, content: Content
+) -> dict[str, Any]:
+    """Compare the sum of a worker's steps with its included contributions plus its unsent progress.
 
     Args:
-        own: its contributions that count.
-        content: of the final state.
+        final_record: Final record of the worker.
+        contributions: Contributions that count toward the worker's balance.
+        accountant: Holds all contributions of the run.
+        content: Content of the final state.
     """
-    kept = ending.live - ending.anchor.astype(np.float64)
-    error = ending.learned - kept - content.of(ending.name)
-    rounded = (LAST_ROUNDING.get(t.plan.wire_dtype, OTHERS) * _largest(t) for t in own if t.plan.kind.ends_training)
+    unsent = final_record.live - final_record.anchor.astype(np.float64)
+    error = final_record.learned - unsent - content.of(final_record.name)
+    rounded = (
+        LAST_ROUNDING.get(t.plan.wire_dtype, OTHERS) * _largest(t) for t in contributions if t.plan.kind.ends_training
+    )
     allowed = ROUNDING + max(rounded, default=0.0)
     worst = float(np.abs(error).max())
     lost = doubled = 0
-    for taken in own if not worst <= allowed else ():
-        where = account.where(taken)
-        sign = -1 if taken in content.inside else 1
-        if _largest(taken) > 2 * allowed and np.abs(error[where] - sign * taken.sent).max() <= allowed:
-            error[where] -= sign * taken.sent
+    for contribution in contributions if not worst <= allowed else ():
+        indices = accountant.where(contribution)
+        sign = -1 if contribution in content.inside else 1
+        if _largest(contribution) > 2 * allowed and np.abs(error[indices] - sign * contribution.sent).max() <= allowed:
+            error[indices] -= sign * contribution.sent
             lost, doubled = lost + (sign > 0), doubled + (sign < 0)
-    told = ending.values
+    values = final_record.values
     return {
-        **{key: told[key] for key in ("name", "steps", "reconnects")},
-        "lives": len(told["lives"]),
-        "sent": told["contributions"]["sent"],
-        "in_consensus": sum(taken in content.inside for taken in own),
+        **{key: values[key] for key in ("name", "steps", "reconnects")},
+        "lives": len(values["lives"]),
+        "sent": values["contributions"]["sent"],
+        "in_consensus": sum(contribution in content.inside for contribution in contributions),
         "lost": lost,
         "doubled": doubled,
         "error": worst,
         "allowed": allowed,
-        "learned": float(np.abs(ending.learned).max()),
+        "learned": float(np.abs(final_record.learned).max()),
     }
 
 
-def _largest(taken: Taken) -> float:
-    return float(np.abs(taken.sent).max(initial=0.0))
+def _largest(contribution: Taken) -> float:
+    return float(np.abs(contribution.sent).max(initial=0.0))
 
 
-def audit(evidence: Evidence, names: Sequence[str], seed: int, initial: Floats, sizes: Sizes = Sizes()) -> Audit:
-    """Check a finished run.
+def audit(records: Evidence, names: Sequence[str], seed: int, initial: Floats, sizes: Sizes = Sizes()) -> Audit:
+    """Audit a finished run.
 
     Args:
-        evidence: the run's records.
-        names: workers that must have ended properly.
-        seed: the run's.
-        initial: the run's initial model.
-        sizes: how it was cut.
+        records: Records of the run.
+        names: Workers that must have exited cleanly.
+        seed: Seed of the run.
+        initial: Initial parameters of the model.
+        sizes: Bucket and message sizes of the run.
     """
     result = Audit()
-    say = result.failures.append
-    endings = evidence.endings
-    result.committed = sum(e["event"] == "round" for e in evidence.events)
-    lives = [e["event"] for e in evidence.events if e["event"] in ("serving", "running")]
-    result.servers = list(pairwise(lives)).count(("serving", "running"))
-    silent = set(names) - {e.name for e in endings}
-    if silent:
-        say(f"{', '.join(sorted(silent))} did not end in order")
-    if not endings:
+    fail = result.failures.append
+    final_records = records.endings
+    result.committed = sum(e["event"] == "round" for e in records.events)
+    server_events = [e["event"] for e in records.events if e["event"] in ("serving", "running")]
+    result.servers = list(pairwise(server_events)).count(("serving", "running"))
+    missing = set(names) - {e.name for e in final_records}
+    if missing:
+        fail(f"{', '.join(sorted(missing))} did not end in order")
+    if not final_records:
         return result
-    first = endings[0]
-    for e in endings:
+    first = final_records[0]
+    for e in final_records:
         same = e.values["position"] == first.values["position"] and e.values["digest"] == first.values["digest"]
         if not same or e.anchor.tobytes() != first.anchor.tobytes():
-            say(f"{e.name} holds another state than {first.name}")
-    rounds = history(evidence.events, first.values["digest"], first.values["position"][1])
+            fail(f"{e.name} holds another state than {first.name}")
+    rounds = history(records.events, first.values["digest"], first.values["position"][1])
     if not rounds or rounds[0][1].plan.round != 1:
-        say("the final state does not go back to round 1 in the server's log")
+        fail("the final state does not go back to round 1 in the server's log")
         return result
     result.rounds = rounds[-1][1].plan.round
-    account, own = Account(seed, initial.size, sizes), defaultdict[str, list[Taken]](list)
-    for taken in evidence.owned():
-        account.take(taken)
-        if taken.owner is not None:
-            own[str(taken.owner)].append(taken)
+    accountant, contributions_of = Account(seed, initial.size, sizes), defaultdict[str, list[Taken]](list)
+    for contribution in records.owned():
+        accountant.take(contribution)
+        if contribution.owner is not None:
+            contributions_of[str(contribution.owner)].append(contribution)
     try:
-        content = replay(account, initial, rounds)
+        content = replay(accountant, initial, rounds)
     except UnaccountedError as error:
-        say(str(error))
+        fail(str(error))
         return result
     if content.vector.tobytes() != first.anchor.tobytes():
-        say("the replayed consensus is not the one that the workers hold")
+        fail("the replayed consensus is not the one that the workers hold")
     result.included = len(content.inside)
-    result.aside = sum(taken.plan.kind.is_async for taken in content.inside)
-    for e in endings:
+    result.aside = sum(contribution.plan.kind.is_async for contribution in content.inside)
+    for e in final_records:
         if rounds[-1][1].plan.kind.ends_training and e.live.astype(np.float32).tobytes() != e.anchor.tobytes():
-            say(f"{e.name}: its model is not the run's")
-        ledger = balance(e, own[e.name], account, content)
-        result.ledgers.append(ledger)
-        if not ledger["error"] <= ledger["allowed"]:
-            lost, doubled = ledger["lost"], ledger["doubled"]
-            why = f": {lost} contributions lost, {doubled} counted twice" if lost or doubled else ""
-            say(f"{e.name}: its books are out of balance by {ledger['error']:.3g}{why}")
-            result.lost += lost or not doubled  # if nothing explains it, something is lost
+            fail(f"{e.name}: its model is not the run's")
+        worker_balance = balance(e, contributions_of[e.name], accountant, content)
+        result.ledgers.append(worker_balance)
+        if not worker_balance["error"] <= worker_balance["allowed"]:
+            lost, doubled = worker_balance["lost"], worker_balance["doubled"]
+            detail = f": {lost} contributions lost, {doubled} counted twice" if lost or doubled else ""
+            fail(f"{e.name}: its books are out of balance by {worker_balance['error']:.3g}{detail}")
+            result.lost += lost or not doubled  # An unexplained imbalance counts as a loss.
             result.doubled += doubled
-    result.live_mean = np.mean([e.live for e in endings], axis=0)
+    result.live_mean = np.mean([e.live for e in final_records], axis=0)
     return result

@@ -1,4 +1,4 @@
-"""The schedule of faults of a chaos run, made from a seed."""
+"""Generates the fault schedule of a chaos run from a seed."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ from dataclasses import dataclass
 from chaos_run.options import KINDS, ChaosOptions
 
 LEASE_S = 5.0
-"""The run's lease; a few faults last longer than that."""
+"""Worker timeout of the run. A few faults last longer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One planned fault.
+    """A planned fault.
 
     Attributes:
-        at_s: when, from the run's start.
-        kind: see `KINDS`.
-        worker: the number of the worker, for faults that hit one.
-        duration_s: length of a pause or cut, time until a killed process is restarted, or until a link is good again.
-        up, down: directions of a cut.
-        rounds: a server is killed once it has closed so many.
+        at_s: Seconds from the start of the run.
+        kind: A key of `KINDS`.
+        worker: Index of the affected worker, if the fault affects one.
+        duration_s: Length of a pause, link cut or slowdown, or the time until a killed process restarts.
+        up: Whether a cut blocks traffic to the server.
+        down: Whether a cut blocks traffic from the server.
+        rounds: Number of further rounds that the server commits before it is killed.
     """
 
     at_s: float
@@ -34,19 +35,19 @@ class Fault:
 
 
 def plan_faults(options: ChaosOptions) -> list[Fault]:
-    """Make the schedule: every kind once, if there is time, then at random by weight."""
+    """Return the schedule: each kind once if time permits, then kinds drawn at random by weight."""
     rng, kinds = random.Random(f"chaos/{options.seed}"), options.kinds or tuple(KINDS)
-    at_s, faults, once = 0.0, list[Fault](), rng.sample(kinds, len(kinds))
+    at_s, faults, unused_kinds = 0.0, list[Fault](), rng.sample(kinds, len(kinds))
     while (at_s := at_s + rng.expovariate(options.fault_rate)) < options.faulty_s:
-        kind = once.pop() if once else rng.choices(kinds, [KINDS[kind] for kind in kinds])[0]
+        kind = unused_kinds.pop() if unused_kinds else rng.choices(kinds, [KINDS[kind] for kind in kinds])[0]
         victims = killable_workers(options) if "worker killed" in kind else range(options.workers)
-        ways = rng.choice(((True, True), (True, True), (True, False), (False, True)))
-        faults.append(Fault(at_s, kind, rng.choice(victims), _duration(rng, kind), *ways, rng.randint(1, 8)))
+        directions = rng.choice(((True, True), (True, True), (True, False), (False, True)))
+        faults.append(Fault(at_s, kind, rng.choice(victims), _duration(rng, kind), *directions, rng.randint(1, 8)))
     return faults
 
 
 def _duration(rng: random.Random, kind: str) -> float:
-    """Mostly short; sometimes long enough for a suspension, rarely longer than a lease."""
+    """Draw a duration that is usually short, sometimes causes a suspension, and rarely exceeds the lease."""
     if kind == "link thin":
         return rng.uniform(8.0, 16.0)
     if "killed" in kind:
@@ -57,6 +58,9 @@ def _duration(rng: random.Random, kind: str) -> float:
 
 
 def killable_workers(options: ChaosOptions) -> range:
-    """The workers that may be killed: half of them. Every second one is resumed from its saved state, the others start
-    as new workers. The ledgers of the other half cover the whole run."""
+    """Return the indices of the workers that may be killed, which are the first half.
+
+    Every second one resumes from its checkpoint, and the others restart as new workers. The audit logs of the second
+    half cover the entire run.
+    """
     return range(max(1, options.workers // 2))

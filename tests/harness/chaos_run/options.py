@@ -22,13 +22,16 @@ KINDS = {
     "server and worker killed": 0.5,
     "server killed with one worker ahead": 0.5,
 }
-"""Kinds of faults and their weights. In the last one, a commit reaches only one worker, so the round is abandoned, and
-that worker has to undo it (R3). Server faults stop all rounds for seconds, so most faults hit workers and links. Behind
-a thin link a worker takes part beside the rounds."""
+"""Fault kinds and their weights.
+
+Server faults stop all rounds for seconds, so most faults affect workers and links. A slow link turns its worker into
+a straggler. In the last kind, a commit reaches only one worker, so the round is abandoned and that worker must undo
+it (R3).
+"""
 
 
 def parse_kinds(text: str) -> tuple[str, ...]:
-    """Kinds of faults, separated by commas. Raises ConfigError for an unknown one."""
+    """Parse a comma-separated list of fault kinds. Raises ConfigError for an unknown kind."""
     kinds = tuple(kind.strip() for kind in text.split(","))
     for kind in kinds:
         if kind not in KINDS:
@@ -41,21 +44,21 @@ class ChaosOptions:
     """Options of `python -m chaos_run`.
 
     Attributes:
-        step_time_s: shortest time of a step.
-        calm_rounds: rounds without faults at the end; about ten exchange every coordinate once.
-        config: the run's; the seed is the one above.
+        step_time_s: Minimum duration of a training step.
+        calm_rounds: Number of fault-free rounds at the end. About ten rounds exchange every coordinate once.
+        config: Run configuration. Its seed is replaced by `seed`.
     """
 
     faulty_s: float = option(60.0, "how long faults are injected", "TIME", name="seconds", exclusive_minimum=0)
-    workers: int = option(8, "how many workers", "N", minimum=2)
-    seed: int = option(0, "seeds the faults, the run and the models", "N")
-    fault_rate: float = option(0.8, "faults a second", "F", name="faults", exclusive_minimum=0)
+    workers: int = option(8, "number of workers", "N", minimum=2)
+    seed: int = option(0, "seed for the faults, the run and the models", "N")
+    fault_rate: float = option(0.8, "faults per second", "F", name="faults", exclusive_minimum=0)
     kinds: tuple[str, ...] | None = option(
-        None, "only these, such as 'server killed,worker killed'", "KIND[,KIND…]", parse=parse_kinds
+        None, "inject only these kinds, such as 'server killed,worker killed'", "KIND[,KIND…]", parse=parse_kinds
     )
-    patience_s: float = option(3.0, "a server is killed once rounds go on, or after this time", "TIME", minimum=0)
-    no_baseline: bool = option(False, "leave out the undisturbed run to compare with")
-    output: Path | None = option(None, "keep logs and books here", "DIR")
+    patience_s: float = option(3.0, "maximum wait for rounds to commit before a server kill", "TIME", minimum=0)
+    no_baseline: bool = option(False, "skip the fault-free baseline run")
+    output: Path | None = option(None, "keep logs and audit records here", "DIR")
     step_time_s: float = 0.02
     calm_rounds: int = 40
     config: RunConfig = field(default_factory=RunConfig)

@@ -31,10 +31,10 @@ from loscar_proto.rpc.auth import ClientSecurity
 log = logging.getLogger("loscar.chaos")
 
 LINKS = ("rtt=4ms,rate=50mbit", "rtt=20ms,rate=50mbit", "rtt=60ms,rate=20mbit", "rtt=120ms,rate=20mbit")
-"""Unequal, so that a commit reaches one worker while it is still on its way to the others."""
+"""The links differ, so that a commit reaches one worker while it is still in flight to the others."""
 
-THIN = LinkSpec.parse("rtt=2.5s,rate=1mbit")
-"""So slow that the rounds do not wait for a worker behind it."""
+SLOW_LINK = LinkSpec.parse("rtt=2.5s,rate=1mbit")
+"""A link slow enough to turn its worker into a straggler."""
 
 START_S, SETTLE_S, END_S = 120.0, 60.0, 60.0
 STATUS_S, EVENT_S = 0.1, 0.003
@@ -43,7 +43,7 @@ AHEAD_S = 0.04
 
 
 def free_port() -> int:
-    """A free port of 127.0.0.1."""
+    """Return a free port on 127.0.0.1."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
@@ -52,14 +52,14 @@ def free_port() -> int:
 
 @dataclass
 class Process:
-    """A process that is restarted when it dies, until it ends by itself.
+    """A supervised process that is restarted until it exits on its own.
 
     Attributes:
-        child: the present process, or the last one.
-        starts: number of starts.
-        down_s: time from a kill to the restart.
-        killed: whether a fault has killed the child.
-        ended: set when the process has ended by itself.
+        child: The current or most recent child process.
+        starts: Number of times the process was started.
+        down_s: Delay between a kill and the restart.
+        killed: Whether a fault killed the child.
+        ended: Set when the process has exited on its own.
     """
 
     name: str
@@ -70,7 +70,7 @@ class Process:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def signal(self, number: int) -> bool:
-        """Send a signal; False if the process is not running."""
+        """Send a signal. Return False if the process is not running."""
         if self.child is None or self.child.returncode is not None:
             return False
         with contextlib.suppress(ProcessLookupError):
@@ -95,17 +95,17 @@ class Process:
 
 
 class ChaosRun:
-    """One run, disturbed by `faults`.
+    """A run of real processes into which faults are injected.
 
     Args:
-        options: see `ChaosOptions`.
-        folder: for logs and books; it must contain the workers' data.
-        faults: the schedule; empty for an undisturbed run.
+        options: Options of the run.
+        directory: Existing directory for logs and audit records.
+        faults: Fault schedule, empty for a baseline run.
 
     Attributes:
-        injected: number of faults that took effect, by kind.
-        failures: descriptions of what went wrong.
-        seconds: from the run's start until all workers were back after the last fault.
+        injected: Number of faults that took effect, by kind.
+        failures: Descriptions of what went wrong.
+        seconds: Time from the start of the run until all workers had recovered from the last fault.
     """
 
     def __init__(self, options: ChaosOptions, folder: Path, faults: list[Fault]) -> None:
@@ -127,10 +127,10 @@ class ChaosRun:
         self._client = Client(f"127.0.0.1:{self._port}", ClientSecurity())
 
     async def run(self) -> None:
-        """Start the run, inject the faults, wait until it has recovered, and end it. No process is left afterwards.
+        """Start the run, inject the faults, wait for recovery, and stop the run and all its processes.
 
         Raises:
-            WorkerFailedError: the run did not start, did not settle, or did not end.
+            WorkerFailedError: If the run did not start, recover or finish in time.
         """
         tasks: list[asyncio.Task[None]] = []
         try:
@@ -139,12 +139,12 @@ class ChaosRun:
             tasks += [asyncio.create_task(self._supervise(process)) for process in (self.server, *self.workers)]
             await self._until("the run to start", START_S, lambda s: s.phase == "running" and s.round >= 1)
             started = time.monotonic()
-            await self._disturb(started)
-            await self._settle()
+            await self._inject_all(started)
+            await self._wait_for_recovery()
             self.seconds = time.monotonic() - started
             self._ending = True
             await self._client.stop("the chaos is over")
-            await self._ended()
+            await self._wait_for_exit()
         finally:
             self._ending = True
             for process in (self.server, *self.workers):
@@ -160,8 +160,8 @@ class ChaosRun:
     # --- processes ------------------------------------------------------------------------------------------
 
     def _command(self, process: Process) -> tuple[str, dict[str, Any]]:
-        """The program and its settings. The server gets its checkpoints only at every second start."""
-        options, folder = self._options, self.folder
+        """Return the program and settings of a process. The server uses checkpoints only on every second start."""
+        options, directory = self._options, self.folder
         if process is self.server:
             settings = {
                 **to_settings(self.config),
@@ -173,10 +173,10 @@ class ChaosRun:
                 "recovery_timeout": "6s",
                 "start_delay": "500ms",
                 "linger": "10m",
-                "event_log": str(folder / "events.jsonl"),
+                "event_log": str(directory / "events.jsonl"),
             }
             if process.starts % 2 == 0:
-                settings |= {"checkpoint_dir": str(folder / "checkpoints"), "checkpoint_every": "1s", "resume": True}
+                settings |= {"checkpoint_dir": str(directory / "checkpoints"), "checkpoint_every": "1s", "resume": True}
             return "loscar_cli server", settings
         slot = self.workers.index(process)
         host, port = self._links[slot].address
@@ -190,14 +190,14 @@ class ChaosRun:
             "threads": 1,
             "connect_timeout": "2m",
             "server_timeout": "2m",
-            "folder": str(folder),
+            "folder": str(directory),
         }
-        if slot in killable_workers(options) and slot % 2 == 0:  # resumed from its state
-            settings |= {"checkpoint": str(folder / f"{process.name}.state"), "checkpoint_every": "1s"}
+        if slot in killable_workers(options) and slot % 2 == 0:  # This worker resumes from a checkpoint.
+            settings |= {"checkpoint": str(directory / f"{process.name}.state"), "checkpoint_every": "1s"}
         return "chaos_run.worker", settings
 
     async def _supervise(self, process: Process) -> None:
-        """Keep a process running; report a failure if it dies without a fault."""
+        """Keep a process running, and record a failure if it dies without an injected fault."""
         while True:
             process.killed = False
             program, settings = self._command(process)
@@ -214,7 +214,7 @@ class ChaosRun:
 
     # --- faults ---------------------------------------------------------------------------------------------
 
-    async def _disturb(self, started: float) -> None:
+    async def _inject_all(self, started: float) -> None:
         async with asyncio.TaskGroup() as pending:
             for fault in self._faults:
                 await asyncio.sleep(max(0.0, started + fault.at_s - time.monotonic()))
@@ -222,31 +222,31 @@ class ChaosRun:
             await asyncio.sleep(max(0.0, started + self._options.faulty_s - time.monotonic()))
 
     async def _inject(self, fault: Fault) -> None:
-        if await self._strike(fault):
+        if await self._apply_fault(fault):
             self.injected[fault.kind] += 1
             log.info("%.1f s: %s (w%d, %.2f s)", fault.at_s, fault.kind, fault.worker, fault.duration_s)
 
-    async def _strike(self, fault: Fault) -> bool:
-        """Inject a fault; False if its target was not running."""
-        worker, away_s = self.workers[fault.worker], fault.duration_s
+    async def _apply_fault(self, fault: Fault) -> bool:
+        """Inject a fault. Return False if its target was not running."""
+        worker, duration_s = self.workers[fault.worker], fault.duration_s
         links = self._links if "server" in fault.kind else [self._links[fault.worker]]
         match fault.kind:
             case "worker killed":
-                return worker.kill(away_s)
+                return worker.kill(duration_s)
             case "server killed" | "server and worker killed" | "server killed with one worker ahead":
-                async with self._killing:  # one after the other, each of a server that works
+                async with self._killing:  # Serialize the kills, so that each hits a working server.
                     return await self._kill_server(fault)
             case "worker stopped":
-                return await worker.pause(away_s)
+                return await worker.pause(duration_s)
             case "server stopped":
-                return await self.server.pause(away_s)
+                return await self.server.pause(duration_s)
             case "link cut" | "server cut off":
                 for link in links:
-                    link.cut(away_s, up=fault.up, down=fault.down)
+                    link.cut(duration_s, up=fault.up, down=fault.down)
             case "link thin":
                 (link,) = links
-                link.set_conditions(THIN)
-                await asyncio.sleep(away_s)
+                link.set_conditions(SLOW_LINK)
+                await asyncio.sleep(duration_s)
                 link.set_conditions(link.spec)
             case _:
                 for link in links:
@@ -254,31 +254,34 @@ class ChaosRun:
         return True
 
     async def _kill_server(self, fault: Fault) -> bool:
-        """Kill the server once it has closed some rounds. If one worker is to be ahead, the last commit reaches only
-        the one with the fastest link, which is then away until the others have gone on without it."""
-        away_s = fault.duration_s
+        """Kill the server after it has committed `fault.rounds` more rounds.
+
+        To put one worker ahead, the last commit reaches only the worker with the fastest link. That worker is then
+        paused while the others continue without it.
+        """
+        duration_s = fault.duration_s
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._options.patience_s):
-                await self._close_rounds(fault.rounds)
+                await self._wait_for_rounds(fault.rounds)
         if fault.kind == "server killed":
-            return self.server.kill(away_s)
+            return self.server.kill(duration_s)
         if fault.kind == "server and worker killed":
-            return self.workers[fault.worker].kill(away_s) | self.server.kill(away_s / 2)
+            return self.workers[fault.worker].kill(duration_s) | self.server.kill(duration_s / 2)
         ahead = min(len(LINKS), len(self._links)) - 1
         for link in self._links[:ahead] + self._links[ahead + 1 :]:
             link.reset_connections()
         hit = self.server.kill(0.0)
         await asyncio.sleep(AHEAD_S)
-        return await self.workers[ahead].pause(away_s) or hit
+        return await self.workers[ahead].pause(duration_s) or hit
 
-    async def _close_rounds(self, count: int) -> None:
-        """Wait until the servers have closed so many further rounds."""
+    async def _wait_for_rounds(self, count: int) -> None:
+        """Wait until `count` more rounds appear in the event log."""
         with (self.folder / "events.jsonl").open("rb") as events:
             events.seek(0, os.SEEK_END)
             while (count := count - events.read().count(b'"event":"round"')) > 0:  # noqa: ASYNC110 - a file has no event
                 await asyncio.sleep(EVENT_S)
 
-    # --- the end --------------------------------------------------------------------------------------------
+    # --- shutdown-------------------------------------------------------------------------------------------
 
     async def _until(self, what: str, timeout_s: float, condition: Callable[[RunStatus], bool]) -> RunStatus:
         """Poll the status until the condition holds."""
@@ -297,19 +300,19 @@ class ChaosRun:
             states = "" if reply is None else f": {reply.phase}, {[(m.name, m.state) for m in reply.members]}"
             raise WorkerFailedError(f"waited {timeout_s:g} s for {what}{states}") from None
 
-    async def _settle(self) -> None:
-        """Wait until all workers take part, in the rounds or aside, and have closed some rounds together."""
+    async def _wait_for_recovery(self) -> None:
+        """Wait until all workers are active or stragglers, and then for `calm_rounds` more rounds."""
 
         def all_active(reply: RunStatus) -> bool:
             active = sum(m.state in ("active", "straggler") for m in reply.members)
             return reply.phase == "running" and active == self._options.workers
 
-        reply = await self._until("everybody to be back", SETTLE_S, all_active)
+        reply = await self._until("all workers to reconnect", SETTLE_S, all_active)
         goal = self._options.calm_rounds + reply.round
-        await self._until("rounds to go on", SETTLE_S, lambda s: s.round >= goal and all_active(s))
+        await self._until("rounds to advance", SETTLE_S, lambda s: s.round >= goal and all_active(s))
 
-    async def _ended(self) -> None:
-        """Wait until every worker has ended by itself."""
+    async def _wait_for_exit(self) -> None:
+        """Wait until every worker has exited on its own."""
         try:
             async with asyncio.timeout(END_S):
                 for worker in self.workers:
@@ -319,7 +322,7 @@ class ChaosRun:
             raise WorkerFailedError(f"{', '.join(left)} did not end within {END_S:g} s") from None
 
     def left_behind(self) -> list[str]:
-        """Processes that still run, and files that should not exist."""
+        """Return descriptions of leftover processes and partially written files."""
         commands = {p.pid: " ".join(p.info["cmdline"] or ()) for p in psutil.process_iter(["cmdline"])}
         processes = [f"process {pid} {text}" for pid, text in commands.items() if f"{self.folder}/" in text]
         return processes + [f"file {p.relative_to(self.folder)}" for p in sorted(self.folder.rglob("*.part"))]

@@ -1,9 +1,9 @@
-"""Runs a training on this machine whose processes and links fail at random, audits it, and reports the verdict.
+"""Runs a local training job with random faults, audits it, and reports the verdict.
 
-The run has real processes: a server that is restarted whenever it dies (alternately with and without its checkpoints),
-and workers behind one link proxy each. For some time, processes are killed or stopped, and links are cut or reset, at
-random moments. Then the faults end, the run is ended, and `audit` checks it. The schedule of faults depends only on the
-seed; their effects also depend on the machine.
+The run uses real processes: a server that restarts whenever it dies (alternately with and without checkpoints) and
+workers that each sit behind a link proxy. For a while, processes are killed or paused and links are cut or reset at
+random times. The run is then stopped and audited. The fault schedule depends only on the seed, but its effects also
+depend on the machine.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from loscar_core.errors import LoscarError
 from loscar_proto.system.atomic_files import write_json
 
 ACCURACY_MARGIN = 0.01
-"""How much lower the accuracy may be than that of an undisturbed run of the same length."""
+"""Maximum drop in accuracy relative to a fault-free run of the same length."""
 
 
 async def execute(options: ChaosOptions) -> dict[str, Any]:
-    """Run, audit, compare; returns the verdict."""
+    """Run and audit the chaos test, compare it with the baseline, and return the verdict."""
     base = Path(tempfile.mkdtemp(prefix="loscar-chaos-")) if options.output is None else options.output
     try:
         verdict = await _verdict(options, base)
@@ -51,22 +51,22 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
     names = [f"w{i}" for i in range(options.workers)]
 
     async def attempt(name: str, attempted: ChaosOptions, disturbed: bool) -> tuple[ChaosRun, Audit, float | None]:
-        folder = base / name
-        folder.mkdir(parents=True)
-        run = ChaosRun(attempted, folder, plan_faults(attempted) if disturbed else [])
+        directory = base / name
+        directory.mkdir(parents=True)
+        run = ChaosRun(attempted, directory, plan_faults(attempted) if disturbed else [])
         try:
             await run.run()
         except LoscarError as error:
             run.failures.append(str(error))
-        found = audit(Evidence.read(folder, names), names, run.config.seed, initial)
-        if found.live_mean is None:
-            return run, found, None
-        view.load_parameters(found.live_mean.astype("float32"))
-        return run, found, task.evaluate(model).accuracy
+        result = audit(Evidence.read(directory, names), names, run.config.seed, initial)
+        if result.live_mean is None:
+            return run, result, None
+        view.load_parameters(result.live_mean.astype("float32"))
+        return run, result, task.evaluate(model).accuracy
 
-    run, found, accuracy = await attempt("disturbed", options, disturbed=True)
+    run, result, accuracy = await attempt("disturbed", options, disturbed=True)
     left = run.left_behind()
-    failures = run.failures + found.failures + [f"left behind: {text}" for text in left]
+    failures = run.failures + result.failures + [f"left behind: {text}" for text in left]
     verdict: dict[str, Any] = {
         "seed": options.seed,
         "workers": options.workers,
@@ -75,18 +75,18 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
         "faults_total": sum(run.injected.values()),
         "server_starts": run.server.starts,
         "worker_starts": [w.starts for w in run.workers],
-        "deaths": {"server": max(0, found.servers - 1), "worker": sum(w.starts - 1 for w in run.workers)},
-        **found.figures(),
+        "deaths": {"server": max(0, result.servers - 1), "worker": sum(w.starts - 1 for w in run.workers)},
+        **result.figures(),
         "accuracy": accuracy,
         "accuracy_undisturbed": None,
         "left_behind": left,
     }
     if not options.no_baseline and not run.failures:
-        peaceful = replace(options, faulty_s=run.seconds, calm_rounds=1)
-        other, compared, expected = await attempt("undisturbed", peaceful, disturbed=False)
-        failures += [f"undisturbed: {text}" for text in other.failures + compared.failures]
+        baseline_options = replace(options, faulty_s=run.seconds, calm_rounds=1)
+        other, baseline_result, expected = await attempt("undisturbed", baseline_options, disturbed=False)
+        failures += [f"undisturbed: {text}" for text in other.failures + baseline_result.failures]
         verdict["accuracy_undisturbed"] = expected
-        verdict["rounds_undisturbed"] = compared.figures()["rounds"]
+        verdict["rounds_undisturbed"] = baseline_result.figures()["rounds"]
         if accuracy is not None and expected is not None and accuracy < expected - ACCURACY_MARGIN:
             failures.append(f"accuracy {accuracy:.4f} where the undisturbed run reached {expected:.4f}")
     verdict["failures"] = failures
@@ -104,15 +104,15 @@ def print_verdict(verdict: dict[str, Any]) -> None:
         f"{verdict['server_starts']} server processes"
     )
     print(
-        f"  {verdict['contributions_in_consensus']} contributions in the consensus, "
-        f"{verdict['async_contributions']} of them made aside; "
+        f"  {verdict['contributions_in_consensus']} contributions in the global model, "
+        f"{verdict['async_contributions']} of them from stragglers; "
         f"{verdict['contributions_lost']} lost, {verdict['contributions_doubled']} counted twice"
     )
-    for ledger in verdict["ledger"]:
-        lives = "" if ledger["lives"] == 1 else f" in {ledger['lives']} lives"
+    for balance in verdict["ledger"]:
+        lives = "" if balance["lives"] == 1 else f" in {balance['lives']} lives"
         print(
-            f"  {ledger['name']}: {ledger['steps']} steps{lives}, {ledger['sent']} contributions sent, "
-            f"{ledger['in_consensus']} in the consensus; out of balance by {ledger['error']:.1e}"
+            f"  {balance['name']}: {balance['steps']} steps{lives}, {balance['sent']} contributions sent, "
+            f"{balance['in_consensus']} in the global model; out of balance by {balance['error']:.1e}"
         )
     if verdict["accuracy"] is not None:
         other = verdict["accuracy_undisturbed"]

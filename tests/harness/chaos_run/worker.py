@@ -1,4 +1,4 @@
-"""The worker of a chaos run: the usual one, which keeps books for the audit."""
+"""Worker process of a chaos run: the standard worker with an audit log attached."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from loscar_cli.options import expand_config_file
 from loscar_core.errors import LoscarError
 
 
-def run(worker_options: WorkerOptions, folder: Path) -> int:
-    """Run one worker process to its end; returns its exit status."""
-    kept: list[AuditLog] = []
-    joined: list[Session] = []
+def run(worker_options: WorkerOptions, directory: Path) -> int:
+    """Run the worker until it finishes, and return its exit status."""
+    audit_logs: list[AuditLog] = []
+    sessions: list[Session] = []
 
-    def books_of(model: nn.Module, saved: dict[str, Any] | None) -> AuditLog:
-        books = AuditLog(folder, str(worker_options.name), model, saved)
-        register_optimizer_step_pre_hook(books.stepping)
-        register_optimizer_step_post_hook(books.stepped)
-        kept.append(books)
-        return books
+    def make_audit_log(model: nn.Module, saved: dict[str, Any] | None) -> AuditLog:
+        audit_log = AuditLog(directory, str(worker_options.name), model, saved)
+        register_optimizer_step_pre_hook(audit_log.stepping)
+        register_optimizer_step_post_hook(audit_log.stepped)
+        audit_logs.append(audit_log)
+        return audit_log
 
-    status = run_worker(worker_options, on_join=joined.append, make_audit_log=books_of)
-    for books, session in zip(kept, joined, strict=False):  # none if the run was over before
-        books.close(session)
+    status = run_worker(worker_options, on_join=sessions.append, make_audit_log=make_audit_log)
+    for audit_log, session in zip(audit_logs, sessions, strict=False):  # Empty if the run had already finished.
+        audit_log.close(session)
     return status
 
 

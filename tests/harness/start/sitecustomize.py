@@ -1,8 +1,7 @@
-"""Python runs this at the start of every process that the tests start.
+"""Defers the import of `torch._dynamo` in every process that the tests start.
 
-Every optimizer of torch imports torch's compiler, only to say what must not be compiled, and so do process groups and
-DistributedDataParallel. That takes as long as importing torch itself. Here the compiler is imported when something else
-of it is used.
+Optimizers, process groups and DistributedDataParallel import the compiler only to exclude code from compilation,
+which takes as long as importing torch itself. The stub here imports the real module when anything else is used.
 """
 
 from __future__ import annotations
@@ -17,22 +16,22 @@ from typing import Any
 NAME = "torch._dynamo"
 
 
-class Part:
-    """Functions of a module of the compiler; anything else brings the real one in."""
+class SubmoduleStub:
+    """Stub for a submodule of the compiler. Unknown attributes import the real one."""
 
     def __init__(self, name: str, **functions: Any) -> None:
         self._name = name
         self.__dict__.update(functions)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(Compiler(NAME).__getattr__(self._name), name)
+        return getattr(CompilerStub(NAME).__getattr__(self._name), name)
 
 
-class Compiler(ModuleType):
-    """What optimizers and process groups use; anything else brings the real module in."""
+class CompilerStub(ModuleType):
+    """Stub with the attributes that optimizers and process groups use. Other attributes import the real module."""
 
-    utils = Part("utils", get_optimize_ddp_mode=lambda: "ddp_optimizer")
-    trace_rules = Part("trace_rules", clear_lru_cache=lambda: None)
+    utils = SubmoduleStub("utils", get_optimize_ddp_mode=lambda: "ddp_optimizer")
+    trace_rules = SubmoduleStub("trace_rules", clear_lru_cache=lambda: None)
 
     @staticmethod
     def disable(
@@ -45,7 +44,7 @@ class Compiler(ModuleType):
         pass
 
     def __getattr__(self, name: str) -> Any:
-        # While it is being made, and when something looks for the file that a function comes from.
+        # Do not import while the stub is being created, or when a caller only looks up source files.
         if NAME not in sys.modules or name == "__file__":
             raise AttributeError(name)
         if FINDER in sys.meta_path:
@@ -59,7 +58,7 @@ class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return importlib.machinery.ModuleSpec(name, self) if name == NAME else None
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType:
-        return Compiler(spec.name)
+        return CompilerStub(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
         pass

@@ -1,12 +1,13 @@
-"""Fuzz what a server does with a worker's bytes, decoding and state machine, and a worker with a server's.
+"""Fuzz the decoders and state machines of the server and the worker.
 
-    make fuzz                                            10^6 inputs, about a quarter of an hour
+`make fuzz` runs 10^6 inputs in about 15 minutes. To run the fuzzer directly:
+
     python tests/protocol/fuzz [--runs N] [--seconds S] [--seed N] [--blind]
 
-With atheris, which `make fuzz` installs where there is a wheel for this Python, coverage guides the mutations;
-without it (or with --blind) they are drawn from a seed. What an input is, and what must hold, is in
-`conversation.py`. The inputs run in a child process, so that one that hangs or takes the interpreter along is
-noticed and kept as well. The exit status is 1 when there was a crash, a hang or too few inputs.
+Mutations are coverage-guided if atheris is installed, which `make fuzz` does where a wheel exists. Otherwise, or
+with --blind, they are drawn from the seed. `conversation.py` defines the input format and the checks. Inputs run in
+a child process, so that one that hangs or crashes the interpreter is detected and saved too. The exit status is 1
+after a crash, a hang, memory growth or too few inputs.
 """
 
 from __future__ import annotations
@@ -40,27 +41,30 @@ from benchmarks import _bench
 from loscar_core.protocol import round_plan
 
 HANG_S = 20.0
-"""An input that takes longer hangs; most take a millisecond."""
+"""An input that takes longer counts as a hang. Most take about a millisecond."""
 
 MAX_INPUT_BYTES = 8192
-ARITHMETIC = {"dtypes", "selectors", "permutation", "rice_coding", "replica"}
-"""Not instrumented: of each comparison of arrays that atheris traces, it keeps the result for good."""
+UNINSTRUMENTED_MODULES = {"dtypes", "selectors", "permutation", "rice_coding", "replica"}
+"""Modules that are not instrumented, because atheris retains the result of every array comparison that it traces."""
 
-FLAT = 1.05
-"""Memory at the end over memory after a tenth of the inputs, at most: the process's, or, while coverage guides (what
-libFuzzer keeps for itself grows with every input that it finds interesting), what Python has allocated in it."""
+MAX_MEMORY_GROWTH = 1.05
+"""Maximum ratio of the memory at the end to the memory after a tenth of the inputs.
+
+The limit always applies to Python's allocations. It applies to the resident set only without coverage guidance,
+because libFuzzer's own memory grows with its corpus.
+"""
 
 
 def options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=lambda text: int(float(text)), default=1_000_000, help="how many inputs")
-    parser.add_argument("--seconds", type=float, default=3600.0, help="stop after so long")
+    parser.add_argument("--runs", type=lambda text: int(float(text)), default=1_000_000, help="number of inputs")
+    parser.add_argument("--seconds", type=float, default=3600.0, help="time limit")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--corpus", type=Path, help="keep what was found interesting here")
-    parser.add_argument("--crashes", type=Path, default=Path("fuzz-crashes"), help="inputs that crash or hang go here")
-    parser.add_argument("--blind", action="store_true", help="mutations that nothing guides")
-    parser.add_argument("--input", type=Path, help="run this one input and nothing else")
-    parser.add_argument("--output", type=Path, help="write the figures here, as JSON")
+    parser.add_argument("--corpus", type=Path, help="directory for the corpus")
+    parser.add_argument("--crashes", type=Path, default=Path("fuzz-crashes"), help="directory for failing inputs")
+    parser.add_argument("--blind", action="store_true", help="mutate without coverage guidance")
+    parser.add_argument("--input", type=Path, help="run only this input")
+    parser.add_argument("--output", type=Path, help="write the results to this JSON file")
     parser.add_argument("--child", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     args.blind = args.blind or find_spec("atheris") is None
@@ -72,14 +76,14 @@ def main() -> int:
     if args.input is not None:
         drive(args.input.read_bytes())
         return 0
-    return work(args) if args.child is not None else supervise(args)
+    return run_child(args) if args.child is not None else supervise(args)
 
 
 # --- the parent ---------------------------------------------------------------------------------------------
 
 
 def supervise(args: argparse.Namespace) -> int:
-    """Run the child, watch each input's time, and say what came of it."""
+    """Run the child process, detect hangs, and report the results."""
     with tempfile.TemporaryDirectory(prefix="loscar-fuzz-") as scratch:
         shared = Path(scratch) / "progress"
         progress = Progress(shared)
@@ -87,7 +91,7 @@ def supervise(args: argparse.Namespace) -> int:
         if args.corpus is None and not args.blind:
             command += ["--corpus", str(Path(scratch) / "corpus")]
         started = time.monotonic()
-        # Sets are iterated in one order, so that a seed means the same inputs.
+        # Fix the iteration order of sets, so that a seed reproduces the same inputs.
         child = subprocess.Popen(command, env=dict(os.environ, PYTHONHASHSEED="0"))
         hangs = 0
         try:
@@ -98,19 +102,21 @@ def supervise(args: argparse.Namespace) -> int:
                 except subprocess.TimeoutExpired:
                     if not hangs and progress.current_s() > HANG_S:
                         hangs = 1
-                        child.send_signal(signal.SIGABRT)  # its fault handler says where it is
+                        child.send_signal(signal.SIGABRT)  # The child's fault handler prints its stack.
         finally:
             child.kill()
             child.wait()
         took = time.monotonic() - started
         died = status != 0 and not hangs
         if died or hangs:
-            keep(args.crashes, progress.current(), "hang" if hangs else "crash")
+            save_input(args.crashes, progress.current(), "hang" if hangs else "crash")
         how = f"mutated from seed {args.seed}" if args.blind else f"guided by coverage, seed {args.seed}"
         p = progress
         crashes = p.crashes + died
         complete = p.inputs >= args.runs
-        flat = p.blocks <= FLAT * p.blocks_early and (not args.blind or p.peak <= FLAT * p.peak_early)
+        flat = p.blocks <= MAX_MEMORY_GROWTH * p.blocks_early and (
+            not args.blind or p.peak <= MAX_MEMORY_GROWTH * p.peak_early
+        )
         met = complete and flat and not crashes and not hangs
         if args.output is not None:
             cells = [
@@ -141,9 +147,9 @@ def supervise(args: argparse.Namespace) -> int:
         return 0 if met else 1
 
 
-def keep(folder: Path, data: bytes, kind: str) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{kind}-{hashlib.sha256(data).hexdigest()[:12]}"
+def save_input(directory: Path, data: bytes, kind: str) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{kind}-{hashlib.sha256(data).hexdigest()[:12]}"
     path.write_bytes(data)
     print(f"{kind}: the input is in {path}; python tests/protocol/fuzz --input {path} runs it again", file=sys.stderr)
 
@@ -151,26 +157,26 @@ def keep(folder: Path, data: bytes, kind: str) -> None:
 # --- the child ----------------------------------------------------------------------------------------------
 
 
-def work(args: argparse.Namespace) -> int:
-    """Run inputs, and note in the shared file how that goes."""
+def run_child(args: argparse.Namespace) -> int:
+    """Run the inputs and record the progress in the shared file."""
     faulthandler.enable()
-    # Choosing coordinates is most of an input's time, and has no part in what is looked for here.
+    # Cache the selection of coordinates, which dominates the run time and is not under test.
     select = round_plan._cached_indexer = functools.lru_cache(maxsize=4096)(round_plan.select_indexer)
     progress, parent = Progress(args.child), os.getppid()
     seen: set[tuple[str, str, int]] = set()
 
-    def one(data: bytes) -> None:
+    def run_input(data: bytes) -> None:
         progress.begin(data)
         try:
             drive(data)
         except Exception as error:
             progress.crashes += 1
-            where = traceback.extract_tb(error.__traceback__)[-1]
-            cause = (type(error).__name__, where.filename, where.lineno or 0)
-            if cause not in seen:  # once each
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            cause = (type(error).__name__, frame.filename, frame.lineno or 0)
+            if cause not in seen:  # Report each cause once.
                 seen.add(cause)
                 traceback.print_exc()
-                keep(args.crashes, data, "crash")
+                save_input(args.crashes, data, "crash")
         progress.done()
         if progress.inputs % 1000 == 0 or progress.inputs == args.runs // 10:
             progress.peak = max(progress.peak, resident_bytes())
@@ -182,9 +188,9 @@ def work(args: argparse.Namespace) -> int:
                 progress.blocks = sys.getallocatedblocks()
                 progress.blocks_early = progress.blocks_early or progress.blocks
             if os.getppid() != parent:
-                os._exit(1)  # nobody is left to tell
+                os._exit(1)  # The parent has died.
 
-    (blind if args.blind else guided)(one, args)
+    (blind if args.blind else guided)(run_input, args)
     return 0
 
 
@@ -193,17 +199,17 @@ def resident_bytes() -> int:
     return int(text.split()[1]) * resource.getpagesize()
 
 
-def blind(one: Callable[[bytes], None], args: argparse.Namespace) -> None:
+def blind(run_input: Callable[[bytes], None], args: argparse.Namespace) -> None:
     rng = random.Random(args.seed)
     pool = honest_runs()
     end = time.monotonic() + args.seconds
     for _ in range(args.runs):
-        one(mutated(rng.choice(pool), rng))
+        run_input(mutated(rng.choice(pool), rng))
         if time.monotonic() > end:
             return
 
 
-def guided(one: Callable[[bytes], None], args: argparse.Namespace) -> None:
+def guided(run_input: Callable[[bytes], None], args: argparse.Namespace) -> None:
     import atheris
 
     args.corpus.mkdir(parents=True, exist_ok=True)
@@ -211,7 +217,7 @@ def guided(one: Callable[[bytes], None], args: argparse.Namespace) -> None:
         (args.corpus / f"honest-{number}").write_bytes(data)
 
     def instrument(module: ModuleType) -> None:
-        """Coverage of our own code only: instrumenting NumPy and protobuf as well costs a factor of ten."""
+        """Instrument a module's own functions. Instrumenting NumPy and protobuf too would be ten times slower."""
         for value in vars(module).values():
             if getattr(value, "__module__", "") != module.__name__:
                 continue
@@ -220,21 +226,21 @@ def guided(one: Callable[[bytes], None], args: argparse.Namespace) -> None:
                 if isinstance(function, FunctionType):
                     atheris.instrument_func(function)
 
-    def mutate(data: bytes, most: int, seed: int) -> bytes:
+    def mutate(data: bytes, max_size: int, seed: int) -> bytes:
         rng = random.Random(seed)
         if data and rng.random() < 0.6:
-            return structured(data, rng)[:most]
-        return bytes(atheris.Mutate(data, most))
+            return structured(data, rng)[:max_size]
+        return bytes(atheris.Mutate(data, max_size))
 
     for module in [m for name, m in sys.modules.items() if name.startswith(("loscar_core.", "loscar_proto."))]:
-        if "_generated" not in module.__name__ and module.__name__.rpartition(".")[2] not in ARITHMETIC:
+        if "_generated" not in module.__name__ and module.__name__.rpartition(".")[2] not in UNINSTRUMENTED_MODULES:
             instrument(module)
     flags = [f"-atheris_runs={args.runs}", f"-max_total_time={int(args.seconds)}", f"-seed={args.seed}"]
-    # The parent watches the time: what libFuzzer's own limit ends leaves no report.
+    # The parent detects hangs, because libFuzzer's own timeout would exit without a report.
     flags += [f"-timeout={int(100 * HANG_S)}", "-rss_limit_mb=2048", f"-max_len={MAX_INPUT_BYTES}"]
-    # Entropic scheduling would count every feature for every input that is kept: memory of the fuzzer's own.
+    # Entropic scheduling would keep feature counts for every corpus entry, which grows the fuzzer's memory.
     flags += ["-entropic=0", "-print_funcs=0", "-reduce_inputs=0", f"-artifact_prefix={args.corpus}/"]
-    atheris.Setup([sys.argv[0], *flags, str(args.corpus)], one, custom_mutator=mutate)
+    atheris.Setup([sys.argv[0], *flags, str(args.corpus)], run_input, custom_mutator=mutate)
     atheris.Fuzz()
 
 

@@ -1,9 +1,9 @@
-"""One input of the fuzzers: a whole conversation with a server, or of a worker, and what must hold whatever was said.
+"""Runs one fuzzer input, which is an entire conversation with a server or a worker.
 
-An input says which server, then frames of messages, broken connections, time that passes and outboxes that run
-empty. Allowed is a LoscarError, which the machine itself turns into a refusal; anything else is a crash. Every answer
-must be encodable, and the clock must go on ticking whatever was received. The same for a worker whose server says
-anything: it may give up with a LoscarError, and must then be able to say hello to another one.
+The first byte selects the target and its configuration. Each following frame is a message, a disconnect, a clock
+tick, a drained outbox or a stop request. A server may reject a message with a LoscarError; any other exception is a
+crash. Every reply must be encodable, and the timers must keep working. A worker may fail with a LoscarError, but
+must then be able to send a hello to another server.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from loscar_proto.formats.checkpoint import encode_worker_state
 RUN = b"r" * 16
 PEERS = 4
 LISTENER = 1
-"""The worker whose side of the recorded conversations is kept."""
+"""Peer whose incoming messages are recorded as inputs for the worker target."""
 
 MOST_FRAMES = 200
 MESSAGE, GONE, TICK, DRAINED, STOP = range(5)
@@ -81,24 +81,24 @@ SERVERS: tuple[tuple[Layout, RunConfig, ServerLimits], ...] = (
 
 
 def is_of_worker(data: bytes) -> bool:
-    """Whether an input is what a worker hears, not what a server does."""
+    """Return whether an input targets a worker rather than a server."""
     return bool(data) and data[0] % (2 * len(SERVERS)) >= len(SERVERS)
 
 
 class WorkerTarget:
-    """A worker's engine behind its wire format; everything that it wants to send is encoded."""
+    """A worker engine that decodes its input and encodes everything that it sends."""
 
-    def __init__(self, which: int) -> None:
-        layout = SERVERS[which % len(SERVERS)][0]
-        vector, statistics = np.zeros(layout.num_parameters, np.float32), np.zeros(layout.buffer_size, np.float32)
-        self.engine = WorkerEngine(f"w{LISTENER}", bytes([LISTENER + 1]) * 16, layout, vector, statistics, run_id=RUN)
+    def __init__(self, config_index: int) -> None:
+        layout = SERVERS[config_index % len(SERVERS)][0]
+        vector, buffers = np.zeros(layout.num_parameters, np.float32), np.zeros(layout.buffer_size, np.float32)
+        self.engine = WorkerEngine(f"w{LISTENER}", bytes([LISTENER + 1]) * 16, layout, vector, buffers, run_id=RUN)
         self.opened: we.RoundOpened | None = None
         self.merged = 0
         self.ended = False
         self.connect()
 
     def connect(self) -> None:
-        """Say hello to a server, which must be able to read it."""
+        """Create a hello and check that a server can decode it."""
         self.ended = False
         self.opened = None
         decode_worker_message(encode_worker_message(self.engine.make_hello()))
@@ -125,9 +125,9 @@ class WorkerTarget:
             return
         engine = self.engine
         values = engine.anchor.gather(opened.plan, opened.indices, 0, opened.indices.size) + np.float32(0.25)
-        statistics = engine.anchor.buffers.copy()
+        buffers = engine.anchor.buffers.copy()
         try:
-            self.send(engine.make_contribution(opened, values, statistics, 1, 0) or [])
+            self.send(engine.make_contribution(opened, values, buffers, 1, 0) or [])
         except NonFiniteError:
             self.ended = True
 
@@ -152,15 +152,15 @@ class WorkerTarget:
 
     def finish(self) -> None:
         self.gone()
-        with contextlib.suppress(ConfigError):  # it has not joined yet
+        with contextlib.suppress(ConfigError):  # Raised if the worker has not joined yet.
             encode_worker_state(export_worker(self.engine))
 
 
 class Target:
-    """A server machine behind its wire format; everything that it wants to send is encoded."""
+    """A server machine that decodes its input and encodes everything that it sends."""
 
-    def __init__(self, which: int) -> None:
-        self.layout, config, limits = SERVERS[which % len(SERVERS)]
+    def __init__(self, config_index: int) -> None:
+        self.layout, config, limits = SERVERS[config_index % len(SERVERS)]
         self.now = 0.0
         self.machine = ServerMachine(config, limits, RUN, self.now)
         self.closed: set[int] = set()
@@ -177,7 +177,7 @@ class Target:
         self.carry_out(self.machine.on_message(peer, message, self.now))
 
     def gone(self, peer: int) -> None:
-        """The stream breaks; the next message under this number is of a new one."""
+        """Break the stream. The next message from this peer number starts a new stream."""
         self.closed.discard(peer)
         self.sent[peer].clear()
         self.carry_out(self.machine.on_disconnect(peer, self.now))
@@ -206,7 +206,7 @@ class Target:
                     pass
 
     def finish(self) -> None:
-        """Whatever it was told, it must still work."""
+        """Check that timers, checkpoints and shutdown still work after the input."""
         self.tick(1.0)
         self.tick(1000.0)
         list(self.machine.iter_saved_state())
@@ -214,19 +214,19 @@ class Target:
 
 
 def frames(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """(operation, argument, payload) of each frame; the last may be short."""
-    at = 1
+    """Yield the operation, argument and payload of each frame. The last payload may be truncated."""
+    offset = 1
     for _ in range(MOST_FRAMES):
-        if at >= len(data):
+        if offset >= len(data):
             return
-        operation, argument = data[at] % 5, data[at] // 5
-        at += 1
+        operation, argument = data[offset] % 5, data[offset] // 5
+        offset += 1
         payload = b""
         if operation == MESSAGE:
-            (size,) = struct.unpack("<H", data[at : at + 2].ljust(2, b"\0"))
-            at += 2
-            payload = data[at : at + size]
-            at += size
+            (size,) = struct.unpack("<H", data[offset : offset + 2].ljust(2, b"\0"))
+            offset += 2
+            payload = data[offset : offset + size]
+            offset += size
         yield operation, argument, payload
 
 

@@ -1,4 +1,4 @@
-"""Inputs for the fuzzers to begin with: recorded runs in which nobody misbehaves, so that mutations reach deep."""
+"""Seed inputs for the fuzzer: recordings of well-behaved runs, so that mutations reach deep states."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ def _write(data: bytearray, operation: int, argument: int, payload: bytes) -> No
 
 
 class Recorder:
-    """Two or three honest workers and a server, in step; writes down what the server receives."""
+    """Runs well-behaved workers and a server in lockstep, and records what the server and one worker receive."""
 
-    def __init__(self, which: int) -> None:
-        self.target = Target(which)
-        self.data = bytearray([which])
-        self.heard = bytearray([which + len(SERVERS)])
+    def __init__(self, config_index: int) -> None:
+        self.target = Target(config_index)
+        self.data = bytearray([config_index])
+        self.heard = bytearray([config_index + len(SERVERS)])
         self.engines: dict[int, WorkerEngine] = {}
         self.open: dict[int, we.RoundOpened] = {}
-        self.rng = np.random.default_rng(which)
+        self.rng = np.random.default_rng(config_index)
 
     def _frame(self, operation: int, argument: int, payload: bytes = b"") -> None:
         _write(self.data, operation, argument, payload)
 
-    def _heard(self, peer: int, operation: int, payload: bytes = b"") -> None:
+    def _record_worker_input(self, peer: int, operation: int, payload: bytes = b"") -> None:
         if peer == LISTENER:
             _write(self.heard, operation, 0, payload)
 
@@ -46,8 +46,8 @@ class Recorder:
         layout = self.target.layout
         if engine is None:
             vector = self.rng.normal(size=layout.num_parameters).astype(np.float32)
-            statistics = np.zeros(layout.buffer_size, np.float32)
-            engine = WorkerEngine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, statistics, run_id=RUN)
+            buffers = np.zeros(layout.buffer_size, np.float32)
+            engine = WorkerEngine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, buffers, run_id=RUN)
         self.engines[peer] = engine
         self.up(peer, encode(engine.make_hello()))
         self.settle()
@@ -59,23 +59,23 @@ class Recorder:
 
     def lose(self, peer: int) -> WorkerEngine:
         self._frame(GONE, peer)
-        self._heard(peer, GONE)
+        self._record_worker_input(peer, GONE)
         self.target.gone(peer)
         engine = self.engines.pop(peer)
         engine.on_disconnect()
         return engine
 
     def settle(self) -> None:
-        """Deliver until everybody is silent."""
+        """Deliver messages until none are left."""
         moved = True
         while moved:
             moved = False
             for peer, engine in list(self.engines.items()):
-                box = self.target.sent[peer]
-                while box:
+                outbox = self.target.sent[peer]
+                while outbox:
                     moved = True
-                    payload = box.popleft()
-                    self._heard(peer, MESSAGE, payload)
+                    payload = outbox.popleft()
+                    self._record_worker_input(peer, MESSAGE, payload)
                     self.answered(peer, engine, decode_server_message(payload))
                 self._frame(DRAINED, peer)
                 self.target.drained(peer)
@@ -89,26 +89,26 @@ class Recorder:
                     self.open[peer] = effect
 
     def train(self, peer: int) -> None:
-        """One contribution to the open round, if there is one."""
+        """Send a heartbeat, and contribute to the open round if there is one."""
         engine, opened = self.engines[peer], self.open.pop(peer, None)
         self.up(peer, encode(engine.make_heartbeat(1, WorkerReport(steps=1))))
-        self._heard(peer, TICK)
-        self._heard(peer, DRAINED)
+        self._record_worker_input(peer, TICK)
+        self._record_worker_input(peer, DRAINED)
         if opened is not None and not opened.contributed:
             values = self.rng.normal(size=opened.indices.size).astype(np.float32)
-            if peer == LISTENER:  # what whoever listens will say: with a selection of its own that is in the answer
+            if peer == LISTENER:  # Match `WorkerTarget`, since a top-k aggregate depends on the values.
                 values = engine.anchor.gather(opened.plan, opened.indices, 0, values.size) + np.float32(0.25)
-            statistics = np.ones(self.target.layout.buffer_size, np.float32)
-            for message in engine.make_contribution(opened, values, statistics, 1, 0) or []:
+            buffers = np.ones(self.target.layout.buffer_size, np.float32)
+            for message in engine.make_contribution(opened, values, buffers, 1, 0) or []:
                 self.up(peer, encode(message))
         self.settle()
 
 
 def honest_runs() -> list[bytes]:
-    """Inputs of runs in which nobody misbehaves: starts, rounds, absences, newcomers, recoveries, ends."""
-    found = []
-    for which in range(len(SERVERS)):
-        r = Recorder(which)
+    """Return recordings that cover starts, rounds, disconnects, late joins, recoveries and final rounds."""
+    inputs = []
+    for config_index in range(len(SERVERS)):
+        r = Recorder(config_index)
         r.join(0)
         r.join(1)
         r.tick(4)
@@ -116,7 +116,7 @@ def honest_runs() -> list[bytes]:
         for _ in range(3):
             r.train(0)
             r.train(1)
-        found.append(bytes(r.data))
+        inputs.append(bytes(r.data))
         engine = r.lose(1)
         r.tick(4)
         r.train(0)
@@ -124,38 +124,38 @@ def honest_runs() -> list[bytes]:
         r.join(2)
         for peer in (0, 1, 2, 0, 1):
             r.train(peer)
-        found.append(bytes(r.data))
+        inputs.append(bytes(r.data))
         r.target.stop()
         r._frame(STOP, 0)
         r.settle()
         for peer in (0, 1, 2):
             r.train(peer)
-        found += [bytes(r.data), bytes(r.heard)]
-        # The same workers meet a server that has lost everything.
-        again = Recorder(which)
+        inputs += [bytes(r.data), bytes(r.heard)]
+        # The same workers reconnect to a server that has lost its state.
+        restarted = Recorder(config_index)
         _write(r.heard, GONE, 0, b"")
-        again.heard = r.heard
+        restarted.heard = r.heard
         for peer, engine in list(r.engines.items()):
             engine.on_disconnect()
-            again.join(peer, engine)
-        again.tick(24)
-        again.tick(24)
+            restarted.join(peer, engine)
+        restarted.tick(24)
+        restarted.tick(24)
         for peer in (0, 1, 2, 0, 1, 2):
-            again.train(peer)
-        found += [bytes(again.data), bytes(again.heard)]
-    return found + slow_run()
+            restarted.train(peer)
+        inputs += [bytes(restarted.data), bytes(restarted.heard)]
+    return inputs + slow_run()
 
 
 def slow_run() -> list[bytes]:
-    """With the default settings: the listener is so slow that it takes part beside the others' rounds."""
+    """Return recordings of a run with default settings in which the recorded worker becomes a straggler."""
     r = Recorder(0)
     r.join(0)
     r.join(LISTENER)
     r.tick(4)
     r.tick(4)
     for _ in range(8):
-        r.train(0)  # the open round is over with it …
-        r.train(0)  # … and the next one waits for the other
+        r.train(0)  # This completes the open round.
+        r.train(0)  # The next round waits for the slow worker.
         r.tick(16)
         r.train(LISTENER)
     return [bytes(r.data), bytes(r.heard)]

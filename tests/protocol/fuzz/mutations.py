@@ -1,4 +1,4 @@
-"""What becomes of an input: one field of a message set to something absurd, frames moved, repeated or lost."""
+"""Mutations of fuzzer inputs: extreme field values, and frames that are inserted, repeated or dropped."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ EXTREMES = {
 
 
 def fields_of(message: Any) -> list[tuple[Any, Any]]:
-    """Every (message, field) of a protobuf message, depth first."""
-    found = []
+    """Return every (message, field) pair that is set in a protobuf message, depth first."""
+    pairs = []
     for field, value in message.ListFields():
-        found.append((message, field))
+        pairs.append((message, field))
         if field.message_type is not None:
-            for each in value if field.is_repeated else [value]:
-                found += fields_of(each)
-    return found
+            for child in value if field.is_repeated else [value]:
+                pairs += fields_of(child)
+    return pairs
 
 
 def disturb(message: Any, rng: random.Random) -> None:
-    """Change one field of a protobuf message to something that fits its type and nothing else."""
+    """Set one field of a protobuf message to a value that has the right type but is otherwise arbitrary."""
     owner, field = rng.choice(fields_of(message) or [(message, rng.choice(message.DESCRIPTOR.fields))])
-    if rng.random() < 0.2:  # one that may not be set
+    if rng.random() < 0.2:  # Sometimes pick a field that may be unset.
         field = rng.choice(owner.DESCRIPTOR.fields)
     if field.is_repeated:
         values = getattr(owner, field.name)
@@ -71,29 +71,29 @@ def extreme(field: Any, rng: random.Random) -> Any:
 
 
 def structured(data: bytes, rng: random.Random) -> bytes:
-    """Disturb one message within an input, or move, repeat or drop a frame."""
-    found = list(frames(data))
-    if not found:
+    """Mutate one message of an input, or insert, repeat or drop a frame."""
+    frame_list = list(frames(data))
+    if not frame_list:
         return data
-    at = rng.randrange(len(found))
-    operation, argument, payload = found[at]
-    what = rng.random()
-    if operation == MESSAGE and what < 0.75:
+    index = rng.randrange(len(frame_list))
+    operation, argument, payload = frame_list[index]
+    draw = rng.random()
+    if operation == MESSAGE and draw < 0.75:
         message = pb.ServerMessage() if is_of_worker(data) else pb.WorkerMessage()
         with contextlib.suppress(DecodeError):
             message.ParseFromString(payload)
             for _ in range(rng.choice((1, 1, 1, 2, 4))):
                 disturb(message, rng)
-            found[at] = operation, argument, message.SerializeToString()
-    elif what < 0.8:
-        del found[at]
-    elif what < 0.9:
-        found.insert(rng.randrange(len(found)), found[at])
+            frame_list[index] = operation, argument, message.SerializeToString()
+    elif draw < 0.8:
+        del frame_list[index]
+    elif draw < 0.9:
+        frame_list.insert(rng.randrange(len(frame_list)), frame_list[index])
     else:
         frame = rng.choice(((GONE, argument % PEERS, b""), (TICK, rng.randrange(51), b""), (STOP, 0, b"")))
-        found.insert(at, (MESSAGE, rng.randrange(PEERS), payload) if rng.random() < 0.4 else frame)
+        frame_list.insert(index, (MESSAGE, rng.randrange(PEERS), payload) if rng.random() < 0.4 else frame)
     out = bytearray(data[:1])
-    for operation, argument, payload in found:
+    for operation, argument, payload in frame_list:
         out.append(argument * 5 % 255 // 5 * 5 + operation)
         if operation == MESSAGE:
             out += struct.pack("<H", min(len(payload), 65535)) + payload[:65535]
@@ -101,7 +101,7 @@ def structured(data: bytes, rng: random.Random) -> bytes:
 
 
 def mutated(data: bytes, rng: random.Random) -> bytes:
-    """A mutation that nothing guides, for runs without atheris."""
+    """Mutate an input without coverage guidance, for runs without atheris."""
     for _ in range(rng.choice((1, 1, 2, 3))):
         data = structured(data, rng) if rng.random() < 0.8 else _bytewise(data, rng)
     return data
@@ -109,12 +109,12 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
 
 def _bytewise(data: bytes, rng: random.Random) -> bytes:
     out = bytearray(data)
-    at = rng.randrange(len(out))
-    what = rng.random()
-    if what < 0.6:
-        out[at] = rng.randrange(256)
-    elif what < 0.8:
-        del out[at]
+    index = rng.randrange(len(out))
+    draw = rng.random()
+    if draw < 0.6:
+        out[index] = rng.randrange(256)
+    elif draw < 0.8:
+        del out[index]
     else:
-        out[at : at + 8] = rng.choice((b"\xff" * 8, b"\0" * 8, b"\0\0\xc0\x7f" * 2))
+        out[index : index + 8] = rng.choice((b"\xff" * 8, b"\0" * 8, b"\0\0\xc0\x7f" * 2))
     return bytes(out) or b"\0"

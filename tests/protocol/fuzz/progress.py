@@ -1,4 +1,4 @@
-"""How far a fuzzer's child has come, in a file that parent and child both map: it survives whatever the child does."""
+"""Progress of the fuzzer's child process, kept in a memory-mapped file so that it survives a crash."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _BYTES = 1 << 16
 
 
 class _Number:
-    """One number of the shared head, as an attribute."""
+    """Descriptor for one number in the shared header."""
 
     def __init__(self, at: int, code: str = "<q") -> None:
         self._at, self._packed = at * 8, struct.Struct(code)
@@ -25,13 +25,16 @@ class _Number:
 
 
 class Progress:
-    """Counters and the input that is being run.
+    """Counters and the current input, shared between parent and child.
 
     Attributes:
-        inputs, crashes: so far.
-        peak_early, peak: highest resident set until a tenth of the inputs, and so far; bytes.
-        slowest_s: longest time that an input took.
-        blocks_early, blocks: memory blocks that Python holds after a tenth of the inputs, and at the end.
+        inputs: Number of inputs run so far.
+        crashes: Number of inputs that raised an exception.
+        peak_early: Peak resident set in bytes during the first tenth of the inputs.
+        peak: Peak resident set in bytes so far.
+        slowest_s: Longest run time of an input.
+        blocks_early: Number of memory blocks that Python held after a tenth of the inputs.
+        blocks: Number of memory blocks that Python held at the latest measurement.
     """
 
     inputs = _Number(0)
@@ -62,10 +65,10 @@ class Progress:
         self._started_ns = 0
 
     def current_s(self) -> float:
-        """How long the present input has been running; 0 between two."""
+        """Return how long the current input has been running, or 0 between inputs."""
         started = self._started_ns
         return (time.monotonic_ns() - started) / 1e9 if started else 0.0
 
     def current(self) -> bytes:
-        """The present input, or the last one."""
+        """Return the current or most recent input."""
         return bytes(self.map[_HEAD.size : _HEAD.size + self._size])

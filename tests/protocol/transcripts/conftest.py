@@ -1,4 +1,4 @@
-"""Conversations use the core's cluster, and can be written anew."""
+"""Adds the `--write` option, which regenerates the transcripts."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--write", action="store_true", help="write the transcripts anew")
+    parser.addoption("--write", action="store_true", help="regenerate the transcripts")
