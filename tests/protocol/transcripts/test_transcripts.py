@@ -171,7 +171,7 @@ class Conversation(Cluster):
             case _, Enum():
                 return value.name.lower()
             case _, dict():
-                return f"{{{' '.join(f'{self._format_value(key)}:{self._format_value(field_value)}' for key, field_value in value.items())}}}"
+                return f"{{{' '.join(f'{self._format_value(k)}:{self._format_value(v)}' for k, v in value.items())}}}"
             case _, tuple():
                 return f"[{' '.join(map(self._format_value, value))}]"
         return f"({self._format_fields(value, nested=True)})" if is_dataclass(value) else str(value)
