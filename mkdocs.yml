@@ -1,11 +1,14 @@
-# The documentation as a site: `make docs` builds it into site/, with warnings as errors. No asset comes from the
-# network, and pages can be opened from the disk.
+# `make docs` builds the site into site/ and treats warnings as errors. The site loads nothing from the network, and
+# it can be opened from disk.
 site_name: LOSCAR
-site_description: Train one PyTorch model on unequal machines that are joined by slow links
+site_description: Train one PyTorch model on several machines over ordinary internet connections
 docs_dir: docs
 site_dir: site
 use_directory_urls: false
-exclude_docs: "*.py"
+exclude_docs: |
+  *.py
+  __pycache__/
+not_in_nav: /articles/
 hooks:
   - docs/mkdocs_hooks.py
 
@@ -13,7 +16,8 @@ theme:
   name: material
   font: false
   features:
-    - navigation.sections
+    - navigation.tabs
+    - navigation.indexes
     - navigation.top
     - content.code.copy
     - search.highlight
@@ -23,19 +27,39 @@ theme:
       primary: blue grey
       toggle:
         icon: material/weather-night
-        name: Dark colours
+        name: Dark colors
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: blue grey
       toggle:
         icon: material/weather-sunny
-        name: Light colours
+        name: Light colors
 
 extra_css:
   - site.css
 
 plugins:
   - search
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [., worker, proto]
+          options:
+            docstring_style: google
+            docstring_section_style: list
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            preload_modules: [loscar_core]
+            separate_signature: true
+            show_root_heading: true
+            show_source: false
+            show_symbol_type_heading: true
 
 markdown_extensions:
   - attr_list
@@ -56,44 +80,61 @@ validation:
   anchors: warn
 
 nav:
-  - Home: index.md
-  - Quickstart: quickstart.md
-  - How it works: how-it-works.md
-  - LOSCAR and other systems: others.md
-  - Training:
-      - Your own model and loop: own-model.md
-      - Training libraries: libraries.md
-      - A language model at home: home.md
-      - Hugging Face and Lightning: huggingface.md
-      - What to do with the model: after-the-run.md
-      - Tasks: tasks.md
-      - Choosing the settings: choosing.md
-      - Planning a run: plan.md
-      - Methods: methods.md
-      - Footguns: footguns.md
-  - Running:
-      - Deployment: deploy.md
-      - Stopping and going on: resuming.md
-      - Failures: failures.md
-      - The dashboard: dashboard.md
-      - Metrics and logs: metrics.md
-      - TensorBoard and Weights & Biases: writers.md
-      - Several servers: shards.md
-      - On a Ray cluster: ray.md
-  - Measuring:
-      - Measured results: results.md
-      - "The papers' experiments": paper.md
-      - Comparing, reporting, load tests: compare.md
-      - Links: links.md
-      - How failures are tested: reliability.md
+  - Getting started:
+      - Overview: index.md
+      - Installation: installation.md
+      - Quickstart: quickstart.md
+      - Will LOSCAR speed up my training?: speedup.md
+      - "Tutorial: fine-tune an LLM with LoRA": tutorial-lora.md
+  - Guides:
+      - Run an existing script: guides/existing-script.md
+      - Write a training loop: guides/training-loop.md
+      - Hugging Face and Lightning: guides/huggingface.md
+      - Run length, batch size and learning rate: guides/run-length.md
+      - Split the dataset: guides/split-data.md
+      - GPUs, mixed precision and DDP: guides/gpus.md
+      - Connect machines: guides/networking.md
+      - Monitor a run: guides/monitoring.md
+      - Checkpoint, resume and fail over: guides/checkpoints.md
+      - Export the model: guides/export.md
+      - Tune communication: guides/tuning.md
+      - Deploy with Docker Compose: guides/docker-compose.md
+      - Deploy on a cluster: guides/clusters.md
+      - Simulate, compare and load-test: guides/experiments.md
+  - Concepts:
+      - How it works: concepts/how-it-works.md
+      - LOSCAR, DiLoCo and other systems: concepts/comparison.md
+      - Fault tolerance and security: concepts/fault-tolerance.md
+      - Algorithm: concepts/algorithm.md
+  - Benchmarks: benchmarks.md
+  - Troubleshooting: troubleshooting.md
   - Reference:
-      - The command line: cli.md
-      - The run folder: run-folder.md
-      - Glossary: glossary.md
-  - Inside:
-      - The algorithm: algorithm.md
-      - The protocol: protocol.md
-      - Coordinate selection: selection.md
-      - Architecture: architecture.md
-      - Design decisions: design.md
-      - How to write a protocol like this: writing-protocols.md
+      - Python API: reference/api.md
+      - Command line:
+          - reference/cli/index.md
+          - loscar server: reference/cli/server.md
+          - loscar worker: reference/cli/worker.md
+          - loscar status: reference/cli/status.md
+          - loscar fetch: reference/cli/fetch.md
+          - loscar stop: reference/cli/stop.md
+          - loscar plan: reference/cli/plan.md
+          - loscar doctor: reference/cli/doctor.md
+          - loscar invite: reference/cli/invite.md
+          - loscar run: reference/cli/run.md
+          - loscar compare: reference/cli/compare.md
+          - loscar report: reference/cli/report.md
+          - loscar simulate: reference/cli/simulate.md
+          - loscar loadtest: reference/cli/loadtest.md
+          - loscar evaluate: reference/cli/evaluate.md
+          - loscar link: reference/cli/link.md
+      - Environment variables: reference/environment.md
+      - Exit codes: reference/exit-codes.md
+      - Status fields: reference/status-fields.md
+      - Metrics: reference/metrics.md
+      - Output files: reference/output-files.md
+      - Built-in tasks: reference/tasks.md
+      - Network emulation: reference/network-emulation.md
+      - Glossary: reference/glossary.md
+  - Development:
+      - Architecture: development/architecture.md
+      - Design decisions: development/design.md

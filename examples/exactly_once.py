@@ -2,7 +2,7 @@
 
     python examples/exactly_once.py
 
-docs/writing-protocols.md explains it.
+docs/articles/writing-protocols.md explains it.
 """
 
 from __future__ import annotations

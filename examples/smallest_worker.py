@@ -1,4 +1,4 @@
-"""A minimal worker that implements docs/protocol.md with only gRPC, the generated stubs and NumPy.
+"""A minimal worker that implements proto/SPEC.md with only gRPC, the generated stubs and NumPy.
 
 It fits 64 weights and a bias, laid out like `torch.nn.Linear(64, 1)`, so a regular worker can join the same run.
 
@@ -50,7 +50,7 @@ def train(x: np.ndarray, steps: int, random: np.random.Generator) -> None:
         x -= np.float32(0.01) * error * inputs
 
 
-# --- Coordinate selection: docs/selection.md ---
+# --- Coordinate selection: proto/SPEC.md ---
 
 
 def mix64(z: int) -> int:
@@ -111,7 +111,7 @@ def select(kind: int, seed: int, round_: int, d: int, k: int) -> np.ndarray:
     raise SystemExit(f"this worker does not know selection {kind}")
 
 
-# --- Wire dtypes: docs/protocol.md ---
+# --- Wire dtypes: proto/SPEC.md ---
 
 GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 128}  # Number of values that have a common scale.
 LEVELS = {"int4": np.array([0, *range(-7, 8)], np.float32), "int2": np.array([1, -1, 3.5, -3.5], np.float32)}

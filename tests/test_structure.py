@@ -157,7 +157,7 @@ def test_exit_codes_distinguish_errors() -> None:
 
 
 def test_documented_exit_codes_match_errors() -> None:
-    page = ROOT / "docs" / "cli.md"
+    page = ROOT / "docs" / "reference" / "exit-codes.md"
     rows = dict(re.findall(r"^\| (\d+) \| ([^|]+?) \|", page.read_text(encoding="utf-8"), re.MULTILINE))
     for cls in all_errors():
         assert str(cls.exit_code) in rows, cls.__name__

@@ -1,7 +1,7 @@
 """The memory policy: every decision that depends on the size of the model.
 
 `MemoryPolicy.for_model` is the only code that compares a model's size with a threshold. The server and the workers
-derive the same policy from the number of parameters. docs/design.md lists what each policy gives up.
+derive the same policy from the number of parameters. docs/development/design.md lists what each policy gives up.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The messages between worker and server, as plain dataclasses.
 
-`loscar_proto` converts them to and from protobuf, and docs/protocol.md specifies them. Values stay encoded as bytes, so
+`loscar_proto` converts them to and from protobuf, and proto/SPEC.md specifies them. Values stay encoded as bytes, so
 that the server encodes an aggregate only once for all members.
 """
 

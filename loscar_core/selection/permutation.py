@@ -8,7 +8,7 @@ Finite Domains", CT-RSA 2002). As 2^b < 2n for n > 2, an element is walked less 
 half has more than 20 bits, so that all of the round function's arithmetic is modulo 2^32.
 
 It is not a cipher: some outputs may reveal the others. It is statistically sound and fast, which is all that a
-selection needs. `docs/selection.md` specifies it for other languages, with test vectors. Any change of a result needs
+selection needs. `proto/SPEC.md` specifies it for other languages, with test vectors. Any change of a result needs
 a new SELECTION_ALGORITHM_VERSION.
 """
 

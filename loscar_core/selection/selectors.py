@@ -1,6 +1,6 @@
 """Selects a round's coordinates as a pure function of the seed and the round, so that all machines agree on them.
 
-To add a selection, write a `Selector` subclass and list it in `SelectionKind`. docs/selection.md specifies the
+To add a selection, write a `Selector` subclass and list it in `SelectionKind`. proto/SPEC.md specifies the
 algorithms, with test vectors, for implementations in other languages.
 """
 

@@ -42,10 +42,9 @@ def name_of(page: Path) -> str:
 # --- generated text -----------------------------------------------------------------------------------------
 
 
-def test_the_command_line_page_is_up_to_date() -> None:
-    module = load(ROOT / "docs" / "generate_cli.py")
-    written = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
-    assert written == module.page(), "run python docs/generate_cli.py"
+def test_generated_reference_is_up_to_date() -> None:
+    generator = load(ROOT / "docs" / "generate_cli.py")
+    assert generator.outdated_pages(generator.generate_pages()) == [], "run python docs/generate_cli.py"
 
 
 def test_the_figures_are_those_of_the_results() -> None:
@@ -70,7 +69,7 @@ def test_the_readme_shows_the_loop_of_the_docstring() -> None:
 @pytest.mark.parametrize(
     ("page", "not_ours"),
     # densities; nothing; another system's measurements
-    [("choosing", {"0.001", "0.025"}), ("design", set()), ("others", {"3.585", "3.601"})],
+    [("choosing", {"0.001", "0.025"}), ("development/design", set()), ("others", {"3.585", "3.601"})],
 )
 def test_the_figures_that_are_quoted_are_those_of_the_measurements(page: str, not_ours: set[str]) -> None:
     measured = (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
@@ -80,9 +79,11 @@ def test_the_figures_that_are_quoted_are_those_of_the_measurements(page: str, no
         assert figure in measured, f"docs/{page}.md says {figure}, docs/results.md does not"
 
 
-@pytest.mark.parametrize("page", ["architecture", "protocol", "writing-protocols"])
-def test_code_that_is_quoted_is_that_of_the_file_that_is_linked_before_it(page: str) -> None:
-    path = ROOT / "docs" / f"{page}.md"
+@pytest.mark.parametrize(
+    "page", ["docs/development/architecture.md", "proto/SPEC.md", "docs/articles/writing-protocols.md"]
+)
+def test_quoted_code_matches_the_file_linked_before_it(page: str) -> None:
+    path = ROOT / page
     text = path.read_text(encoding="utf-8")
     quoted = [(match.start(), match[2]) for match in FENCE.finditer(text) if match[1] == "python"]
     assert quoted
@@ -138,9 +139,8 @@ def test_relative_links_resolve(page: Path) -> None:
             assert anchor in anchors(target), f"{link}: no such heading"
 
 
-def test_files_that_are_named_exist() -> None:
-    """The architecture's page names them from the repository's root."""
-    text = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+def test_files_named_in_the_architecture_page_exist() -> None:
+    text = (ROOT / "docs" / "development" / "architecture.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`(\w+/[\w/]+\.py)`", text))
     assert len(named) > 15
     assert sorted(name for name in named if not (ROOT / name).is_file()) == []

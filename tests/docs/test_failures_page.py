@@ -1,4 +1,4 @@
-"""docs/failures.md against the code: reasons, and what it quotes from the program; exit codes in docs/cli.md."""
+"""docs/failures.md against the code: reasons, and what it quotes from the program; and the exit codes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from loscar_core.errors import all_errors
 from loscar_core.protocol.messages import Reason
 
 PAGE = ROOT / "docs" / "failures.md"
-CLI = ROOT / "docs" / "cli.md"
+CLI = ROOT / "docs" / "reference" / "exit-codes.md"
 PACKAGES = (
     "loscar_core",
     "proto/loscar_proto",
@@ -60,7 +60,7 @@ def test_reasons_are_those_of_the_code() -> None:
 
 
 def test_exit_codes_are_those_of_the_code() -> None:
-    listed = {int(code): (set(CODE.findall(raised)), hint) for code, _, raised, hint in table(CLI, "code")}
+    listed = {int(code): (set(CODE.findall(raised)), hint) for code, _, raised, hint in table(CLI, "Code")}
     expected: dict[int, tuple[set[str], str]] = {}
     for error in all_errors():
         expected.setdefault(error.exit_code, (set(), error.hint))[0].add(error.__name__)

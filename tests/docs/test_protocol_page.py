@@ -1,4 +1,4 @@
-"""docs/protocol.md against the code: its test vectors, its rules, and its reasons."""
+"""proto/SPEC.md against the code: its test vectors, its rules, and its reasons."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
 
-PAGE = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "proto" / "SPEC.md").read_text(encoding="utf-8")
 
 
 def table(heading: str) -> list[list[str]]:

@@ -16,7 +16,7 @@ from paths import ROOT
 @pytest.mark.timeout(300)
 def test_benchmark_compares_two_workers_with_one(tmp_path: Path) -> None:
     out = tmp_path / "race.json"
-    flags = ["--workers", "2", "--seconds", "4", "--step", "200ms", "--text", str(ROOT / "docs" / "cli.md")]
+    flags = ["--workers", "2", "--seconds", "4", "--step", "200ms", "--text", str(ROOT / "proto" / "SPEC.md")]
     command = [sys.executable, str(ROOT / "benchmarks" / "speedup" / "loss_gain.py"), *flags, "--output", str(out)]
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     assert out.exists(), process.stderr

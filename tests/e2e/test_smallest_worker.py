@@ -1,4 +1,4 @@
-"""Tests examples/smallest_worker.py, which was written from docs/protocol.md, against the official worker."""
+"""Tests examples/smallest_worker.py, which was written from proto/SPEC.md, against the official worker."""
 
 from __future__ import annotations
 

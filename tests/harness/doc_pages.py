@@ -7,7 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-PAGES = sorted([ROOT / "README.md", ROOT / "CHANGELOG.md", *(ROOT / "docs").glob("*.md")])
+PAGE_PATTERNS = (
+    *("README.md", "CHANGELOG.md", "docs/**/*.md"),
+    *("proto/SPEC.md", "benchmarks/RESULTS.md", "tests/FAILURES.md"),
+)
+PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PROGRAMS = (
     *("loscar", "python", "python3", "make", "pip", "docker", "docker-compose", "kubectl", "sbatch", "systemctl"),
@@ -24,7 +28,7 @@ def fences(page: Path) -> Iterator[tuple[str, str]]:
 
 
 def shown_commands(page: Path) -> list[str]:
-    """Return the commands of a page, one line each: those after `$ ` in console blocks, then the indented ones.
+    """Return the commands of a page, one line each: those in bash and console blocks, then the indented ones.
 
     Trailing comments and a trailing `&` are removed.
     """
@@ -32,6 +36,8 @@ def shown_commands(page: Path) -> list[str]:
     for language, body in fences(page):
         if language == "console":
             commands += [line[2:] for line in joined(body).splitlines() if line.startswith("$ ")]
+        elif language == "bash":
+            commands += [line for line in joined(body).splitlines() if re.match(r"\s*[^\s#]", line)]
     commands += [joined(match) for match in INDENTED.findall(FENCE.sub("", page.read_text(encoding="utf-8")))]
     return [re.sub(r"\s+#.*$", "", line).strip().removesuffix("&").strip() for line in commands]
 

@@ -279,7 +279,7 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
         the_remainder_is_gone,
     )
 }
-"""Mutations for the rules of docs/protocol.md, by function name."""
+"""Mutations for the rules of proto/SPEC.md, by function name."""
 
 
 # --- mutations of the training thread and of automatic tuning, with default settings ------------------------

@@ -33,7 +33,7 @@ RECORDED = {
 FAILURE_MESSAGE = """the protocol between workers and servers has changed: {}
 
 1. If a released worker or server would misunderstand the new protocol, increase PROTOCOL_VERSION in
-   loscar_core/__init__.py, docs/protocol.md and examples/smallest_worker.py. One increase covers all unreleased
+   loscar_core/__init__.py, proto/SPEC.md and examples/smallest_worker.py. One increase covers all unreleased
    changes.
 2. Replace these lines of RECORDED in tests/protocol/test_compatibility.py:
 
@@ -148,7 +148,7 @@ def test_protocol_matches_the_recorded_checksums() -> None:
 
 
 def test_docs_and_example_state_the_current_protocol_version() -> None:
-    page = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
+    page = (ROOT / "proto" / "SPEC.md").read_text(encoding="utf-8")
     script = (ROOT / "examples" / "smallest_worker.py").read_text(encoding="utf-8")
     assert re.findall(r"\| `Hello.protocol_version` \| (\d+)", page) == [str(PROTOCOL_VERSION)]
     assert re.findall(r"protocol_version=(\d+)", script) == [str(PROTOCOL_VERSION)]

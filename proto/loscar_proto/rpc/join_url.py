@@ -2,7 +2,7 @@
 
     loscar://HOST:PORT[,HOST:PORT…]/FINGERPRINT.TOKEN          TOKEN is NAME.EXPIRES.CODE
 
-docs/protocol.md specifies the format. Numeric names are reserved for the URLs that a server issues by itself.
+proto/SPEC.md specifies the format. Numeric names are reserved for the URLs that a server issues by itself.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ GAMMA = 0x9E3779B97F4A7C15
 
 
 def scalar_permute(position: int, n: int, seed: int, purpose: int, number: int) -> int:
-    """The algorithm of docs/selection.md in plain integers, written from the document alone."""
+    """The algorithm of proto/SPEC.md in plain integers, written from the document alone."""
     state = 2
     for word in (purpose, seed, number):
         state = mix64(((state ^ word) + GAMMA) & MASK64)

@@ -33,7 +33,7 @@ from loscar_core.selection.selectors import (
 from loscar_core.selection.sweep import sweep_indices
 from loscar_core.selection.topk import top_k
 
-DOCUMENT = Path(__file__).resolve().parents[4] / "docs" / "selection.md"
+DOCUMENT = Path(__file__).resolve().parents[4] / "proto" / "SPEC.md"
 SEEDED = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]
 MAX64 = (1 << 64) - 1
 
@@ -208,7 +208,7 @@ def test_consecutive_rounds_cover_each_coordinate_exactly_once(shape: tuple[int,
 
 
 def scalar_place(run: int, length: int, seed: int, round: int) -> int:
-    """The algorithm of docs/selection.md in plain integers."""
+    """The algorithm of proto/SPEC.md in plain integers."""
     key = derive_key(seed, 2, 0)
     t = (run * key.multipliers[0] + key.addends[0]) % (1 << 32)
     t = (t ^ (t >> 16)) * 0x7FEB352D % (1 << 32)
