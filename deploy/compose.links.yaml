@@ -1,5 +1,6 @@
 # Overlay for compose.yaml that gives every worker its own emulated link to its servers, also with --scale. The
-# emulator, `loscar link`, runs in the worker's container. See docs/links.md for the link syntax.
+# emulator, `loscar link`, runs in the worker's container. For the link syntax, see
+# docs/reference/network-emulation.md.
 
 services:
   worker:

@@ -1,7 +1,7 @@
 """Train logistic regression on a9a with eight heterogeneous workers, density 0.25 and a 100 ms round trip.
 
 Target for every seed: the saved global model has a test accuracy of at least 0.845. The data directory must contain
-LIBSVM's files `a9a` and `a9a.t` (see docs/tasks.md).
+LIBSVM's files `a9a` and `a9a.t` (see docs/reference/tasks.md).
 
     python benchmarks/learning/a9a.py --data-dir DIR      three seeds, about three minutes
     python benchmarks/learning/a9a.py --download          download the data first

@@ -1,4 +1,4 @@
-"""The properties of a link, and the parser of `--link`; docs/links.md has the syntax."""
+"""The properties of a link, and the parser of `--link` (see docs/reference/network-emulation.md)."""
 
 from __future__ import annotations
 

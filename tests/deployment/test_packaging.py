@@ -64,7 +64,7 @@ def test_exported_names(package: str) -> None:
 
 
 def test_documented_session_members_exist() -> None:
-    pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("*.md"))
+    pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md"))
     named = set(re.findall(r"`session\.(\w+)", pages)) - {"py"}
     assert {"step", "state_dict", "all_reduce"} <= named
     attributes = {"finished", "name", "slot", "steps"}  # Instance attributes.

@@ -69,7 +69,7 @@ def test_the_readme_shows_the_loop_of_the_docstring() -> None:
 @pytest.mark.parametrize(
     ("page", "not_ours"),
     # densities; nothing; another system's measurements
-    [("choosing", {"0.001", "0.025"}), ("development/design", set()), ("others", {"3.585", "3.601"})],
+    [("guides/tuning", {"0.001"}), ("development/design", set()), ("others", {"3.585", "3.601"})],
 )
 def test_the_figures_that_are_quoted_are_those_of_the_measurements(page: str, not_ours: set[str]) -> None:
     measured = (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
@@ -206,9 +206,10 @@ def test_commands_are_found() -> None:
 # --- the complete example -----------------------------------------------------------------------------------
 
 
-def test_the_example_of_ones_own_loop_runs(tmp_path: Path) -> None:
-    """The first script of docs/own-model.md, by two processes against a real server."""
-    example = next(body for _, body in fences(ROOT / "docs" / "own-model.md") if body.startswith("import sys"))
+def test_training_loop_example_runs(tmp_path: Path) -> None:
+    """Run the first script of the training loop guide in two processes against a real server."""
+    page = ROOT / "docs" / "guides" / "training-loop.md"
+    example = next(body for _, body in fences(page) if body.startswith("import sys"))
     script = tmp_path / "train.py"
     script.write_text(example, encoding="utf-8")
     environment = dict(os.environ, OMP_NUM_THREADS="1")

@@ -65,11 +65,11 @@ SAVED = (
     "--checkpoint-dir checkpoints --checkpoint-every 30s"
 )
 SOON = {"--checkpoint-every 30s": "--checkpoint-every 1s"}
-TRAIN = "loscar worker --server 127.0.0.1:50051 --name {} --checkpoint {}.state --checkpoint-every 30s"
+TRAIN = "loscar worker --server 127.0.0.1:50051 --task digits --name {} --checkpoint {}.state --checkpoint-every 30s"
 SHORT = "--duration 3s --min-workers 2"
 
-SAVED_FILES = {"spirals.py": "tasks.md", "elastic.py": "methods.md"}
-"""What the reader has saved from which page."""
+SAVED_FILES = {"spirals.py": "class Spirals", "elastic.py": "class Elastic"}
+"""The files that the reader saves from the experiments guide, each with a text that identifies its code block."""
 
 SCENARIOS = {
     "quickstart": (
@@ -150,10 +150,9 @@ def finish(step: Step, process: Process) -> None:
 def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
     folder, port, ticket = tmp_path / "here", free_port(), ""
     folder.mkdir()
-    for file, page in SAVED_FILES.items():
-        (folder / file).write_text(
-            next(body for language, body in fences(ROOT / "docs" / page) if language == "python")
-        )
+    guide = ROOT / "docs" / "guides" / "experiments.md"
+    for file, marker in SAVED_FILES.items():
+        (folder / file).write_text(next(body for _, body in fences(guide) if marker in body))
     shown = {line for page in PAGES for line in shown_commands(page)}
     background: list[tuple[Step, Process]] = []
     for step in SCENARIOS[name]:

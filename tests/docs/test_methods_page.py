@@ -51,7 +51,8 @@ def test_the_sources_are_named() -> None:
 
 def test_the_example_is_a_method(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     """Saved as the page says, it runs by the page's command, and is the equation."""
-    section = PAGE[PAGE.index("## A method of your own") :]
+    guide = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "experiments.md").read_text(encoding="utf-8")
+    section = guide[guide.index("## Define a method") :]
     code, command = (re.search(rf"```{kind}\n(.*?)```", section, re.DOTALL) for kind in ("python", "console"))
     assert code is not None
     assert command is not None

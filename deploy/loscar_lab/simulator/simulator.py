@@ -185,7 +185,10 @@ class Simulation:
             trainer = self._workers[0].trainer
             sgd = BatchedSgd.try_create(plan.task, self._evaluator.flat_model, self._evaluator.model, trainer)
         if sgd is None:
-            log.warning("steps are computed one by one, which is slow with %d workers: see docs/tasks.md", plan.workers)
+            log.warning(
+                "steps are computed one by one, which is slow with %d workers: see docs/guides/experiments.md",
+                plan.workers,
+            )
             return None
         # With a step limit, the session must check its step count at every boundary.
         skip_idle = plan.config.max_steps is None

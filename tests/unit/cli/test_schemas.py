@@ -23,7 +23,7 @@ from loscar_cli.strict_json import dumps
 from loscar_core.errors import MalformedMessageError
 from loscar_proto.convert.status_json import build_json_schema, from_json
 
-PAGE = ROOT / "docs" / "run-folder.md"
+PAGE = ROOT / "docs" / "reference" / "output-files.md"
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "2ms", "--seed", "4"]
 REAL = {
     # The second heartbeat, 4 s after joining, is the first that reports a round-trip time.

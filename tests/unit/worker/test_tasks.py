@@ -22,7 +22,7 @@ from loscar.tasks.models import Gpt
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.errors import ConfigError, DataMissingError, UnknownTaskError
 
-DOCS = Path(__file__).resolve().parents[3] / "docs" / "tasks.md"
+DOCS = Path(__file__).resolve().parents[3] / "docs"
 RealData = Callable[[str], Path]
 
 
@@ -51,7 +51,7 @@ def test_every_task_matches_its_documentation(name: str, tiny_data: Path) -> Non
     assert torch.equal(torch.get_rng_state(), before)
     assert all(torch.equal(a, b) for a, b in zip(model.parameters(), same.parameters(), strict=True))
 
-    page = DOCS.read_text()
+    page = (DOCS / "reference" / "tasks.md").read_text()
     size = re.search(rf"^\| `{name}`.*\| ([\d,]+) \|.*\|$", page, re.MULTILINE)
     row = re.search(rf"^\| `{name}` \|(.*e?.*\| (?:SGD|AdamW) \|.*)\|$", page, re.MULTILINE)
     assert size is not None
@@ -377,7 +377,8 @@ def working_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_documented_example_works(working_dir: Path) -> None:
-    blocks = re.findall(r"^```python\n(.*?)^```$", DOCS.read_text(), re.MULTILINE | re.DOTALL)
+    guide = (DOCS / "guides" / "experiments.md").read_text()
+    blocks = re.findall(r"^```python\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     (working_dir / "spirals.py").write_text(blocks[0])
     task = load_task("spirals:Spirals", lr=0.04)
     assert (task.name, task.batch_size, task.lr) == ("spirals", 32, 0.04)

@@ -190,7 +190,7 @@ class DataLoaderSplitter:
             if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
                 raise multi_rank_split_error()
             raise ConfigError("split_data has nothing to split: no DataLoader shuffles a dataset").with_hint(
-                "pass shuffle=True, or split a stream with session.assigned_items() (docs/own-model.md)"
+                "pass shuffle=True, or split a stream with session.assigned_items() (docs/guides/split-data.md)"
             )
 
     def warn_if_unused(self) -> None:

@@ -1,4 +1,4 @@
-"""The built-in tasks, and the classes for writing your own (docs/tasks.md)."""
+"""The built-in tasks, and the classes for writing your own (docs/reference/tasks.md)."""
 
 from loscar.tasks.base import ArrayDataset, Batch, Evaluation, Task
 from loscar.tasks.download import DataFile, resolve_data_dir
