@@ -199,7 +199,7 @@ asyncio.run(go())
 
 @pytest.mark.parametrize("command", ["worker", "run", "evaluate"])
 def test_commands_report_missing_torch(command: str) -> None:
-    arguments = [command, "nowhere"] if command == "evaluate" else [command]
+    arguments = [command, "nowhere"] if command == "evaluate" else [command, "--task", "digits"]
     code = f"""
 import sys
 sys.modules["torch"] = None

@@ -68,10 +68,12 @@ def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_pat
     """The commands use the installed program, and the token appears in no log or output file."""
     flags = "--min-workers 3 --rounds 8 --log-level warning"
     server = processes.line(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
-    command, call = join_commands(server)
+    script_command, call = join_commands(server)
+    assert script_command.endswith(" -- python train.py")
+    command = script_command.removesuffix(" -- python train.py")
     models = [tmp_path / f"{i}.safetensors" for i in range(2)]
     more = [f"--log-level debug --save-model {model} --output {tmp_path / 'out' / model.stem}" for model in models]
-    workers = [processes.line(f"{command} {options}", tmp_path) for options in more]
+    workers = [processes.line(f"{command} --task digits {options}", tmp_path) for options in more]
     model = load_task("digits").make_model(0)
     with eval(call, {"loscar": loscar, "model": model}) as session:
         session.finish()
@@ -113,7 +115,7 @@ def test_join_urls_and_revocations_survive_a_server_restart(
     server = processes.server(*flags, listen=listen)
     assert main(["invite", checkpoint_dir, "--expires", "7d"]) == 3, "an expiring URL needs its own name"
     owner_url = json.loads(server.out)["join"]
-    assert f"\nloscar worker --join {owner_url}\n" in invite()
+    assert f"\nloscar worker --join {owner_url} -- python train.py\n" in invite()
     anna = json.loads(invite("--name", "anna", "--expires", "7d", "--json"))["join"]
     revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
     session = loscar.join(owner_url, torch.nn.Linear(3, 2), name="b")

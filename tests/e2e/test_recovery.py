@@ -361,7 +361,7 @@ def test_full_sync_round_is_checkpointed_immediately(processes: Processes, tmp_p
     directory = tmp_path / "checkpoints"
     flags = ["--min-workers", "1", "--density", "0.1", "--local-steps", "1"]
     server = processes.server(*flags, "--checkpoint-dir", str(directory), "--checkpoint-every", "10m")
-    worker = processes.loscar("worker", "--server", server.address)
+    worker = processes.loscar("worker", "--server", server.address, "--task", "digits")
     wait_until(lambda: list(directory.glob("*.safetensors")), "a checkpoint")
     for process in (worker, server):
         process.signal(signal.SIGKILL)

@@ -172,6 +172,8 @@ def test_finished_run_is_extended_only_by_a_higher_limit(
     model, state = tmp_path / "model.safetensors", tmp_path / "worker.state"
     worker = [
         "worker",
+        "--task",
+        "digits",
         "--server",
         run.address,
         "--run-name",
@@ -222,7 +224,16 @@ def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported
     server, state = processes.server("--min-workers", "1"), tmp_path / "worker.state"
     for flags in (["--name", "old", "--lr", "0.1"], ["--name", "new", "--lr", "0.001", "--seed", "1"]):
         worker = processes.loscar(
-            "worker", "--server", server.address, "--checkpoint", str(state), "--drain-timeout", "0", *flags
+            "worker",
+            "--task",
+            "digits",
+            "--server",
+            server.address,
+            "--checkpoint",
+            str(state),
+            "--drain-timeout",
+            "0",
+            *flags,
         )
         worker.says("joined run")
         worker.signal(signal.SIGTERM)

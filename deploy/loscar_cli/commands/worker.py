@@ -44,6 +44,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_monitoring(parser)
     options.add_task(parser)
+    parser.set_defaults(task=None)  # A worker must never train the demo by accident.
     options.add_client_security(parser)
 
 
@@ -59,6 +60,10 @@ def run(args: Namespace) -> int:
     for name in ("split_data", "exit_on_finish"):
         if getattr(args, name):
             raise ConfigError(f"{options.to_flag(name)} applies only to a command, not to a task")
+    if args.task is None:
+        raise ConfigError("a worker needs a command or --task").with_hint(
+            "add `-- python train.py` to run your training script, or `--task digits` to train the demo"
+        )
     log_format.set_context(role="worker")
     sys.stdout = best_effort_stream(sys.stdout)
     with exit_on_interrupt():

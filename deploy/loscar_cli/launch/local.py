@@ -274,9 +274,8 @@ class LocalRun:
                 save_local_model=run_dir.worker_model(name) if self._plan.args.keep_models else None,
                 evaluation=run_dir.worker_slots(name) if self._plan.config.eval_every else None,
             )
-            self._workers.append(
-                await self._children.start("loscar_cli worker", to_settings(worker_options), run_dir.log(name))
-            )
+            settings = {**to_settings(worker_options), "task": options.task}
+            self._workers.append(await self._children.start("loscar_cli worker", settings, run_dir.log(name)))
 
     async def _start_evaluator(self) -> None:
         if self._plan.config.eval_every:

@@ -113,9 +113,13 @@ def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str
 
 def format_join_help(join_url: str) -> str:
     """Return instructions for joining from another machine, with each command on its own line for easy copying."""
-    command = shlex.join(["loscar", "worker", "--join", join_url])
+    command = shlex.join(["loscar", "worker", "--join", join_url, "--", "python", "train.py"])
     api_call = f'loscar.join("{join_url}", model)'
-    return f"To join from another machine, run\n{command}\nor, in your own training loop, call\n{api_call}"
+    return (
+        f"To join from another machine, run your training script like this:\n{command}\n"
+        f"Or call this in your training loop:\n{api_call}\n"
+        "To train the demo instead, replace `-- python train.py` with `--task digits`."
+    )
 
 
 def format_invite_help(issuer: JoinUrlIssuer, *, first: bool = False) -> str:

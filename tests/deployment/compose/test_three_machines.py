@@ -121,7 +121,9 @@ def test_documented_commands_train_on_three_machines(machines: dict[str, Machine
     model = hub.directory / "old.safetensors"
     command = [sys.executable, "-m", "loscar_cli", "worker", "--join", "@join-url", "--name", "old", "--threads", "1"]
     with subprocess.Popen(
-        [*command, "--save-model", str(model)], cwd=hub.directory, env={**os.environ, **OLD_CPU_ENVIRONMENT}
+        [*command, "--task", "digits", "--save-model", str(model)],
+        cwd=hub.directory,
+        env={**os.environ, **OLD_CPU_ENVIRONMENT},
     ) as old:
         try:
             hub.stack.wait_for_status(

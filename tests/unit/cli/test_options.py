@@ -120,6 +120,16 @@ def test_usage_errors_do_not_print_secrets(line: str, capsys: pytest.CaptureFixt
     assert "SECRET" not in stderr
 
 
+def test_worker_requires_a_command_or_a_task(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LOSCAR_LOG_FORMAT", "text")
+    assert main(["worker", "--server", "127.0.0.1:1"]) == ConfigError.exit_code
+    message, hint = capsys.readouterr().err.splitlines()
+    assert message == "loscar: a worker needs a command or --task"
+    assert "-- python train.py" in hint
+
+
 @pytest.mark.parametrize("method", METHODS)
 def test_run_can_be_repeated_from_its_directory(method: str, tmp_path: Path) -> None:
     first = build_parser("run").parse_args(["run", "--method", method, "--rounds", "3"])
