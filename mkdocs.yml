@@ -35,6 +35,10 @@ theme:
         icon: material/weather-sunny
         name: Light colors
 
+extra:
+  polyfills:
+    - iframe-worker.js # Otherwise the offline plugin loads it from the network.
+
 extra_css:
   - site.css
 
@@ -51,6 +55,7 @@ plugins:
             docstring_options:
               returns_multiple_items: false
               returns_named_value: false
+            extensions: ["docs/mkdocs_hooks.py:DoctestExamples"]
             filters: ["!^_"]
             heading_level: 3
             members_order: source

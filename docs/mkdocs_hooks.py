@@ -1,7 +1,7 @@
-"""What the site's build changes in the pages.
+"""Adapts links and docstrings when the site is built.
 
-A link that leaves docs/ leads to a file that a site does not have. Where mkdocs.yml names the repository (`repo_url`)
-it becomes a link into it; else it becomes its text, with the file's place in the repository.
+The site does not contain the files outside docs/. If mkdocs.yml sets `repo_url`, a link to such a file points into the
+repository. Otherwise the link is replaced by its text and the file's path.
 """
 
 from __future__ import annotations
@@ -10,22 +10,32 @@ import posixpath
 import re
 from typing import Any
 
+import griffe
+
 CODE = re.compile(r"^```.*?^```$|^ {4,}[^\n]*$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"(?<!!)\[([^\]]*)\]\((\.\./[^)\s]+)\)")
 
 
+class DoctestExamples(griffe.Extension):
+    """Renames the docstring section "Example" to "Examples", the only title under which doctests are shown as code."""
+
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring is not None:
+            obj.docstring.value = re.sub(r"^Example:$", "Examples:", obj.docstring.value, flags=re.MULTILINE)
+
+
 def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
-    """Called by MkDocs for each page."""
+    """Rewrite the links of a page. MkDocs calls this function for each page."""
     return outward_links(markdown, posixpath.dirname(page.file.src_uri), config.repo_url)
 
 
 def outward_links(markdown: str, folder: str, repository: str | None) -> str:
-    """The text with its links that leave docs/ changed.
+    """Rewrite the links that point outside docs/.
 
     Args:
-        markdown: a page's text.
-        folder: the page's folder within docs/, "" for docs/ itself.
-        repository: address of the repository, or None.
+        markdown: Text of the page.
+        folder: Directory of the page relative to docs/, or "" for docs/ itself.
+        repository: URL of the repository, or None if it has none.
     """
 
     def changed(match: re.Match[str]) -> str:
