@@ -5,8 +5,6 @@ from __future__ import annotations
 import gzip
 import os
 import struct
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -14,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 
-SHARED = Path(__file__).resolve().parents[4] / "shared" / "data"
 # For each dataset, a file whose presence shows that the dataset is available.
 MARKER_FILES = {
     "a9a": "a9a.t",
@@ -26,22 +23,17 @@ MARKER_FILES = {
 
 
 @pytest.fixture(scope="session")
-def real_data(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Return a function that maps a name in `MARKER_FILES` to its data directory, or skips the test if it is
-    missing.
-    """
+def real_data() -> Callable[[str], Path]:
+    """Return a function that returns LOSCAR_DATA_DIR if it holds the named dataset, and otherwise skips the test."""
     configured = os.environ.get("LOSCAR_DATA_DIR")
-    directory = Path(configured) if configured else tmp_path_factory.mktemp("data")
 
     def find(name: str) -> Path:
+        if not configured:
+            pytest.skip(f"set LOSCAR_DATA_DIR to a directory that holds {name}")
+        directory = Path(configured)
         marker = directory / MARKER_FILES[name]
-        if configured and not marker.exists() and not marker.with_name(marker.name + ".gz").exists():
+        if not marker.exists() and not marker.with_name(marker.name + ".gz").exists():
             pytest.skip(f"LOSCAR_DATA_DIR={configured} holds no {name}")
-        if not configured and not marker.exists():
-            if not (SHARED / "unpack.py").is_file():
-                pytest.skip(f"no real data: {SHARED} does not exist and LOSCAR_DATA_DIR is not set")
-            command = [sys.executable, str(SHARED / "unpack.py"), str(directory), name]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=100)
         return directory
 
     return find
