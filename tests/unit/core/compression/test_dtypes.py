@@ -1,4 +1,4 @@
-"""Value types: exact sizes, exact rounding, saturation instead of infinity, and every refusal."""
+"""Tests of the wire dtypes: payload sizes, rounding, saturation and the rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from loscar_core.compression.dtypes import (
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
-LOSSY = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
+LOSSY = [dtype for dtype in WireDtype if dtype is not WireDtype.FLOAT32]
 finite = st.floats(width=32, allow_nan=False, allow_infinity=False)
 
 
@@ -35,12 +35,12 @@ def floats(*values: float) -> NDArray[np.float32]:
     return np.array(values, dtype=np.float32)
 
 
-def round_trip(values: NDArray[np.float32], kind: WireDtype) -> NDArray[np.float32]:
-    return decode(encode(values, kind), kind, values.size)
+def round_trip(values: NDArray[np.float32], dtype: WireDtype) -> NDArray[np.float32]:
+    return decode(encode(values, dtype), dtype, values.size)
 
 
 def random_finite_bits(count: int, seed: int) -> NDArray[np.float32]:
-    """Float32 values of uniformly random bits, subnormal and huge ones included, without NaN and infinity."""
+    """Return the finite values among `count` random float32 bit patterns, including subnormal and huge values."""
     bits = np.random.default_rng(seed).integers(0, 1 << 32, size=count, dtype=np.uint32)
     values = bits.view(np.float32)
     return values[np.isfinite(values)]
@@ -50,7 +50,7 @@ def random_finite_bits(count: int, seed: int) -> NDArray[np.float32]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "itemsize", "sizes"),
+    ("dtype", "itemsize", "sizes"),
     [
         (WireDtype.INT2, 0.25, [0, 3, 136, 139]),
         (WireDtype.INT4, 0.5, [0, 3, 264, 267]),
@@ -60,96 +60,98 @@ def random_finite_bits(count: int, seed: int) -> NDArray[np.float32]:
         (WireDtype.INT8, 1, [0, 5, 516, 521]),
     ],
 )
-def test_sizes(kind: WireDtype, itemsize: int, sizes: list[int]) -> None:
-    assert kind.itemsize == itemsize
+def test_payload_size_matches_the_encoded_length(dtype: WireDtype, itemsize: int, sizes: list[int]) -> None:
+    assert dtype.itemsize == itemsize
     for count, size in zip([0, 1, 512, 513], sizes, strict=True):
-        assert payload_size(kind, count) == size
-        assert len(encode(np.ones(count, dtype=np.float32), kind)) == size
+        assert payload_size(dtype, count) == size
+        assert len(encode(np.ones(count, dtype=np.float32), dtype)) == size
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
-def test_value_count_is_the_inverse_of_payload_size(kind: WireDtype) -> None:
-    """With more to come, of numbers that take as many bytes it is the largest: messages are cut at whole runs."""
-    sizes = {payload_size(kind, count): count for count in range(1201)}
-    for size in range(-4, payload_size(kind, 1200) + 1):
+@pytest.mark.parametrize("dtype", list(WireDtype))
+def test_value_count_is_the_inverse_of_payload_size(dtype: WireDtype) -> None:
+    """If more values follow and several counts have the same payload size, `value_count` returns the largest."""
+    sizes = {payload_size(dtype, count): count for count in range(1201)}
+    for size in range(-4, payload_size(dtype, 1200) + 1):
         if size in sizes:
-            assert value_count(kind, size, 5000) == sizes[size]
+            assert value_count(dtype, size, 5000) == sizes[size]
         else:
             with pytest.raises(MalformedMessageError, match="no number"):
-                value_count(kind, size, 5000)
-    assert all(value_count(kind, payload_size(kind, count), count) == count for count in range(1200))
+                value_count(dtype, size, 5000)
+    assert all(value_count(dtype, payload_size(dtype, count), count) == count for count in range(1200))
 
 
-def test_negative_count() -> None:
+def test_payload_size_rejects_a_negative_count() -> None:
     with pytest.raises(MalformedMessageError, match="count"):
         payload_size(WireDtype.INT8, -1)
 
 
-# --- every type
+# --- all dtypes
 
 
 @settings(max_examples=60, deadline=None)
-@given(kind=st.sampled_from(list(WireDtype)), values=st.lists(finite, max_size=40), repeat=st.integers(1, 40))
-def test_round_trip_is_finite_and_the_same_everywhere(kind: WireDtype, values: list[float], repeat: int) -> None:
+@given(dtype=st.sampled_from(list(WireDtype)), values=st.lists(finite, max_size=40), repeat=st.integers(1, 40))
+def test_round_trip_is_finite_and_identical_for_all_decoders(
+    dtype: WireDtype, values: list[float], repeat: int
+) -> None:
     array = np.array(values * repeat, dtype=np.float32)
-    payload = encode(array, kind)
-    assert len(payload) == payload_size(kind, array.size)
-    decoded = decode(payload, kind, array.size)
+    payload = encode(array, dtype)
+    assert len(payload) == payload_size(dtype, array.size)
+    decoded = decode(payload, dtype, array.size)
     assert decoded.dtype == np.float32
     assert decoded.shape == array.shape
     assert np.isfinite(decoded).all()
     out = np.full(array.size, np.nan, dtype=np.float32)
-    decode_into(payload, kind, out)
+    decode_into(payload, dtype, out)
     assert out.tobytes() == decoded.tobytes()
     view = memoryview(bytearray(b"x" + payload))[1:]
-    assert decode(view, kind, array.size).tobytes() == decoded.tobytes()
-    if kind in (WireDtype.FLOAT32, WireDtype.BFLOAT16, WireDtype.FLOAT16):
-        assert round_trip(decoded, kind).tobytes() == decoded.tobytes()
+    assert decode(view, dtype, array.size).tobytes() == decoded.tobytes()
+    if dtype in (WireDtype.FLOAT32, WireDtype.BFLOAT16, WireDtype.FLOAT16):
+        assert round_trip(decoded, dtype).tobytes() == decoded.tobytes()
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
-def test_pieces_cut_at_runs_make_the_whole(kind: WireDtype) -> None:
+@pytest.mark.parametrize("dtype", list(WireDtype))
+def test_chunks_split_at_block_boundaries_decode_like_the_full_array(dtype: WireDtype) -> None:
     values = np.random.default_rng(1).standard_normal(5 * QUANTIZATION_BLOCK_SIZE + 77).astype(np.float32)
     cuts = [0, QUANTIZATION_BLOCK_SIZE, 4 * QUANTIZATION_BLOCK_SIZE, values.size]
-    pieces = [round_trip(values[a:b], kind) for a, b in itertools.pairwise(cuts)]
-    assert np.array_equal(np.concatenate(pieces), round_trip(values, kind))
+    chunks = [round_trip(values[a:b], dtype) for a, b in itertools.pairwise(cuts)]
+    assert np.array_equal(np.concatenate(chunks), round_trip(values, dtype))
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
-def test_strided_input_and_no_values(kind: WireDtype) -> None:
+@pytest.mark.parametrize("dtype", list(WireDtype))
+def test_encode_accepts_strided_and_empty_arrays(dtype: WireDtype) -> None:
     values = np.arange(40, dtype=np.float32)
-    assert encode(values[::2], kind) == encode(values[::2].copy(), kind)
-    assert encode(values[:0], kind) == b""
-    assert decode(b"", kind, 0).size == 0
+    assert encode(values[::2], dtype) == encode(values[::2].copy(), dtype)
+    assert encode(values[:0], dtype) == b""
+    assert decode(b"", dtype, 0).size == 0
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
+@pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_encoding_refuses_what_is_not_finite(kind: WireDtype, bad: float) -> None:
+def test_encode_rejects_non_finite_values(dtype: WireDtype, bad: float) -> None:
     with pytest.raises(NonFiniteError, match=r"the first is -?(nan|inf) at 1"):
-        encode(floats(1.0, bad, 2.0), kind)
+        encode(floats(1.0, bad, 2.0), dtype)
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
+@pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize("values", [np.zeros(3), np.zeros((1, 3), dtype=np.float32)])
-def test_encoding_refuses_other_arrays(kind: WireDtype, values: NDArray[np.float32]) -> None:
+def test_encode_rejects_wrong_dtype_or_shape(dtype: WireDtype, values: NDArray[np.float32]) -> None:
     with pytest.raises(MalformedMessageError, match="1-D float32"):
-        encode(values, kind)
+        encode(values, dtype)
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
+@pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize("change", [-1, 1])
-def test_decoding_refuses_a_wrong_length(kind: WireDtype, change: int) -> None:
-    payload = encode(np.ones(600, dtype=np.float32), kind)
+def test_decode_rejects_wrong_payload_length(dtype: WireDtype, change: int) -> None:
+    payload = encode(np.ones(600, dtype=np.float32), dtype)
     wrong = payload[:-1] if change < 0 else payload + b"\0"
     for data in (wrong, memoryview(wrong)):
         with pytest.raises(MalformedMessageError, match="bytes"):
-            decode(data, kind, 600)
+            decode(data, dtype, 600)
         with pytest.raises(MalformedMessageError, match="bytes"):
-            decode_into(data, kind, np.empty(600, dtype=np.float32))
+            decode_into(data, dtype, np.empty(600, dtype=np.float32))
 
 
-def test_decode_into_refuses_other_outputs() -> None:
+def test_decode_into_rejects_unsuitable_output_arrays() -> None:
     payload = encode(np.ones(4, dtype=np.float32), WireDtype.FLOAT32)
     frozen = np.empty(4, dtype=np.float32)
     frozen.flags.writeable = False
@@ -160,7 +162,7 @@ def test_decode_into_refuses_other_outputs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "payload"),
+    ("dtype", "payload"),
     [
         (WireDtype.FLOAT32, struct.pack("<2f", 1.0, math.nan)),
         (WireDtype.FLOAT32, struct.pack("<2f", math.inf, -math.inf)),
@@ -172,17 +174,17 @@ def test_decode_into_refuses_other_outputs() -> None:
         (WireDtype.INT4, struct.pack("<HB", 0x7F80, 0x88)),
         (WireDtype.INT4, struct.pack("<HB", 0x7E13, 0x88)),  # 7 times this scale overflows
         (WireDtype.INT2, struct.pack("<HB", 0xFFC0, 0x00)),
-        (WireDtype.INT2, struct.pack("<HB", 0x7E93, 0x00)),  # 3.5 times
+        (WireDtype.INT2, struct.pack("<HB", 0x7E93, 0x00)),  # 3.5 times this scale overflows
         (WireDtype.INT8, struct.pack("<f2b", math.nan, 1, 2)),
         (WireDtype.INT8, struct.pack("<f2b", math.inf, 0, 0)),
         (WireDtype.INT8, struct.pack("<f2b", FLOAT32_MAX, 1, 1)),
     ],
 )
-def test_decoding_refuses_what_is_not_finite(kind: WireDtype, payload: bytes) -> None:
+def test_decode_rejects_non_finite_values(dtype: WireDtype, payload: bytes) -> None:
     with pytest.raises(NonFiniteError):
-        decode(payload, kind, 2)
+        decode(payload, dtype, 2)
     with pytest.raises(NonFiniteError):
-        decode_into(payload, kind, np.empty(2, dtype=np.float32))
+        decode_into(payload, dtype, np.empty(2, dtype=np.float32))
 
 
 # --- float32
@@ -208,8 +210,8 @@ def test_float32_decodes_to_a_read_only_view() -> None:
     ("bits", "expected"),
     [
         (0x3F800000, 0x3F80),  # 1
-        (0x3F808000, 0x3F80),  # a tie goes to the even neighbour below
-        (0x3F818000, 0x3F82),  # a tie goes to the even neighbour above
+        (0x3F808000, 0x3F80),  # a tie rounds down to the even neighbor
+        (0x3F818000, 0x3F82),  # a tie rounds up to the even neighbor
         (0x3F808001, 0x3F81),
         (0x3F80FFFF, 0x3F81),
         (0x3FFFFFFF, 0x4000),  # the carry reaches the exponent
@@ -233,12 +235,12 @@ def test_bfloat16_rounds_as_torch_does() -> None:
     ties = (np.arange(1 << 16, dtype=np.uint32) << 16 | np.uint32(0x8000)).view(np.float32)
     values = np.concatenate([values, ties[np.isfinite(ties)]])
     expected = torch.from_numpy(values).to(torch.bfloat16).to(torch.float32).numpy()
-    ours = round_trip(values, WireDtype.BFLOAT16)
-    inside = np.isfinite(expected)
-    assert not inside.all()
-    assert ours[inside].tobytes() == expected[inside].tobytes()
+    decoded = round_trip(values, WireDtype.BFLOAT16)
+    in_range = np.isfinite(expected)
+    assert not in_range.all()
+    assert decoded[in_range].tobytes() == expected[in_range].tobytes()
     largest = np.array([0x7F7F0000], dtype=np.uint32).view(np.float32)[0]
-    assert np.array_equal(ours[~inside], np.copysign(largest, values[~inside]))
+    assert np.array_equal(decoded[~in_range], np.copysign(largest, values[~in_range]))
 
 
 def test_float16_rounds_to_even_and_saturates() -> None:
@@ -275,26 +277,26 @@ def test_int8_is_within_half_a_step(values: list[float]) -> None:
     array = np.array(values, dtype=np.float32)
     step = float(np.abs(array).max()) / 127
     error = np.abs(round_trip(array, WireDtype.INT8).astype(np.float64) - array)
-    # A step may not be below the smallest subnormal, nor closer to max/127 than float32 can say.
+    # The tolerance allows for the float32 rounding of the scale, also where the scale is subnormal.
     assert error.max() <= 0.5 * step * (1 + 1e-4) + 127 * 1.5e-45
 
 
-def test_int8_runs_have_their_own_scales() -> None:
+def test_int8_scales_each_block_separately() -> None:
     rng = np.random.default_rng(3)
     values = rng.standard_normal(10 * QUANTIZATION_BLOCK_SIZE).astype(np.float32)
     values *= np.repeat(10.0 ** np.arange(-5, 5), QUANTIZATION_BLOCK_SIZE).astype(np.float32)
     decoded = round_trip(values, WireDtype.INT8)
     for start in range(0, values.size, QUANTIZATION_BLOCK_SIZE):
-        run = slice(start, start + QUANTIZATION_BLOCK_SIZE)
-        assert np.abs(decoded[run] - values[run]).max() <= np.abs(values[run]).max() / 253
+        block = slice(start, start + QUANTIZATION_BLOCK_SIZE)
+        assert np.abs(decoded[block] - values[block]).max() <= np.abs(values[block]).max() / 253
 
 
-def test_int8_of_zeros_subnormals_and_the_largest() -> None:
+def test_int8_handles_zeros_subnormals_and_the_largest_values() -> None:
     assert encode(np.zeros(3, dtype=np.float32), WireDtype.INT8) == bytes(7)
     tiny = floats(1e-45, -3e-44, 1e-40)
     assert np.isfinite(round_trip(tiny, WireDtype.INT8)).all()
     assert encode(floats(1e-45, -1e-45), WireDtype.INT8) == bytes(6)
-    # 190 / 127 of the smallest subnormal rounds to one of it, and 190 of those do not fit a byte.
+    # The scale rounds to the smallest subnormal. The quotient 190 does not fit in int8 and is clipped to 127.
     smallest = 2.0**-149
     assert round_trip(floats(190 * smallest, -190 * smallest), WireDtype.INT8).tolist() == [
         127 * smallest,
@@ -310,7 +312,7 @@ def test_int8_of_zeros_subnormals_and_the_largest() -> None:
     "payload",
     [struct.pack("<f2b", -1.0, 1, 2), struct.pack("<f2b", -0.0, 1, 2), struct.pack("<f2b", 1.0, 5, -128)],
 )
-def test_int8_refuses_what_no_sender_writes(payload: bytes) -> None:
+def test_int8_rejects_a_negative_scale_and_minus_128(payload: bytes) -> None:
     with pytest.raises(MalformedMessageError):
         decode(payload, WireDtype.INT8, 2)
 
@@ -319,7 +321,7 @@ def test_int8_refuses_what_no_sender_writes(payload: bytes) -> None:
 
 
 def test_int4_layout() -> None:
-    """First a scale for each 128 values, then two codes to a byte, the first in the lower half."""
+    """The payload holds one scale per 128 values, followed by two codes per byte, low nibble first."""
     values = np.zeros(131, dtype=np.float32)
     values[:3] = 7.0, -7.0, 0.4
     values[128:] = 14.0, 1.4, -3.0
@@ -333,61 +335,61 @@ def test_int4_layout() -> None:
 
 def test_int2_layout() -> None:
     """The magnitudes are the scale and 3.5 times it; the scale is 9/16 of the mean magnitude."""
-    values = floats(1, -1, -5, 1, 8)  # the mean is 3.2, and the border 4.05
+    values = floats(1, -1, -5, 1, 8)  # The mean magnitude is 3.2 and the threshold is 4.05.
     payload = encode(values, WireDtype.INT2)
     assert payload == struct.pack("<H", 0x3FE6) + bytes([0b00_11_01_00, 0b10])
     scale = 1.796875
     assert decode(payload, WireDtype.INT2, 5).tolist() == [scale, -scale, -3.5 * scale, scale, 3.5 * scale]
 
 
-@pytest.mark.parametrize(("kind", "most"), [(WireDtype.INT4, 0.0145), (WireDtype.INT2, 0.12)])
-def test_the_error_of_normal_values(kind: WireDtype, most: float) -> None:
-    """Lloyd and Max's best quantiser with four levels leaves 0.1175 of the energy."""
+@pytest.mark.parametrize(("dtype", "max_error"), [(WireDtype.INT4, 0.0145), (WireDtype.INT2, 0.12)])
+def test_quantization_error_of_normal_values_is_bounded(dtype: WireDtype, max_error: float) -> None:
+    """For comparison, the optimal four-level Lloyd-Max quantizer has a relative squared error of 0.1175."""
     values = np.random.default_rng(5).standard_normal(1 << 17).astype(np.float32)
-    assert np.square(values - round_trip(values, kind)).sum() < most * np.square(values).sum()
+    assert np.square(values - round_trip(values, dtype)).sum() < max_error * np.square(values).sum()
 
 
 @settings(max_examples=200, deadline=None)
 @given(
-    kind=st.sampled_from([WireDtype.INT4, WireDtype.INT2]),
+    dtype=st.sampled_from([WireDtype.INT4, WireDtype.INT2]),
     values=st.lists(st.floats(-(2.0**60), 2.0**60, width=32), min_size=1, max_size=300),
 )
-def test_what_is_left_out_is_smaller_than_what_there_was(kind: WireDtype, values: list[float]) -> None:
-    """So it never builds up, whatever the values are: each round sends a share of what the last ones left."""
+def test_quantization_error_is_smaller_than_the_input(dtype: WireDtype, values: list[float]) -> None:
+    """The codec is a contraction for any input, so the error-feedback residual stays bounded."""
     array = np.array([v if abs(v) > 2.0**-60 else 0 for v in values], np.float32)
-    left = array.astype(np.float64) - round_trip(array, kind)
-    assert np.square(left).sum() <= (1 - 0.3 / 128) * np.square(array, dtype=np.float64).sum()
+    error = array.astype(np.float64) - round_trip(array, dtype)
+    assert np.square(error).sum() <= (1 - 0.3 / 128) * np.square(array, dtype=np.float64).sum()
 
 
-@pytest.mark.parametrize("kind", [WireDtype.INT4, WireDtype.INT2])
-def test_packed_zeros_and_the_smallest_and_largest(kind: WireDtype) -> None:
-    assert not round_trip(np.zeros(300, np.float32), kind).any()
-    assert np.abs(round_trip(floats(1e-45, -3e-44, 1e-40), kind)).max() <= 2e-40
-    large = round_trip(floats(FLOAT32_MAX, -FLOAT32_MAX), kind)
+@pytest.mark.parametrize("dtype", [WireDtype.INT4, WireDtype.INT2])
+def test_packed_dtypes_handle_zeros_subnormals_and_the_largest_values(dtype: WireDtype) -> None:
+    assert not round_trip(np.zeros(300, np.float32), dtype).any()
+    assert np.abs(round_trip(floats(1e-45, -3e-44, 1e-40), dtype)).max() <= 2e-40
+    large = round_trip(floats(FLOAT32_MAX, -FLOAT32_MAX), dtype)
     assert np.isfinite(large).all()
     assert large[0] > 1e36
     assert large[1] == -large[0]
 
 
-@pytest.mark.parametrize("kind", [WireDtype.INT4, WireDtype.INT2])
-def test_packed_types_refuse_a_negative_scale(kind: WireDtype) -> None:
+@pytest.mark.parametrize("dtype", [WireDtype.INT4, WireDtype.INT2])
+def test_packed_dtypes_reject_a_negative_scale(dtype: WireDtype) -> None:
     for scale in (0x8000, 0xBF80):
         with pytest.raises(MalformedMessageError, match="negative"):
-            decode(struct.pack("<HB", scale, 0), kind, 1)
+            decode(struct.pack("<HB", scale, 0), dtype, 1)
 
 
-@pytest.mark.parametrize("kind", [WireDtype.INT4, WireDtype.INT2])
+@pytest.mark.parametrize("dtype", [WireDtype.INT4, WireDtype.INT2])
 @pytest.mark.parametrize("size", [65535, 65536, 65537, 131072 + 777])
-def test_packed_blocks_make_no_difference(kind: WireDtype, size: int) -> None:
+def test_packed_dtypes_encode_large_arrays_like_single_blocks(dtype: WireDtype, size: int) -> None:
     values = np.random.default_rng(size).standard_normal(size).astype(np.float32)
-    by_share = [round_trip(values[start : start + 128], kind) for start in range(0, size, 128)]
-    assert np.array_equal(np.concatenate(by_share), round_trip(values, kind))
+    blocks = [round_trip(values[start : start + 128], dtype) for start in range(0, size, 128)]
+    assert np.array_equal(np.concatenate(blocks), round_trip(values, dtype))
 
 
 # --- the finiteness check
 
 
-def test_finite_values_whose_sum_overflows_pass() -> None:
+def test_require_finite_accepts_values_whose_sum_overflows() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         require_finite(np.full(1000, FLOAT32_MAX, dtype=np.float32), "x")
@@ -396,7 +398,7 @@ def test_finite_values_whose_sum_overflows_pass() -> None:
 
 @pytest.mark.parametrize("position", [0, 8191, 99_999])
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_one_bad_value_is_found(position: int, bad: float) -> None:
+def test_require_finite_reports_a_single_non_finite_value(position: int, bad: float) -> None:
     values = np.ones(100_000, dtype=np.float32)
     values[position] = bad
     with pytest.raises(NonFiniteError, match=f"gradient of layer 3: 1 of 100000 .* at {position}"):
@@ -408,39 +410,38 @@ def test_opposite_infinities_do_not_cancel() -> None:
         require_finite(floats(math.inf, -math.inf), "x")
 
 
-@pytest.mark.parametrize("kind", LOSSY)
-def test_no_warnings_on_extreme_values(kind: WireDtype) -> None:
+@pytest.mark.parametrize("dtype", LOSSY)
+def test_no_warnings_on_extreme_values(dtype: WireDtype) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        round_trip(random_finite_bits(3000, 4), kind)
+        round_trip(random_finite_bits(3000, 4), dtype)
 
 
-def _bfloat16_at_once(values: np.ndarray) -> np.ndarray:
-    """Rounding of a whole array in single passes."""
+def _reference_bfloat16(values: np.ndarray) -> np.ndarray:
+    """Round `values` to bfloat16 without splitting the array into blocks."""
     bits = values.view(np.uint32)
-    halves = ((bits + ((bits >> 16) & 1) + np.uint32(0x7FFF)) >> 16).astype(np.uint16)
-    return np.where((halves & 0x7FFF) == 0x7F80, halves - 1, halves).astype("<u2")
+    upper_bits = ((bits + ((bits >> 16) & 1) + np.uint32(0x7FFF)) >> 16).astype(np.uint16)
+    return np.where((upper_bits & 0x7FFF) == 0x7F80, upper_bits - 1, upper_bits).astype("<u2")
 
 
-def _int8_at_once(values: np.ndarray) -> bytes:
-    """Run by run."""
+def _reference_int8(values: np.ndarray) -> bytes:
+    """Encode `values` as int8, one quantization block at a time."""
     out = []
     for start in range(0, values.size, QUANTIZATION_BLOCK_SIZE):
-        run = values[start : start + QUANTIZATION_BLOCK_SIZE]
-        scale = np.minimum(np.abs(run).max() / np.float32(127), np.float32(float.fromhex("0x1.020406p+121")))
-        quotients = np.clip(np.rint(run / (scale if scale > 0 else np.float32(np.inf))), -127, 127)
+        block = values[start : start + QUANTIZATION_BLOCK_SIZE]
+        scale = np.minimum(np.abs(block).max() / np.float32(127), np.float32(float.fromhex("0x1.020406p+121")))
+        quotients = np.clip(np.rint(block / (scale if scale > 0 else np.float32(np.inf))), -127, 127)
         out.append(np.float32(scale).tobytes() + quotients.astype(np.int8).tobytes())
     return b"".join(out)
 
 
 @pytest.mark.parametrize("size", [32767, 32768, 32769, 65536 + 777])
-@pytest.mark.parametrize("where", [0, 32768, 65536])
-@pytest.mark.parametrize("odd", [3.4e38, -3.4028235e38, 1e-42, 1.2e-38, 0.0])
-def test_blocks_make_no_difference(size: int, where: int, odd: float) -> None:
-    """What is out of the ordinary in one block changes nothing in the others."""
+@pytest.mark.parametrize("index", [0, 32768, 65536])
+@pytest.mark.parametrize("extreme", [3.4e38, -3.4028235e38, 1e-42, 1.2e-38, 0.0])
+def test_extreme_value_in_one_block_does_not_affect_other_blocks(size: int, index: int, extreme: float) -> None:
     values = np.random.default_rng(size).standard_normal(size).astype(np.float32)
-    values[where : where + 600] *= np.float32(1e-43) if abs(odd) < 1 else np.float32(1)
-    if where < size:
-        values[where] = odd
-    assert encode(values, WireDtype.BFLOAT16) == _bfloat16_at_once(values).tobytes()
-    assert encode(values, WireDtype.INT8) == _int8_at_once(values)
+    values[index : index + 600] *= np.float32(1e-43) if abs(extreme) < 1 else np.float32(1)
+    if index < size:
+        values[index] = extreme
+    assert encode(values, WireDtype.BFLOAT16) == _reference_bfloat16(values).tobytes()
+    assert encode(values, WireDtype.INT8) == _reference_int8(values)

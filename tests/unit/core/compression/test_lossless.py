@@ -1,4 +1,4 @@
-"""Packed values of a model."""
+"""Tests of the lossless compression of model snapshots."""
 
 from __future__ import annotations
 
@@ -12,21 +12,22 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind
 
 WEIGHTS = np.random.default_rng(0).normal(0, 0.02, 10_000).astype("<f4")
-HALVES = (WEIGHTS.view("<u4") & 0xFFFF0000).view("<f4")
+BFLOAT16_WEIGHTS = (WEIGHTS.view("<u4") & 0xFFFF0000).view("<f4")
 
 
 @given(st.binary(min_size=4, max_size=400).map(lambda data: data[: len(data) & ~3]))
-def test_every_bit_comes_back(values: bytes) -> None:
+def test_pack_round_trip_is_bit_exact(values: bytes) -> None:
     packed, deflated = pack(values)
     assert unpack(packed, deflated, len(values) // 4) == values
 
 
-@pytest.mark.parametrize(("values", "share"), [(WEIGHTS, 0.84), (HALVES, 0.34), (np.zeros_like(WEIGHTS), 0.04)])
-def test_a_model_takes_less(values: np.ndarray, share: float) -> None:
-    """Of random weights, of those that came from bfloat16, and of zeros."""
+@pytest.mark.parametrize(
+    ("values", "max_ratio"), [(WEIGHTS, 0.84), (BFLOAT16_WEIGHTS, 0.34), (np.zeros_like(WEIGHTS), 0.04)]
+)
+def test_compression_shrinks_float32_weights_bfloat16_weights_and_zeros(values: np.ndarray, max_ratio: float) -> None:
     chunk = SnapshotChunk(SnapshotKind.CATCH_UP, 0, values.size, values.tobytes())
     packed = chunk.compressed()
-    assert len(packed.values) < share * values.nbytes
+    assert len(packed.values) < max_ratio * values.nbytes
     assert packed.decoded_values.tobytes() == values.tobytes()
 
 
@@ -34,16 +35,16 @@ PACKED, DEFLATED = pack(WEIGHTS.tobytes())
 
 
 @pytest.mark.parametrize(
-    ("packed", "deflated", "most"),
+    ("packed", "deflated", "max_count"),
     [
-        pytest.param(PACKED, DEFLATED, WEIGHTS.size - 1, id="more values than there may be"),
-        pytest.param(PACKED[:-1], DEFLATED, WEIGHTS.size, id="a value without one of its bytes"),
-        pytest.param(PACKED, DEFLATED - 1, WEIGHTS.size, id="another length"),
-        pytest.param(PACKED + PACKED[-WEIGHTS.size :], DEFLATED, WEIGHTS.size, id="five bytes a value"),
-        pytest.param(b"", 0, WEIGHTS.size, id="nothing"),
+        pytest.param(PACKED, DEFLATED, WEIGHTS.size - 1, id="too many values"),
+        pytest.param(PACKED[:-1], DEFLATED, WEIGHTS.size, id="truncated"),
+        pytest.param(PACKED, DEFLATED - 1, WEIGHTS.size, id="wrong deflated length"),
+        pytest.param(PACKED + PACKED[-WEIGHTS.size :], DEFLATED, WEIGHTS.size, id="five bytes per value"),
+        pytest.param(b"", 0, WEIGHTS.size, id="empty"),
         pytest.param(WEIGHTS.tobytes(), DEFLATED, WEIGHTS.size, id="noise"),
     ],
 )
-def test_what_was_not_packed_so_is_refused(packed: bytes, deflated: int, most: int) -> None:
+def test_unpack_rejects_malformed_payloads(packed: bytes, deflated: int, max_count: int) -> None:
     with pytest.raises(MalformedMessageError):
-        unpack(packed, deflated, most)
+        unpack(packed, deflated, max_count)

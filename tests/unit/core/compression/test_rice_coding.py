@@ -1,4 +1,4 @@
-"""Explicit indices: round trips, size against the entropy, and no mercy for malformed payloads."""
+"""Tests of the Rice coding of indices: round trips, size relative to the entropy, and malformed payloads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def array(*values: int) -> NDArray[np.int64]:
 
 
 def entropy_bits(span: int, count: int) -> float:
-    """log2 of the number of ways to choose `count` of `span`."""
+    """Return log2 of the number of ways to choose `count` indices out of `span`."""
     chosen = math.lgamma(span + 1) - math.lgamma(count + 1) - math.lgamma(span - count + 1)
     return chosen / math.log(2)
 
@@ -56,7 +56,7 @@ def test_round_trip(case: tuple[NDArray[np.int64], int]) -> None:
     ],
     ids=["none", "first", "last", "both-ends", "dense", "even", "clusters"],
 )
-def test_extremes(indices: NDArray[np.int64]) -> None:
+def test_round_trip_of_extreme_index_sets(indices: NDArray[np.int64]) -> None:
     payload = encode_indices(indices, MAX_SPAN)
     assert np.array_equal(decode_indices(payload, indices.size, MAX_SPAN), indices)
 
@@ -70,11 +70,11 @@ def test_extremes(indices: NDArray[np.int64]) -> None:
         (array(1, 4, 5), bytes([0, 0b110010])),
         # Gaps 5, 6, 4: parameter 2; low bits 1, 2, 0 in two planes; quotients 1, 1, 1.
         (array(5, 12, 17), bytes([2, 0b001, 0b010, 0b101010])),
-        # The gap 1000: parameter 9 is 1 of its 2^9, so one low byte and one plane.
+        # Gap 1000: parameter 9; one low byte and one bit plane; quotient 1.
         (array(1000), bytes([9, 1000 & 0xFF, (1000 >> 8) & 1, 0b10])),
     ],
 )
-def test_gap_coding_by_hand(indices: NDArray[np.int64], payload: bytes) -> None:
+def test_encoding_matches_hand_computed_payloads(indices: NDArray[np.int64], payload: bytes) -> None:
     assert encode_indices(indices, 2000) == payload
     assert decode_indices(payload, indices.size, 2000).tolist() == indices.tolist()
 
@@ -82,7 +82,7 @@ def test_gap_coding_by_hand(indices: NDArray[np.int64], payload: bytes) -> None:
 @pytest.mark.parametrize(
     ("density", "limit"), [(1e-4, 1.05), (1e-3, 1.03), (1e-2, 1.02), (0.05, 1.02), (0.1, 1.02), (0.5, 1.01)]
 )
-def test_close_to_the_entropy(density: float, limit: float) -> None:
+def test_payload_size_is_close_to_the_entropy(density: float, limit: float) -> None:
     span = 1 << 22
     count = int(span * density)
     indices = np.sort(np.random.default_rng(5).choice(span, count, replace=False)).astype(np.int64)
@@ -91,32 +91,32 @@ def test_close_to_the_entropy(density: float, limit: float) -> None:
     assert 8 * len(payload) <= limit * entropy_bits(span, count)
 
 
-def written_out(gaps: list[int], parameter: int) -> bytes:
-    """The coding as the module's text describes it, bit by bit."""
-    whole = parameter // 8
-    fields = [bytes([parameter]), *(bytes(gap >> 8 * plane & 0xFF for gap in gaps) for plane in range(whole))]
-    planes = [[gap >> bit & 1 for gap in gaps] for bit in range(8 * whole, parameter)]
+def reference_encoding(gaps: list[int], parameter: int) -> bytes:
+    """Encode `gaps` bit by bit, following the docstring of the `rice_coding` module."""
+    num_bytes = parameter // 8
+    fields = [bytes([parameter]), *(bytes(gap >> 8 * plane & 0xFF for gap in gaps) for plane in range(num_bytes))]
+    planes = [[gap >> bit & 1 for gap in gaps] for bit in range(8 * num_bytes, parameter)]
     for bits in (*planes, [bit for gap in gaps for bit in (*([0] * (gap >> parameter)), 1)]):
-        number = sum(bit << place for place, bit in enumerate(bits))
+        number = sum(bit << shift for shift, bit in enumerate(bits))
         fields.append(number.to_bytes(-(-len(bits) // 8), "little"))
     return b"".join(fields)
 
 
 @pytest.mark.parametrize("mean", [0.3, 3, 90, 9000])
 @pytest.mark.parametrize("count", [8191, 8192, 8193, 16390])
-def test_blocks_are_coded_as_the_whole(count: int, mean: float) -> None:
+def test_blockwise_encoding_matches_the_reference(count: int, mean: float) -> None:
     gaps = np.random.default_rng(count).geometric(1 / (1 + mean), count) - 1
     gaps[count // 2] = 100_000
     indices = np.cumsum(gaps + 1) - 1
     payload = encode_indices(indices, MAX_SPAN)
-    assert payload == written_out(gaps.tolist(), payload[0])
+    assert payload == reference_encoding(gaps.tolist(), payload[0])
     assert np.array_equal(decode_indices(payload, count, MAX_SPAN), indices)
     for wrong in (payload[: -len(payload) // 4], payload + b"\1"):
         with pytest.raises(MalformedMessageError):
             decode_indices(wrong, count, MAX_SPAN)
 
 
-def test_clustered_indices_take_less_than_scattered_ones() -> None:
+def test_clustered_indices_need_fewer_bits_than_uniform_indices() -> None:
     rng = np.random.default_rng(6)
     clustered = np.unique((rng.integers(0, 40, 4000) << 15) + rng.integers(0, 400, 4000)).astype(np.int64)
     payload = encode_indices(clustered, 1 << 22)
@@ -126,26 +126,26 @@ def test_clustered_indices_take_less_than_scattered_ones() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(gaps=st.lists(st.one_of(st.integers(0, 40), st.integers(0, 1 << 24)), min_size=1, max_size=60))
-def test_the_parameter_is_the_best(gaps: list[int]) -> None:
+def test_rice_parameter_minimizes_the_size(gaps: list[int]) -> None:
     indices = np.cumsum(np.array(gaps, dtype=np.int64) + 1) - 1
     parameter = encode_indices(indices, MAX_SPAN)[0]
     sizes = [len(gaps) * (r + 1) + sum(gap >> r for gap in gaps) for r in range(32)]
     assert parameter == sizes.index(min(sizes))
 
 
-# --- refusals
+# --- invalid input
 
 
 @pytest.mark.parametrize(
     "indices", [array(-1, 2), array(2, 10), array(3, 3), array(4, 2), array(0, 7, 6, 9), array(1, -2, 3)]
 )
-def test_encoding_refuses_bad_indices(indices: NDArray[np.int64]) -> None:
+def test_encode_rejects_unsorted_or_out_of_range_indices(indices: NDArray[np.int64]) -> None:
     with pytest.raises(MalformedMessageError, match=r"outside|increasing"):
         encode_indices(indices, 10)
 
 
 @pytest.mark.parametrize("indices", [np.zeros((1, 1), dtype=np.int64), np.zeros(1, dtype=np.int32), np.zeros(1)])
-def test_encoding_refuses_other_arrays(indices: NDArray[np.int64]) -> None:
+def test_encode_rejects_wrong_dtype_or_shape(indices: NDArray[np.int64]) -> None:
     with pytest.raises(MalformedMessageError, match="1-D int64"):
         encode_indices(indices, 10)
 
@@ -158,7 +158,7 @@ def test_span_out_of_range(span: int) -> None:
         decode_indices(b"\0\1", 1, span)
 
 
-def test_counts_that_cannot_be() -> None:
+def test_decode_rejects_impossible_counts() -> None:
     with pytest.raises(MalformedMessageError, match="count"):
         decode_indices(b"", -1, 10)
     with pytest.raises(MalformedMessageError, match="count"):
@@ -186,14 +186,14 @@ def test_counts_that_cannot_be() -> None:
         (bytes([2, 0b111, 0b111, 0b1101000]), "outside"),
     ],
 )
-def test_gaps_refuse_malformed_payloads(payload: bytes, message: str) -> None:
+def test_decode_rejects_malformed_payloads(payload: bytes, message: str) -> None:
     assert decode_indices(bytes([2, 0b001, 0b010, 0b101010]), 3, 18).tolist() == [5, 12, 17]
     with pytest.raises(MalformedMessageError, match=message):
         decode_indices(payload, 3, 18)
 
 
-def test_gaps_end_with_their_last_index() -> None:
-    # The same indices with a byte more would be a second payload for one selection.
+def test_decode_rejects_a_trailing_zero_byte() -> None:
+    # Otherwise, one selection would have two valid payloads.
     with pytest.raises(MalformedMessageError, match="empty byte"):
         decode_indices(bytes([2, 0b001, 0b010, 0b101010, 0]), 3, 2000)
 
@@ -207,7 +207,7 @@ def test_gaps_end_with_their_last_index() -> None:
     count=st.integers(0, 60),
     span=st.one_of(st.integers(1, 500), st.integers(1, MAX_SPAN)),
 )
-def test_garbage_is_refused_or_is_valid(payload: bytes, count: int, span: int) -> None:
+def test_random_payload_is_rejected_or_decodes_to_valid_indices(payload: bytes, count: int, span: int) -> None:
     try:
         indices = decode_indices(payload, count, span)
     except MalformedMessageError:
@@ -219,7 +219,7 @@ def test_garbage_is_refused_or_is_valid(payload: bytes, count: int, span: int) -
 
 @settings(max_examples=50, deadline=None)
 @given(case=index_sets(), data=st.data())
-def test_a_flipped_bit_never_gives_bad_indices(case: tuple[NDArray[np.int64], int], data: st.DataObject) -> None:
+def test_flipped_bit_never_yields_invalid_indices(case: tuple[NDArray[np.int64], int], data: st.DataObject) -> None:
     indices, span = case
     payload = bytearray(encode_indices(indices, span))
     if not payload:
@@ -237,7 +237,7 @@ def test_a_flipped_bit_never_gives_bad_indices(case: tuple[NDArray[np.int64], in
 
 
 @pytest.mark.parametrize("parameter", [0, 7, 31])
-def test_garbage_takes_little_memory(parameter: int) -> None:
+def test_malformed_payload_allocates_little_memory(parameter: int) -> None:
     tracemalloc.start()
     try:
         for count in (1, 1000, MAX_SPAN):

@@ -1,5 +1,4 @@
-"""Messages of a part whose sender has chosen the coordinates: they come back as they were sent, and nothing else is
-taken for one."""
+"""Tests of the chunks of a top-k bucket: round trips and the rejection of malformed chunks."""
 
 from __future__ import annotations
 
@@ -20,135 +19,139 @@ from loscar_core.protocol.sizes import Sizes
 from loscar_core.protocol.topk_chunks import SparseBucket, SparseChunk, encode_sparse_chunks
 
 SPAN = Sizes().top_k_bucket_size
-PART = Bucket(1, SPAN, 2 * SPAN - 5)
+BUCKET = Bucket(1, SPAN, 2 * SPAN - 5)
 
 
-def chosen(count: int, seed: int = 0, part: Bucket = PART) -> tuple[np.ndarray, np.ndarray]:
+def random_selection(count: int, seed: int = 0, bucket: Bucket = BUCKET) -> tuple[np.ndarray, np.ndarray]:
     rng = np.random.default_rng(seed)
-    indices = np.sort(rng.choice(part.size, count, replace=False)).astype(np.int64) + part.start
+    indices = np.sort(rng.choice(bucket.size, count, replace=False)).astype(np.int64) + bucket.start
     return indices, rng.normal(size=count).astype(np.float32)
 
 
-def message(piece: SparseChunk, part: Bucket = PART) -> AggregateChunk:
-    return AggregateChunk(1, part.index, piece.offset, piece.values, b"", piece.indices, piece.base, piece.total)
+def message(chunk: SparseChunk, bucket: Bucket = BUCKET) -> AggregateChunk:
+    return AggregateChunk(1, bucket.index, chunk.offset, chunk.values, b"", chunk.indices, chunk.base, chunk.total)
 
 
-def received(pieces: list[SparseChunk], kind: WireDtype, part: Bucket = PART) -> tuple[np.ndarray, np.ndarray]:
-    found = SparseBucket(part, kind, pieces[0].total)
-    for piece in pieces:
-        assert not found.is_complete
-        found.add(message(piece, part))
-    assert found.is_complete
-    return found.concatenate()
+def reassemble(chunks: list[SparseChunk], dtype: WireDtype, bucket: Bucket = BUCKET) -> tuple[np.ndarray, np.ndarray]:
+    receiver = SparseBucket(bucket, dtype, chunks[0].total)
+    for chunk in chunks:
+        assert not receiver.is_complete
+        receiver.add(message(chunk, bucket))
+    assert receiver.is_complete
+    return receiver.concatenate()
 
 
-@pytest.mark.parametrize("kind", list(WireDtype))
+@pytest.mark.parametrize("dtype", list(WireDtype))
 @pytest.mark.parametrize(("count", "message_bytes"), [(0, 4096), (1, 4096), (700, 1), (5000, 4096), (5000, 1 << 18)])
-def test_a_part_comes_back_as_it_was_sent(kind: WireDtype, count: int, message_bytes: int) -> None:
-    indices, values = chosen(count)
-    pieces = list(encode_sparse_chunks(PART, indices, values, kind, message_bytes))
-    assert [p.offset for p in pieces] == list(np.cumsum([0, *(p.count for p in pieces)]))[:-1]
-    assert sum(p.count for p in pieces) == count
-    assert all(len(p.values) + len(p.indices) <= message_bytes for p in pieces) or message_bytes == 1
-    found, decoded = received(pieces, kind)
-    np.testing.assert_array_equal(found, indices)
-    assert found.dtype == np.int64
-    wanted = [decode(encode(values[p.offset : p.offset + p.count], kind), kind, p.count) for p in pieces]
-    assert decoded.tobytes() == np.concatenate(wanted).tobytes()
+def test_bucket_round_trip_preserves_indices_and_values(dtype: WireDtype, count: int, message_bytes: int) -> None:
+    indices, values = random_selection(count)
+    chunks = list(encode_sparse_chunks(BUCKET, indices, values, dtype, message_bytes))
+    assert [chunk.offset for chunk in chunks] == list(np.cumsum([0, *(chunk.count for chunk in chunks)]))[:-1]
+    assert sum(chunk.count for chunk in chunks) == count
+    assert all(len(chunk.values) + len(chunk.indices) <= message_bytes for chunk in chunks) or message_bytes == 1
+    decoded_indices, decoded = reassemble(chunks, dtype)
+    np.testing.assert_array_equal(decoded_indices, indices)
+    assert decoded_indices.dtype == np.int64
+    expected = [
+        decode(encode(values[chunk.offset : chunk.offset + chunk.count], dtype), dtype, chunk.count) for chunk in chunks
+    ]
+    assert decoded.tobytes() == np.concatenate(expected).tobytes()
 
 
-def test_the_distance_to_the_part_s_beginning_costs_nothing() -> None:
-    """Each message counts from the one before it."""
-    indices, values = chosen(200_000)
-    pieces = list(encode_sparse_chunks(PART, indices, values, WireDtype.INT8, 1 << 13))
-    whole = len(encode_indices(indices - PART.start, PART.size))
-    assert len(pieces) > 20
-    assert sum(len(p.indices) for p in pieces) < 1.01 * whole
+def test_chunking_adds_little_to_the_size_of_the_indices() -> None:
+    """The indices of a chunk are relative to the previous chunk, not to the start of the bucket."""
+    indices, values = random_selection(200_000)
+    chunks = list(encode_sparse_chunks(BUCKET, indices, values, WireDtype.INT8, 1 << 13))
+    unchunked_size = len(encode_indices(indices - BUCKET.start, BUCKET.size))
+    assert len(chunks) > 20
+    assert sum(len(chunk.indices) for chunk in chunks) < 1.01 * unchunked_size
 
 
-def test_a_part_of_everything_takes_a_bit_a_coordinate() -> None:
-    part = Bucket(0, 0, 10_000)
-    (piece,) = encode_sparse_chunks(part, np.arange(10_000), np.ones(10_000, np.float32), WireDtype.FLOAT32, 1 << 20)
-    assert len(piece.indices) == 1 + 10_000 // 8
-    assert received([piece], WireDtype.FLOAT32, part)[0].size == 10_000
+def test_fully_selected_bucket_needs_one_bit_per_index() -> None:
+    bucket = Bucket(0, 0, 10_000)
+    (chunk,) = encode_sparse_chunks(bucket, np.arange(10_000), np.ones(10_000, np.float32), WireDtype.FLOAT32, 1 << 20)
+    assert len(chunk.indices) == 1 + 10_000 // 8
+    assert reassemble([chunk], WireDtype.FLOAT32, bucket)[0].size == 10_000
 
 
-def test_what_is_no_selection_is_not_sent() -> None:
-    indices, values = chosen(20)
+def test_encode_rejects_invalid_indices() -> None:
+    indices, values = random_selection(20)
     for bad in (indices[::-1].copy(), indices - 2 * SPAN, indices + SPAN, np.repeat(indices, 2)[:20]):
         with pytest.raises(MalformedMessageError):
-            list(encode_sparse_chunks(PART, bad, values, WireDtype.FLOAT32, 4096))
+            list(encode_sparse_chunks(BUCKET, bad, values, WireDtype.FLOAT32, 4096))
 
 
-INDICES, VALUES = chosen(1024)
-FIRST, SECOND = encode_sparse_chunks(PART, INDICES, VALUES, WireDtype.FLOAT32, 3500)
-BENT: dict[str, Callable[[AggregateChunk], AggregateChunk]] = {
-    "without coordinates": lambda m: replace(m, indices=b""),
-    "another total": lambda m: replace(m, total=m.total + 1),
-    "another offset": lambda m: replace(m, offset=m.offset + 1),
+INDICES, VALUES = random_selection(1024)
+FIRST, SECOND = encode_sparse_chunks(BUCKET, INDICES, VALUES, WireDtype.FLOAT32, 3500)
+CORRUPTIONS: dict[str, Callable[[AggregateChunk], AggregateChunk]] = {
+    "no indices": lambda m: replace(m, indices=b""),
+    "wrong total": lambda m: replace(m, total=m.total + 1),
+    "wrong offset": lambda m: replace(m, offset=m.offset + 1),
     "an earlier base": lambda m: replace(m, base=m.base - 1),
     "a later base": lambda m: replace(m, base=m.base + 1),
-    "the part's base": lambda m: replace(m, base=0),
+    "zero base": lambda m: replace(m, base=0),
     "too few values": lambda m: replace(m, values=m.values[:-4]),
     "half a value": lambda m: replace(m, values=m.values[:-1]),
     "no values": lambda m: replace(m, values=b""),
-    "nothing": lambda m: replace(m, values=b"", indices=b""),
+    "empty": lambda m: replace(m, values=b"", indices=b""),
     "too few indices": lambda m: replace(m, indices=m.indices[:-1]),
     "too many values": lambda m: replace(m, values=bytes(4 * 1024)),
-    "out of range": lambda m: replace(m, indices=encode_indices(np.arange(512) + PART.size, 2 * PART.size)),
-    "no room for the rest": lambda m: replace(
-        m, indices=encode_indices(np.arange(PART.stop - 512, PART.stop) - m.base, PART.stop - m.base)
+    "out of range": lambda m: replace(m, indices=encode_indices(np.arange(512) + BUCKET.size, 2 * BUCKET.size)),
+    "indices end too late": lambda m: replace(
+        m, indices=encode_indices(np.arange(BUCKET.stop - 512, BUCKET.stop) - m.base, BUCKET.stop - m.base)
     ),
 }
 
 
 @pytest.mark.parametrize(
-    ("what", "which"), [(what, 0) for what in BENT] + [(what, 1) for what in BENT if what != "no room for the rest"]
+    ("corruption", "chunk_index"),
+    [(corruption, 0) for corruption in CORRUPTIONS]
+    + [(corruption, 1) for corruption in CORRUPTIONS if corruption != "indices end too late"],
 )
-def test_a_bad_message_is_refused_and_changes_nothing(what: str, which: int) -> None:
+def test_malformed_chunk_is_rejected_without_changing_the_bucket(corruption: str, chunk_index: int) -> None:
     assert FIRST.count == 512
-    found = SparseBucket(PART, WireDtype.FLOAT32, 1024)
+    receiver = SparseBucket(BUCKET, WireDtype.FLOAT32, 1024)
     good = [message(FIRST), message(SECOND)]
-    for earlier in good[:which]:
-        found.add(earlier)
+    for earlier in good[:chunk_index]:
+        receiver.add(earlier)
     with pytest.raises(MalformedMessageError):
-        found.add(BENT[what](good[which]))
-    for later in good[which:]:
-        found.add(later)
-    np.testing.assert_array_equal(found.concatenate()[0], INDICES)
-    assert found.concatenate()[1].tobytes() == VALUES.tobytes()
+        receiver.add(CORRUPTIONS[corruption](good[chunk_index]))
+    for later in good[chunk_index:]:
+        receiver.add(later)
+    np.testing.assert_array_equal(receiver.concatenate()[0], INDICES)
+    assert receiver.concatenate()[1].tobytes() == VALUES.tobytes()
     with pytest.raises(MalformedMessageError):
-        found.add(good[1])
+        receiver.add(good[1])
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, 1e31])
-def test_values_beyond_all_bounds_are_refused(bad: float) -> None:
+def test_non_finite_or_huge_values_are_rejected(bad: float) -> None:
     values = VALUES[:512].copy()
     values[3] = bad
-    found = SparseBucket(PART, WireDtype.FLOAT32, 1024, 1e30)
+    receiver = SparseBucket(BUCKET, WireDtype.FLOAT32, 1024, 1e30)
     with pytest.raises(DivergedError):
-        found.add(replace(message(FIRST), values=values.tobytes()))
-    assert found.filled == 0
+        receiver.add(replace(message(FIRST), values=values.tobytes()))
+    assert receiver.filled == 0
 
 
-def test_indices_without_values_and_a_second_nothing() -> None:
-    (nothing,) = encode_sparse_chunks(PART, INDICES[:0], VALUES[:0], WireDtype.INT8, 4096)
-    found = SparseBucket(PART, WireDtype.INT8, 0)
-    assert not found.is_complete  # it has not been said yet
+def test_empty_bucket_accepts_exactly_one_empty_chunk() -> None:
+    (empty,) = encode_sparse_chunks(BUCKET, INDICES[:0], VALUES[:0], WireDtype.INT8, 4096)
+    receiver = SparseBucket(BUCKET, WireDtype.INT8, 0)
+    assert not receiver.is_complete  # The empty chunk has not arrived yet.
     with pytest.raises(MalformedMessageError):
-        found.add(replace(message(nothing), indices=b"\0\1"))
+        receiver.add(replace(message(empty), indices=b"\0\1"))
     with pytest.raises(MalformedMessageError):
-        found.add(replace(message(nothing), values=b"\0\0\0\0\1"))
-    found.add(message(nothing))
-    assert found.is_complete
+        receiver.add(replace(message(empty), values=b"\0\0\0\0\1"))
+    receiver.add(message(empty))
+    assert receiver.is_complete
     with pytest.raises(MalformedMessageError):
-        found.add(message(nothing))
+        receiver.add(message(empty))
 
 
-@pytest.mark.parametrize("total", [-1, PART.size + 1, 1 << 63])
-def test_more_than_there_are_coordinates_is_not_awaited(total: int) -> None:
+@pytest.mark.parametrize("total", [-1, BUCKET.size + 1, 1 << 63])
+def test_bucket_rejects_a_total_out_of_range(total: int) -> None:
     with pytest.raises(MalformedMessageError):
-        SparseBucket(PART, WireDtype.FLOAT32, total)
+        SparseBucket(BUCKET, WireDtype.FLOAT32, total)
 
 
 @settings(max_examples=200, deadline=None)
@@ -159,14 +162,16 @@ def test_more_than_there_are_coordinates_is_not_awaited(total: int) -> None:
     total=st.integers(0, 41),
     offset=st.integers(0, 3),
 )
-def test_garbage_is_refused_or_valid(values: bytes, indices: bytes, base: int, total: int, offset: int) -> None:
-    part = Bucket(0, 0, 40)
+def test_random_chunk_is_rejected_or_decodes_to_valid_indices(
+    values: bytes, indices: bytes, base: int, total: int, offset: int
+) -> None:
+    bucket = Bucket(0, 0, 40)
     try:
-        found = SparseBucket(part, WireDtype.FLOAT32, total)
-        found.add(AggregateChunk(1, 0, offset, values, b"", indices, base, total))
+        receiver = SparseBucket(bucket, WireDtype.FLOAT32, total)
+        receiver.add(AggregateChunk(1, 0, offset, values, b"", indices, base, total))
     except LoscarError:
         return
-    where, decoded = found.concatenate()
-    assert where.size == decoded.size == found.filled <= total
-    assert np.all(np.diff(where) > 0)
-    assert not where.size or 0 <= where[0] <= where[-1] < part.stop
+    decoded_indices, decoded = receiver.concatenate()
+    assert decoded_indices.size == decoded.size == receiver.filled <= total
+    assert np.all(np.diff(decoded_indices) > 0)
+    assert not decoded_indices.size or 0 <= decoded_indices[0] <= decoded_indices[-1] < bucket.stop

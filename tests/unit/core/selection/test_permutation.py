@@ -1,4 +1,4 @@
-"""The keyed permutation: a bijection, the written algorithm to the bit, and statistically sound."""
+"""Tests that the keyed permutation is a bijection, matches its specification and is statistically uniform."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GAMMA = 0x9E3779B97F4A7C15
 
 
 def scalar_permute(position: int, n: int, seed: int, purpose: int, number: int) -> int:
-    """The algorithm of proto/SPEC.md in plain integers, written from the document alone."""
+    """Permute one position with Python integers, following only proto/SPEC.md."""
     state = 2
     for word in (purpose, seed, number):
         state = mix64(((state ^ word) + GAMMA) & MASK64)
@@ -56,7 +56,7 @@ def scalar_permute(position: int, n: int, seed: int, purpose: int, number: int) 
 
 
 def chi_square_score(counts: NDArray[np.float64], expected: float, freedom: int) -> float:
-    """Standard deviations by which a chi-square statistic lies above its expectation."""
+    """Return the number of standard deviations by which the chi-square statistic exceeds its expectation."""
     statistic = float(((counts - expected) ** 2 / expected).sum())
     return (statistic - freedom) / math.sqrt(2 * freedom)
 
@@ -77,7 +77,9 @@ def test_mix64_is_splitmix64() -> None:
     number=st.integers(0, MASK64),
     data=st.data(),
 )
-def test_equals_the_scalar_algorithm(n: int, seed: int, purpose: int, number: int, data: st.DataObject) -> None:
+def test_permute_matches_the_scalar_reference(
+    n: int, seed: int, purpose: int, number: int, data: st.DataObject
+) -> None:
     positions = data.draw(st.lists(st.integers(0, n - 1), max_size=8))
     images = permute(np.array(positions, dtype=np.int64), n, derive_key(seed, purpose, number))
     assert images.tolist() == [scalar_permute(p, n, seed, int(purpose), number) for p in positions]
@@ -85,19 +87,19 @@ def test_equals_the_scalar_algorithm(n: int, seed: int, purpose: int, number: in
 
 @settings(max_examples=50, deadline=None)
 @given(n=st.integers(1, 3000), seed=st.integers(0, MASK64))
-def test_is_a_bijection(n: int, seed: int) -> None:
+def test_permute_is_a_bijection(n: int, seed: int) -> None:
     images = permute(np.arange(n), n, derive_key(seed, 2, 0))
     assert images.dtype == np.int64
     assert np.array_equal(np.sort(images), np.arange(n))
 
 
 @pytest.mark.parametrize("n", [(1 << 15) + 1, (1 << 16) - 1, 1 << 16, (1 << 17) + 3])
-def test_is_a_bijection_across_chunks_and_the_change_of_rounds(n: int) -> None:
+def test_permute_is_a_bijection_across_chunk_sizes_and_feistel_round_counts(n: int) -> None:
     images = permute(np.arange(n), n, derive_key(5, 1, 9))
     assert np.array_equal(np.sort(images), np.arange(n))
 
 
-def test_largest_domain() -> None:
+def test_permute_supports_the_largest_domain() -> None:
     positions = np.array([0, 1, MAX_DOMAIN - 1], dtype=np.uint64)
     images = permute(positions, MAX_DOMAIN, derive_key(1, 1, 1))
     assert images.dtype == np.int64
@@ -113,17 +115,17 @@ def test_domain_at_most_doubles() -> None:
         assert n <= 1 << domain_bits(n) < 2 * n
 
 
-def test_does_not_change_its_argument() -> None:
+def test_permute_does_not_modify_its_input() -> None:
     positions = np.array([3, 1, 2], dtype=np.int64)
     permute(positions, 5, derive_key(0, 1, 1))
     assert positions.tolist() == [3, 1, 2]
 
 
-def test_no_positions() -> None:
+def test_permute_accepts_an_empty_array() -> None:
     assert permute(np.empty(0, dtype=np.int64), 7, derive_key(0, 1, 1)).size == 0
 
 
-def test_keys_differ_in_every_word() -> None:
+def test_key_depends_on_every_argument() -> None:
     keys = {derive_key(*words) for words in itertools.product((0, 1, 2, 1 << 63), repeat=3)}
     assert len(keys) == 64
     key = derive_key(1, 2, 3)
@@ -151,7 +153,7 @@ def test_position_out_of_range(position: int) -> None:
 
 
 @pytest.mark.parametrize("positions", [np.zeros(2), np.zeros((1, 2), dtype=np.int64)])
-def test_positions_of_another_form(positions: NDArray[np.int64]) -> None:
+def test_permute_rejects_wrong_dtype_or_shape(positions: NDArray[np.int64]) -> None:
     with pytest.raises(ConfigError, match="1-D integer"):
         permute(positions, 10, derive_key(0, 1, 1))
 
@@ -167,8 +169,8 @@ def test_all_orders_of_few_elements_are_equally_likely(n: int, trials: int) -> N
 
 
 @pytest.mark.parametrize(("n", "k", "rounds"), [(5000, 500, 150), (100_000, 4000, 60), (25_000_000, 20_000, 30)])
-def test_uniform_and_independent(n: int, k: int, rounds: int) -> None:
-    """Where images lie, where neighbours' images lie, their low bits, and how successive rounds relate."""
+def test_images_are_uniform_and_independent(n: int, k: int, rounds: int) -> None:
+    """The test covers single images, images of adjacent positions, their low bits, and successive rounds."""
     cells = 32
     single, serial, low, across = (np.zeros(shape) for shape in (cells, (cells, cells), (16, 16), (cells, cells)))
     before: NDArray[np.int64] | None = None
@@ -185,7 +187,7 @@ def test_uniform_and_independent(n: int, k: int, rounds: int) -> None:
         assert abs(chi_square_score(counts, counts.sum() / counts.size, counts.size - 1)) < 4
 
 
-def test_successive_selections_overlap_as_chance_has_it() -> None:
+def test_overlap_of_successive_selections_is_hypergeometric() -> None:
     n, k, rounds = 100_000, 5000, 100
     sets = [permute(np.arange(k), n, derive_key(11, 1, r)) for r in range(rounds)]
     overlaps = [np.intersect1d(a, b).size for a, b in itertools.pairwise(sets)]

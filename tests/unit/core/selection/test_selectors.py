@@ -1,4 +1,4 @@
-"""Selections: what each kind promises, their checksums, top-k, unions, and the document's test vectors."""
+"""Tests of the selection kinds, their checksums, top-k, unions, and the test vectors in proto/SPEC.md."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from loscar_core.selection.sweep import sweep_indices
 from loscar_core.selection.topk import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "proto" / "SPEC.md"
-SEEDED = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]
+SHARED_KINDS = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]
 MAX64 = (1 << 64) - 1
 
 
@@ -51,7 +51,7 @@ def shapes(draw: st.DrawFn, limit: int = 5000) -> tuple[int, int]:
     ("density", "dimension", "count"),
     [(1.0, 7, 7), (0.5, 5, 3), (0.07, 100, 7), (0.01, 25_000_000, 250_000), (1e-9, 10, 1), (0.05, 4810, 241)],
 )
-def test_count_for(density: float, dimension: int, count: int) -> None:
+def test_count_for_density_returns_the_expected_count(density: float, dimension: int, count: int) -> None:
     assert count_for_density(density, dimension) == count
 
 
@@ -67,30 +67,30 @@ def test_dimension_out_of_range(dimension: int) -> None:
         count_for_density(0.5, dimension)
 
 
-@given(kind=st.sampled_from(SEEDED), density=st.floats(1e-6, 1), dimension=st.integers(1, 10_000))
-def test_what_is_carried_is_what_is_selected(kind: SelectionKind, density: float, dimension: int) -> None:
-    asked = count_for_density(density, dimension)
-    count = kind.selector.effective_count(dimension, asked)
+@given(kind=st.sampled_from(SHARED_KINDS), density=st.floats(1e-6, 1), dimension=st.integers(1, 10_000))
+def test_effective_count_matches_the_selection_size(kind: SelectionKind, density: float, dimension: int) -> None:
+    requested = count_for_density(density, dimension)
+    count = kind.selector.effective_count(dimension, requested)
     assert count == kind.selector.effective_count(dimension, count)
     sizes = {selection_size(kind, 1, round_, dimension, count) for round_ in range(1, 5)}
     assert count - 1 <= min(sizes) <= max(sizes) <= count
     if kind in (SelectionKind.SWEEP, SelectionKind.RANGE):
-        assert count <= asked
+        assert count <= requested
 
 
 @pytest.mark.parametrize("density", [0.5, 0.25, 0.2, 0.1, 0.05, 0.01])
-def test_a_sweep_carries_the_usual_densities_whatever_the_model(density: float) -> None:
+def test_sweep_achieves_common_densities_for_any_model_size(density: float) -> None:
     for dimension in range(1000, 1100):
         count = SelectionKind.SWEEP.selector.effective_count(dimension, count_for_density(density, dimension))
         assert abs(count - density * dimension) < 1
 
 
-# --- every kind
+# --- all kinds
 
 
 @settings(max_examples=60, deadline=None)
-@given(kind=st.sampled_from(SEEDED), seed=st.integers(0, MAX64), round=st.integers(1, MAX64), shape=shapes())
-def test_sorted_in_range_and_of_the_announced_size(
+@given(kind=st.sampled_from(SHARED_KINDS), seed=st.integers(0, MAX64), round=st.integers(1, MAX64), shape=shapes())
+def test_selection_is_sorted_in_range_and_of_the_announced_size(
     kind: SelectionKind, seed: int, round: int, shape: tuple[int, int]
 ) -> None:
     dimension, count = shape
@@ -112,13 +112,13 @@ def test_sorted_in_range_and_of_the_announced_size(
 
 
 @pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
-def test_depends_on_seed_and_round(kind: SelectionKind) -> None:
+def test_selection_depends_on_seed_and_round(kind: SelectionKind) -> None:
     base = select(kind, 1, 1, 10_000, 500)
     assert not np.array_equal(base, select(kind, 2, 1, 10_000, 500))
     assert not np.array_equal(base, select(kind, 1, 2, 10_000, 500))
 
 
-@pytest.mark.parametrize("kind", SEEDED)
+@pytest.mark.parametrize("kind", SHARED_KINDS)
 @pytest.mark.parametrize(
     ("seed", "round", "dimension", "count", "word"),
     [
@@ -140,14 +140,14 @@ def test_arguments_out_of_range(
             function(kind, seed, round, dimension, count)
 
 
-def test_topk_is_no_function_of_the_seed() -> None:
+def test_topk_cannot_be_selected_from_a_seed() -> None:
     with pytest.raises(ConfigError, match="topk"):
         select(SelectionKind.TOPK, 1, 1, 10, 2)
     assert selection_size(SelectionKind.TOPK, 1, 1, 10, 2) == 2
 
 
 @pytest.mark.parametrize("kind", [SelectionKind.RANDOM, SelectionKind.SWEEP])
-def test_a_huge_dimension_costs_what_the_count_costs(kind: SelectionKind) -> None:
+def test_selection_memory_does_not_grow_with_the_dimension(kind: SelectionKind) -> None:
     tracemalloc.start()
     try:
         selected = select(kind, 7, 3, 10**9, 1000)
@@ -174,17 +174,18 @@ def test_random_takes_each_coordinate_and_each_pair_equally_often() -> None:
     picked = np.zeros((rounds, dimension))
     for round in range(1, rounds + 1):
         picked[round - 1, select(SelectionKind.RANDOM, 1, round, dimension, count)] = 1
-    share = count / dimension
-    pair_share = share * (count - 1) / (dimension - 1)
+    probability = count / dimension
+    pair_probability = probability * (count - 1) / (dimension - 1)
     together = picked.T @ picked / rounds
-    deviation = math.sqrt(share * (1 - share) / rounds)
-    assert np.all(np.abs(np.diag(together) - share) < 4.5 * deviation)
+    deviation = math.sqrt(probability * (1 - probability) / rounds)
+    assert np.all(np.abs(np.diag(together) - probability) < 4.5 * deviation)
     pairs = together[np.triu_indices(dimension, 1)]
-    assert np.all(np.abs(pairs - pair_share) < 4.5 * math.sqrt(pair_share * (1 - pair_share) / rounds))
+    assert np.all(
+        np.abs(pairs - pair_probability) < 4.5 * math.sqrt(pair_probability * (1 - pair_probability) / rounds)
+    )
 
 
-def test_shared_prefix_of_counts() -> None:
-    # A larger count of the same round only adds coordinates.
+def test_random_selection_with_a_larger_count_is_a_superset() -> None:
     small = select(SelectionKind.RANDOM, 1, 1, 10_000, 100)
     large = select(SelectionKind.RANDOM, 1, 1, 10_000, 3000)
     assert np.isin(small, large).all()
@@ -202,15 +203,15 @@ def test_consecutive_rounds_cover_each_coordinate_exactly_once(shape: tuple[int,
     chosen = [select(SelectionKind.SWEEP, seed, first + i, dimension, count) for i in range(length + 1)]
     assert np.array_equal(np.sort(np.concatenate(chosen[:-1])), np.arange(dimension))
     assert np.array_equal(chosen[-1], chosen[0])
-    sizes = {part.size for part in chosen}
+    sizes = {selection.size for selection in chosen}
     assert max(sizes) <= count
     assert max(sizes) - min(sizes) <= 1
 
 
-def scalar_place(run: int, length: int, seed: int, round: int) -> int:
-    """The algorithm of proto/SPEC.md in plain integers."""
+def scalar_offset(group: int, length: int, seed: int, round: int) -> int:
+    """Return the selected offset within a group of `length` coordinates, following proto/SPEC.md."""
     key = derive_key(seed, 2, 0)
-    t = (run * key.multipliers[0] + key.addends[0]) % (1 << 32)
+    t = (group * key.multipliers[0] + key.addends[0]) % (1 << 32)
     t = (t ^ (t >> 16)) * 0x7FEB352D % (1 << 32)
     t = (t ^ (t >> 15)) * 0x846CA68B % (1 << 32)
     return (((t >> 16) * length >> 16) + round) % length
@@ -223,28 +224,28 @@ def scalar_place(run: int, length: int, seed: int, round: int) -> int:
     round=st.integers(1, MAX64),
     data=st.data(),
 )
-def test_a_sweep_equals_the_scalar_algorithm(length: int, seed: int, round: int, data: st.DataObject) -> None:
+def test_sweep_matches_the_scalar_reference(length: int, seed: int, round: int, data: st.DataObject) -> None:
     last = (1 << 40) // length
     first = data.draw(st.integers(0, last))
-    runs = range(first, min(first + 5, last + 1))
-    expected = [run * length + scalar_place(run, length, seed, round) for run in runs]
-    assert sweep_indices(runs, length, seed, round).tolist() == expected
+    groups = range(first, min(first + 5, last + 1))
+    expected = [group * length + scalar_offset(group, length, seed, round) for group in groups]
+    assert sweep_indices(groups, length, seed, round).tolist() == expected
 
 
-def test_a_sweep_is_the_same_in_several_chunks() -> None:
-    whole = sweep_indices(range(40_000), 7, 3, 5)
-    single = np.concatenate([sweep_indices(range(i, i + 1000), 7, 3, 5) for i in range(0, 40_000, 1000)])
-    assert np.array_equal(whole, single)
+def test_sweep_is_independent_of_chunking() -> None:
+    unchunked = sweep_indices(range(40_000), 7, 3, 5)
+    chunked = np.concatenate([sweep_indices(range(i, i + 1000), 7, 3, 5) for i in range(0, 40_000, 1000)])
+    assert np.array_equal(unchunked, chunked)
 
 
 @pytest.mark.parametrize("length", [2, 10, 100, 1000])
-def test_places_are_uniform_and_unrelated(length: int) -> None:
-    """Among themselves, between neighbours, and between seeds."""
-    runs, seeds, cells = 20_000, 40, min(length, 20)
+def test_sweep_offsets_are_uniform_and_independent(length: int) -> None:
+    """The test covers single offsets, offsets of nearby groups, and offsets under successive seeds."""
+    groups, seeds, cells = 20_000, 40, min(length, 20)
     single, close, across = np.zeros(cells), np.zeros((3, cells, cells)), np.zeros((cells, cells))
     before: NDArray[np.int64] | None = None
     for seed in range(seeds):
-        cell = (sweep_indices(range(runs), length, seed, 1) % length) * cells // length
+        cell = (sweep_indices(range(groups), length, seed, 1) % length) * cells // length
         single += np.bincount(cell, minlength=cells)
         for i, distance in enumerate((1, 2, 64)):
             np.add.at(close[i], (cell[:-distance], cell[distance:]), 1)
@@ -260,14 +261,14 @@ def test_places_are_uniform_and_unrelated(length: int) -> None:
 # --- checksums
 
 
-def test_selection_checksum_tells_all_arguments_apart() -> None:
+def test_selection_checksum_depends_on_every_argument() -> None:
     base = (SelectionKind.RANDOM, 1, 2, 100, 10)
     others = [(kind, *base[1:]) for kind in SelectionKind if kind is not base[0]]
     others += [(base[0], 2, 2, 100, 10), (base[0], 1, 3, 100, 10)]
     others += [(base[0], 1, 2, 101, 10), (base[0], 1, 2, 100, 11)]
-    sums = {selection_checksum(*arguments) for arguments in [base, *others]}
-    assert len(sums) == 1 + len(others)
-    assert all(0 <= value < 1 << 32 for value in sums)
+    checksums = {selection_checksum(*arguments) for arguments in [base, *others]}
+    assert len(checksums) == 1 + len(others)
+    assert all(0 <= value < 1 << 32 for value in checksums)
 
 
 # --- top-k
@@ -295,7 +296,7 @@ def test_top_k_equals_sorting(values: list[float], data: st.DataObject) -> None:
 
 @pytest.mark.parametrize("count", [1, 700, 20_000, 100_000])
 @pytest.mark.parametrize("shape", ["normal", "steps", "constant", "few-large", "misleading-sample", "mostly-zero"])
-def test_top_k_of_many(shape: str, count: int) -> None:
+def test_top_k_of_large_arrays_equals_sorting(shape: str, count: int) -> None:
     size = 200_000
     rng = np.random.default_rng(2)
     values = rng.standard_normal(size).astype(np.float32)
@@ -316,7 +317,7 @@ def test_top_k_of_many(shape: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_top_k_refuses_what_is_not_finite(bad: float) -> None:
+def test_top_k_rejects_non_finite_values(bad: float) -> None:
     with pytest.raises(NonFiniteError):
         top_k(np.array([1.0, bad, 2.0], dtype=np.float32), 1)
 
@@ -328,7 +329,7 @@ def test_top_k_count_out_of_range(count: int) -> None:
 
 
 @pytest.mark.parametrize("values", [np.zeros(3), np.zeros((1, 3), dtype=np.float32)])
-def test_top_k_of_another_form(values: NDArray[np.float32]) -> None:
+def test_top_k_rejects_wrong_dtype_or_shape(values: NDArray[np.float32]) -> None:
     with pytest.raises(MalformedMessageError, match="float32"):
         top_k(values, 1)
 
@@ -350,11 +351,11 @@ def test_union(sets: list[set[int]]) -> None:
     assert merged.tolist() == sorted(set().union(*sets))
 
 
-# --- the document
+# --- test vectors in proto/SPEC.md
 
 
 def table(heading: str) -> list[list[str]]:
-    """The rows of the first table below a heading of the document, without its two header lines."""
+    """Return the body rows of the table under `heading` in proto/SPEC.md."""
     section = DOCUMENT.read_text(encoding="utf-8").split(f"### {heading}\n", 1)[1].split("\n#", 1)[0]
     rows = [line for line in section.splitlines() if line.startswith("|")]
     return [[cell.strip().strip("`") for cell in row.strip("|").split("|")] for row in rows[2:]]
@@ -400,8 +401,8 @@ def test_documented_checksums() -> None:
         assert selection_checksum(SelectionKind(kind), *arguments) == int(checksum, 16)
 
 
-def test_those_who_ask_for_the_same_selection_share_it() -> None:
-    """A process that plays a thousand workers does not make it a thousand times."""
+def test_plans_with_the_same_selection_share_cached_indices() -> None:
+    """A process that simulates many workers computes each selection only once."""
     plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, WireDtype.FLOAT32)
     again = RoundPlan(3, RoundKind.TRAIN, SelectionKind.RANDOM, 50, WireDtype.BFLOAT16)
     first = plan.indices(7, 1000)
@@ -412,9 +413,9 @@ def test_those_who_ask_for_the_same_selection_share_it() -> None:
 
 
 @pytest.mark.parametrize("kind", [SelectionKind.ALL, SelectionKind.RANGE, SelectionKind.RANDOM])
-def test_a_range_is_the_same_selection(kind: SelectionKind) -> None:
+def test_indexer_selects_the_same_coordinates_as_indices(kind: SelectionKind) -> None:
     plan = RoundPlan(3, RoundKind.TRAIN, kind, 1000 if kind is SelectionKind.ALL else 300, WireDtype.FLOAT32)
-    where = plan.indexer(5, 1000)
-    assert isinstance(where, slice) == (kind is not SelectionKind.RANDOM)
-    np.testing.assert_array_equal(as_indices(where), plan.indices(5, 1000))
-    assert indexer_size(where) == plan.size(5, 1000)
+    indexer = plan.indexer(5, 1000)
+    assert isinstance(indexer, slice) == (kind is not SelectionKind.RANDOM)
+    np.testing.assert_array_equal(as_indices(indexer), plan.indices(5, 1000))
+    assert indexer_size(indexer) == plan.size(5, 1000)

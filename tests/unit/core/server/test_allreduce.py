@@ -22,13 +22,13 @@ class Run:
     """A running server whose workers have the streams 1 to `num_workers`."""
 
     def __init__(self, num_workers: int = 3, limit_bytes: int = 1000) -> None:
-        self.desk = Desk(limits={"worker_timeout_s": 30.0}).start(*range(1, num_workers + 1))
-        self.reducer = AllReducer(self.desk.machine, limit_bytes)
+        self.server = Desk(limits={"worker_timeout_s": 30.0}).start(*range(1, num_workers + 1))
+        self.reducer = AllReducer(self.server.machine, limit_bytes)
         self.now = 0.0
 
     def call(self, peer: int, value: float, size: int = 1, dtype: str = "float32", **changes: Any) -> None:
         chunk = AllReduceChunk(1, "x", size, dtype, TIMEOUT_S, values=np.full(size, value, dtype).tobytes())
-        self.reducer.on_chunk(self.desk.member(peer), replace(chunk, **changes), self.now)
+        self.reducer.on_chunk(self.server.member(peer), replace(chunk, **changes), self.now)
         self.wait(0.0)
 
     def wait(self, seconds: float) -> None:
@@ -36,8 +36,8 @@ class Run:
         self.reducer.poll(self.now)
 
     def disconnect(self, peer: int) -> None:
-        self.desk.drop(peer)
-        self.reducer.on_departure(self.desk.machine.members.departures.recent[-1], self.now)
+        self.server.drop(peer)
+        self.reducer.on_departure(self.server.machine.members.departures.recent[-1], self.now)
         self.wait(0.0)
 
     def replies(self, *peers: int) -> list[Any]:
@@ -101,7 +101,7 @@ def test_worker_that_lost_the_reply_gets_the_same_result_after_reconnecting() ->
     run.call(1, 1.0)
     run.call(2, 3.0)
     run.disconnect(2)
-    run.desk.hello(5, "w2")
+    run.server.hello(5, "w2")
     run.call(5, 3.0)
     assert run.replies(1, 5) == [2.0, 2.0]
 

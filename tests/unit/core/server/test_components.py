@@ -1,4 +1,4 @@
-"""The server machine's parts by themselves: run time, members' transitions, attendance, terms."""
+"""Unit tests of the server's run clock, phases, member transitions, quorum and terms."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def hello(name: str, **changes: Any) -> Hello:
     return replace(Hello(PROTOCOL_VERSION, b"", name, incarnation(name), None, layout(), 0), **changes)
 
 
-def state() -> Replica:
+def make_replica() -> Replica:
     return Replica.initial(np.zeros(8, np.float32), np.zeros(0, np.float32))
 
 
-def test_run_time_is_counted_over_all_servers_and_stops_at_the_end() -> None:
+def test_run_clock_includes_previous_servers_and_stops_at_the_end() -> None:
     clock = RunClock()
     assert clock.elapsed_s(5.0) == -1
     clock = RunClock(previous_elapsed_s=100.0)
@@ -44,7 +44,7 @@ def test_run_time_is_counted_over_all_servers_and_stops_at_the_end() -> None:
     assert clock.elapsed_s(50.0) == 104
 
 
-def test_every_phase_can_be_reached_and_the_last_one_leads_nowhere() -> None:
+def test_all_phases_are_reachable_and_finished_is_terminal() -> None:
     reached, todo = {Phase.WAITING}, [Phase.WAITING]
     while todo:
         new = PHASE_TRANSITIONS[todo.pop()].keys() - reached
@@ -54,7 +54,7 @@ def test_every_phase_can_be_reached_and_the_last_one_leads_nowhere() -> None:
     assert not PHASE_TRANSITIONS[Phase.FINISHED]
 
 
-def test_a_member_that_is_brought_to_a_state_again_is_not_waited_for() -> None:
+def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
     table = MemberTable(LIMITS, 0.0)
     member = table.add(1, hello("w1"), 0.0)
 
@@ -67,7 +67,7 @@ def test_a_member_that_is_brought_to_a_state_again_is_not_waited_for() -> None:
     member.start_streaming(4, SnapshotTransfer(None, 8, 4))
     assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, True)
     member.replication.transfer.offset = 4  # type: ignore[union-attr]
-    member.pause_streaming(state(), 1)
+    member.pause_streaming(make_replica(), 1)
     assert (member.replication.transfer, member.is_streaming, member.replication.sent_round) == (None, False, 0)
     assert member.replication.partial_snapshot is not None
     assert member.replication.partial_snapshot.filled == 4
@@ -79,49 +79,51 @@ def test_a_member_that_is_brought_to_a_state_again_is_not_waited_for() -> None:
         member.become_ready()
 
 
-def crew(names: str, **changes: Any) -> dict[int, Member]:
+def make_members(names: str, **changes: Any) -> dict[int, Member]:
     return {i: Member(i, hello(name, **changes), i, 0.0) for i, name in enumerate(names)}
 
 
-def test_half_of_the_last_two_rounds_members_close_a_round_where_others_may_be_elsewhere() -> None:
-    attendance, members = Quorum(LIMITS, TermTracker(LIMITS), has_other_servers=True), crew("abcd")
-    attendance.on_round_opened(members)
-    assert attendance.may_close([0])  # there was no round before
-    assert not attendance.may_close([])
-    attendance.on_commit(range(4))
-    attendance.on_round_opened(members)
-    assert attendance.may_close([0, 1])
-    assert not attendance.may_close([0])
-    attendance.on_member_left(members[3])
-    attendance.on_member_left(members[2])
-    assert attendance.may_close([0])
-    assert not attendance.may_continue(())
-    attendance.has_other_servers = False
-    assert attendance.may_continue(())
+def test_quorum_needs_half_of_the_recent_members_if_other_servers_exist() -> None:
+    quorum, members = Quorum(LIMITS, TermTracker(LIMITS), has_other_servers=True), make_members("abcd")
+    quorum.on_round_opened(members)
+    assert quorum.may_close([0])  # There is no previous round.
+    assert not quorum.may_close([])
+    quorum.on_commit(range(4))
+    quorum.on_round_opened(members)
+    assert quorum.may_close([0, 1])
+    assert not quorum.may_close([0])
+    quorum.on_member_left(members[3])
+    quorum.on_member_left(members[2])
+    assert quorum.may_close([0])
+    assert not quorum.may_continue(())
+    quorum.has_other_servers = False
+    assert quorum.may_continue(())
 
 
 @pytest.mark.parametrize(
-    ("looked", "counts"), [(None, False), (Position(), True), (Position(2, 3), True), (Position(3, 1), False)]
+    ("probed_position", "counts"), [(None, False), (Position(), True), (Position(2, 3), True), (Position(3, 1), False)]
 )
-def test_a_restarted_process_counts_if_the_run_is_nowhere_else(looked: Position | None, counts: bool) -> None:
-    """Here is term 2, taken over from term 1."""
-    attendance = Quorum(LIMITS, TermTracker(LIMITS, 1), has_other_servers=True)
-    attendance.on_round_opened(crew("abc"))
-    attendance.on_commit(range(3))
-    again = crew("abc", incarnation=b"another process!", probed_position=looked)
-    assert attendance.may_continue([again[0], again[1]]) == counts
-    for member in again.values():
-        attendance.on_member_left(member)
-    assert attendance.may_continue(()) == counts
+def test_restarted_worker_counts_for_quorum_if_its_probe_found_no_later_term(
+    probed_position: Position | None, counts: bool
+) -> None:
+    """This server is in term 2 and took over the run from term 1."""
+    quorum = Quorum(LIMITS, TermTracker(LIMITS, 1), has_other_servers=True)
+    quorum.on_round_opened(make_members("abc"))
+    quorum.on_commit(range(3))
+    restarted = make_members("abc", incarnation=b"another process!", probed_position=probed_position)
+    assert quorum.may_continue([restarted[0], restarted[1]]) == counts
+    for member in restarted.values():
+        quorum.on_member_left(member)
+    assert quorum.may_continue(()) == counts
 
 
-def test_a_server_opens_a_term_above_every_one_that_it_has_heard_of() -> None:
+def test_new_term_exceeds_all_terms_that_workers_reported() -> None:
     terms = TermTracker(LIMITS)
     assert terms.current == 1
-    assert terms.on_hello(hello("w1", term=7))  # another server has opened term 1, and later ones
-    assert terms.start_term(state())
+    assert terms.on_hello(hello("w1", term=7))  # Other servers have opened terms up to 7.
+    assert terms.start_term(make_replica())
     assert terms.current == 8
-    assert terms.stale_reason(hello("w2", term=9), state(), no_workers=False) is None
-    assert "term 9" in (terms.stale_reason(hello("w2", term=9), state(), no_workers=True) or "")
+    assert terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=False) is None
+    assert "term 9" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")
     with pytest.raises(RoundMismatchError, match="far beyond"):
         terms.check(hello("w3", term=8 + MAX_TERM_LEAD + 1))

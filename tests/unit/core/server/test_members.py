@@ -1,4 +1,4 @@
-"""Names, slots, leases: who is in a run, and in whose place."""
+"""Tests of membership: worker names, slots and leases."""
 
 from __future__ import annotations
 
@@ -27,127 +27,127 @@ from loscar_core.server import effects as fx
 
 
 def test_a_worker_gets_the_smallest_free_slot() -> None:
-    desk = Desk()
-    desk.hello(1)
-    desk.hello(2, slot=5)
-    desk.hello(3)
-    assert [desk.last(p, Welcome).slot for p in (1, 2, 3)] == [0, 5, 1]  # type: ignore[union-attr]
-    desk.hello(5, slot=5)
-    assert isinstance(desk.error(5), RejectedError)
-    assert "w2" in str(desk.error(5))
+    server = Desk()
+    server.hello(1)
+    server.hello(2, slot=5)
+    server.hello(3)
+    assert [server.last(p, Welcome).slot for p in (1, 2, 3)] == [0, 5, 1]  # type: ignore[union-attr]
+    server.hello(5, slot=5)
+    assert isinstance(server.error(5), RejectedError)
+    assert "w2" in str(server.error(5))
     for slot in -1, 1 << 20:
-        desk.hello(6, slot=slot)
-        assert isinstance(desk.error(6), ConfigError)
+        server.hello(6, slot=slot)
+        assert isinstance(server.error(6), ConfigError)
 
 
-def test_a_slot_is_kept_for_its_name_for_a_while() -> None:
-    desk = Desk(limits={"slot_ttl_s": 100.0})
-    desk.hello(1)
-    desk.hello(2)
-    desk.drop(1)
-    desk.now = 99.0
-    desk.hello(3)
-    assert desk.member(3).slot == 2
-    desk.hello(4, slot=0)
-    assert isinstance(desk.error(4), RejectedError)
-    desk.hello(5, "w1", incarnation=incarnation("another w1"))
-    assert desk.member(5).slot == 0
-    desk.drop(5)
-    desk.now = 200.0
-    desk.hello(6, slot=0)  # nobody has joined since the reservation ran out
-    assert desk.member(6).slot == 0
+def test_slot_stays_reserved_for_its_name_until_the_ttl_expires() -> None:
+    server = Desk(limits={"slot_ttl_s": 100.0})
+    server.hello(1)
+    server.hello(2)
+    server.drop(1)
+    server.now = 99.0
+    server.hello(3)
+    assert server.member(3).slot == 2
+    server.hello(4, slot=0)
+    assert isinstance(server.error(4), RejectedError)
+    server.hello(5, "w1", incarnation=incarnation("another w1"))
+    assert server.member(5).slot == 0
+    server.drop(5)
+    server.now = 200.0
+    server.hello(6, slot=0)  # This is the first join since the reservation expired.
+    assert server.member(6).slot == 0
 
 
-def test_the_slot_of_a_worker_that_comes_back_is_a_wish() -> None:
-    desk = Desk()
-    desk.hello(1)
-    desk.hello(2, slot=0, term=3)
-    assert desk.member(2).slot == 1
-    desk.hello(3, slot=0)
-    assert isinstance(desk.error(3), RejectedError)
+def test_returning_worker_gets_another_slot_if_its_slot_is_taken() -> None:
+    server = Desk()
+    server.hello(1)
+    server.hello(2, slot=0, term=3)
+    assert server.member(2).slot == 1
+    server.hello(3, slot=0)
+    assert isinstance(server.error(3), RejectedError)
 
 
-def test_the_newest_incarnation_of_a_name_wins() -> None:
-    desk = Desk().start(1, 2)
-    desk.contribute(1, 7.0)
-    desk.hello(3, "w1", incarnation=incarnation("new"))
-    assert isinstance(desk.error(1), SupersededError)
-    assert desk.machine.members.departures.recent[-1].reason is Reason.SUPERSEDED
-    assert desk.member(3).slot == 0
-    # The old one's contribution is the old one's: the new one is told so, and not counted in this round.
-    assert desk.last(3, Welcome).roster[0] == incarnation("w1")  # type: ignore[union-attr]
-    desk.send(3, desk.contribution(100.0))
-    desk.contribute(2, 1.0)
-    assert desk.round == 1
-    state = desk.machine.replica
-    assert state is not None
-    np.testing.assert_array_equal(state.vector, desk.vector + 4)
-    assert state.inclusion.entry_for(incarnation("w1")).round == 1
-    assert state.inclusion.entry_for(incarnation("new")).round == 0
-    order = [type(m) for m in desk.sent[2]]
+def test_new_incarnation_supersedes_the_old_one() -> None:
+    server = Desk().start(1, 2)
+    server.contribute(1, 7.0)
+    server.hello(3, "w1", incarnation=incarnation("new"))
+    assert isinstance(server.error(1), SupersededError)
+    assert server.machine.members.departures.recent[-1].reason is Reason.SUPERSEDED
+    assert server.member(3).slot == 0
+    # The roster attributes the contribution to the old incarnation. The new one is not part of this round.
+    assert server.last(3, Welcome).roster[0] == incarnation("w1")  # type: ignore[union-attr]
+    server.send(3, server.contribution(100.0))
+    server.contribute(2, 1.0)
+    assert server.round == 1
+    replica = server.machine.replica
+    assert replica is not None
+    np.testing.assert_array_equal(replica.vector, server.vector + 4)
+    assert replica.inclusion.entry_for(incarnation("w1")).round == 1
+    assert replica.inclusion.entry_for(incarnation("new")).round == 0
+    order = [type(m) for m in server.sent[2]]
     assert order[-2:] == [Commit, RosterChange]
-    assert desk.last(2, RosterChange) == RosterChange((SlotAssignment(0, incarnation("new")),))
-    # And the old one stays out.
-    desk.hello(4, "w1")
-    assert isinstance(desk.error(4), SupersededError)
-    assert 3 not in desk.closed
+    assert server.last(2, RosterChange) == RosterChange((SlotAssignment(0, incarnation("new")),))
+    # The old incarnation cannot rejoin.
+    server.hello(4, "w1")
+    assert isinstance(server.error(4), SupersededError)
+    assert 3 not in server.closed
 
 
-def owned(name: str, process: int = 1) -> dict[str, bytes]:
-    """What the hello of a worker says that protects its name."""
+def credentials(name: str, process: int = 1) -> dict[str, bytes]:
+    """Return the `Hello` fields with which a worker proves that it owns its name."""
     secret = incarnation(f"{name}'s secret")
     return {"secret": secret, "incarnation": make_incarnation(secret, bytes([process]) * 16)}
 
 
-def test_a_name_belongs_to_the_process_that_has_it() -> None:
-    desk = Desk(limits={"worker_timeout_s": 15.0})
+def test_name_of_a_live_worker_is_protected_by_its_secret() -> None:
+    server = Desk(limits={"worker_timeout_s": 15.0})
     for peer in (1, 2, 3):
-        desk.hello(peer, **owned(f"w{peer}"))
-    # Nobody else gets it, with an incarnation of its own, or with the one that everybody is told.
-    desk.hello(11, "w1", **owned("stranger"))
-    assert isinstance(desk.error(11), RejectedError)
-    assert "belongs to a worker that was last seen 0 s ago" in str(desk.error(11))
-    for said in ({}, {"secret": b"x" * 16}):
+        server.hello(peer, **credentials(f"w{peer}"))
+    # Another process cannot take the name, either with its own incarnation or with the owner's public one.
+    server.hello(11, "w1", **credentials("stranger"))
+    assert isinstance(server.error(11), RejectedError)
+    assert "belongs to a worker that was last seen 0 s ago" in str(server.error(11))
+    for secret_fields in ({}, {"secret": b"x" * 16}):
         for name in ("w1", "another"):
-            desk.hello(12, name, **{**said, "incarnation": owned("w1")["incarnation"]})
-            assert isinstance(desk.error(12), MalformedMessageError)
-            del desk.closed[12]
-    assert not desk.closed.keys() & {1, 2, 3}
-    # With the secret it is the same worker, on another connection or from its saved state.
-    desk.hello(21, "w1", **owned("w1"))
-    assert desk.closed[1].error is None
-    desk.hello(31, "w1", **owned("w1", process=2))
-    assert isinstance(desk.error(21), SupersededError)
-    assert desk.member(31).slot == 0
-    # A process that was killed is followed by one that knows no secret: at once, or when the old one was silent.
-    desk.drop(2)
-    desk.hello(22, "w2", **owned("w2 begun anew"))
-    assert desk.member(22).slot == 1
-    desk.now = 14.0
-    desk.send(31, Heartbeat(0, 0))
-    desk.tick(15.0)
-    desk.hello(23, "w3", **owned("w3 begun anew"))
-    assert desk.member(23).slot == 2
-    # It was no predecessor of this one: both are in.
-    desk.hello(41, "w1", **owned("stranger"))
-    assert (desk.member(31).name, desk.member(41).name) == ("w1", "w1~2")
+            server.hello(12, name, **{**secret_fields, "incarnation": credentials("w1")["incarnation"]})
+            assert isinstance(server.error(12), MalformedMessageError)
+            del server.closed[12]
+    assert not server.closed.keys() & {1, 2, 3}
+    # The secret identifies the same worker on a new connection or after a restart from its checkpoint.
+    server.hello(21, "w1", **credentials("w1"))
+    assert server.closed[1].error is None
+    server.hello(31, "w1", **credentials("w1", process=2))
+    assert isinstance(server.error(21), SupersededError)
+    assert server.member(31).slot == 0
+    # A replacement without the secret gets the name once the old process has disconnected or its lease has expired.
+    server.drop(2)
+    server.hello(22, "w2", **credentials("w2 restarted"))
+    assert server.member(22).slot == 1
+    server.now = 14.0
+    server.send(31, Heartbeat(0, 0))
+    server.tick(15.0)
+    server.hello(23, "w3", **credentials("w3 restarted"))
+    assert server.member(23).slot == 2
+    # The owner of w1 is still alive, so the stranger joins under another name.
+    server.hello(41, "w1", **credentials("stranger"))
+    assert (server.member(31).name, server.member(41).name) == ("w1", "w1~2")
 
 
-def test_a_worker_that_comes_back_to_a_taken_name_gets_another_one() -> None:
-    desk = Desk().start(1, 2)
-    desk.hello(3, **owned("w3"))
-    desk.drop(3)
-    desk.hello(4, "w3", **owned("stranger"))
-    held = {"term": 1, "position": desk.position, **owned("w3")}
-    for peer in (5, 6):  # and keeps it on its next connection
-        desk.hello(peer, "w3", **held)
-        assert desk.member(peer).name == "w3~2"
-        assert desk.member(4).name == "w3"
-    desk.hello(7, "w3", **{**held, **owned("somebody")})
-    assert desk.member(7).name == "w3~3"
+def test_returning_worker_is_renamed_if_its_name_is_taken() -> None:
+    server = Desk().start(1, 2)
+    server.hello(3, **credentials("w3"))
+    server.drop(3)
+    server.hello(4, "w3", **credentials("stranger"))
+    hello_fields = {"term": 1, "position": server.position, **credentials("w3")}
+    for peer in (5, 6):  # The worker keeps the new name on its next connection.
+        server.hello(peer, "w3", **hello_fields)
+        assert server.member(peer).name == "w3~2"
+        assert server.member(4).name == "w3"
+    server.hello(7, "w3", **{**hello_fields, **credentials("somebody")})
+    assert server.member(7).name == "w3~3"
 
 
-def test_a_new_incarnation_does_not_take_the_old_one_s_contribution_for_its_own() -> None:
+def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> None:
     run = cluster_of(2, density=1.0, local_steps=3)
     run.drain()
     old, other = run.workers
@@ -171,7 +171,7 @@ def test_a_new_incarnation_does_not_take_the_old_one_s_contribution_for_its_own(
     run.check()
 
 
-def test_a_worker_whose_slot_has_changed_knows_its_contribution_by_the_roster() -> None:
+def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
     run = cluster_of(2, density=1.0, local_steps=3)
     run.machine.limits = replace(run.limits, slot_ttl_s=0.0)
     run.machine.members._limits = run.machine.limits
@@ -198,42 +198,42 @@ def test_a_worker_whose_slot_has_changed_knows_its_contribution_by_the_roster() 
     run.check_end()
 
 
-def test_silence_ends_a_membership_and_any_message_renews_it() -> None:
-    desk = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2)
-    t0 = desk.now
+def test_lease_expires_after_silence_and_is_renewed_by_any_message() -> None:
+    server = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2)
+    t0 = server.now
     for member in 1, 2:
-        desk.send(member, Heartbeat(7, 0))
-    assert desk.last(1, HeartbeatReply) == HeartbeatReply(7)
-    desk.tick(t0 + 10)
-    desk.contribute(1)
-    assert desk.machine.next_wakeup() == pytest.approx(t0 + 15)
-    desk.tick(t0 + 15)
-    assert list(desk.machine.members.by_peer) == [1]
-    gone = desk.closed[2].goodbye
-    assert gone is not None
-    assert gone.reason is Reason.LEASE_EXPIRED
-    assert desk.round == 1  # nobody else was waited for
-    desk.tick(t0 + 25)
-    assert not desk.machine.members.by_peer
+        server.send(member, Heartbeat(7, 0))
+    assert server.last(1, HeartbeatReply) == HeartbeatReply(7)
+    server.tick(t0 + 10)
+    server.contribute(1)
+    assert server.machine.next_wakeup() == pytest.approx(t0 + 15)
+    server.tick(t0 + 15)
+    assert list(server.machine.members.by_peer) == [1]
+    goodbye = server.closed[2].goodbye
+    assert goodbye is not None
+    assert goodbye.reason is Reason.LEASE_EXPIRED
+    assert server.round == 1  # The round was waiting only for worker 2.
+    server.tick(t0 + 25)
+    assert not server.machine.members.by_peer
 
 
 def test_every_departure_has_a_reason() -> None:
-    desk = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
-    desk.drop(1)
-    desk.send(2, Leave(Reason.DIVERGED, "bad memory"))
-    desk.send(3, Contribution(9, 1, 0, 0, b"", 0))
-    desk.tick(100.0)
-    reasons = [d.departure.reason for d in desk.logged(fx.MemberLeft)]
+    server = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
+    server.drop(1)
+    server.send(2, Leave(Reason.DIVERGED, "bad memory"))
+    server.send(3, Contribution(9, 1, 0, 0, b"", 0))
+    server.tick(100.0)
+    reasons = [d.departure.reason for d in server.logged(fx.MemberLeft)]
     assert reasons == [Reason.STREAM_CLOSED, Reason.DIVERGED, Reason.REJECTED, Reason.LEASE_EXPIRED]
-    assert desk.closed[2].goodbye == Goodbye(Reason.DIVERGED, "bad memory")
-    assert desk.machine.members.departures.counts[Reason.DIVERGED] == 1
+    assert server.closed[2].goodbye == Goodbye(Reason.DIVERGED, "bad memory")
+    assert server.machine.members.departures.counts[Reason.DIVERGED] == 1
 
 
-def test_a_full_server_refuses() -> None:
-    desk = Desk(limits={"max_workers": 2})
-    desk.hello(1)
-    desk.hello(2)
-    desk.hello(3)
-    assert isinstance(desk.error(3), RejectedError)
-    desk.hello(4, "w1", incarnation=incarnation("again"))  # in the place of its predecessor
-    assert 4 not in desk.closed
+def test_full_server_rejects_new_workers() -> None:
+    server = Desk(limits={"max_workers": 2})
+    server.hello(1)
+    server.hello(2)
+    server.hello(3)
+    assert isinstance(server.error(3), RejectedError)
+    server.hello(4, "w1", incarnation=incarnation("again"))  # It replaces the previous incarnation.
+    assert 4 not in server.closed

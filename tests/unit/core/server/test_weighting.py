@@ -111,7 +111,7 @@ def test_a_false_step_count_does_not_hide_a_huge_update() -> None:
     assert workers.play((100, 1.0), (100, 1.0), (10**12, 1e6)) == pytest.approx(1)
 
 
-def test_status_and_log_show_the_shares_of_the_work_and_a_quarantined_worker() -> None:
+def test_status_and_log_show_work_fractions_and_a_quarantined_worker() -> None:
     workers = Workers(3)
     workers.play((75, 1.0), (25, 1.0), (75, 1e4))
     members = build_status(workers.machine, workers.now).members
@@ -123,13 +123,13 @@ def test_status_and_log_show_the_shares_of_the_work_and_a_quarantined_worker() -
 def test_the_result_does_not_depend_on_the_order_of_arrival() -> None:
     results = set()
     for order in ((0, 1, 2), (2, 0, 1), (1, 2, 0)):
-        desk = Desk(dimension=2048).start(0, 1, 2)
+        server = Desk(dimension=2048).start(0, 1, 2)
         for peer in order:
             values = np.random.default_rng(peer).normal(size=2048).astype("<f4").tobytes()
-            desk.send(peer, desk.contribution(values=values, total_steps=7**peer, update_steps=7**peer))
-        assert desk.round == 1
-        assert desk.machine.replica is not None
-        results.add(desk.machine.replica.vector.tobytes())
+            server.send(peer, server.contribution(values=values, total_steps=7**peer, update_steps=7**peer))
+        assert server.round == 1
+        assert server.machine.replica is not None
+        results.add(server.machine.replica.vector.tobytes())
     assert len(results) == 1
 
 

@@ -1,4 +1,4 @@
-"""The worker's half against a server that breaks rules, and the snapshots of its own training thread."""
+"""Tests of `WorkerEngine` with invalid server messages and with snapshots from the training thread."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from loscar_core.worker.machine import WorkerEngine
 from loscar_core.worker.round import make_worker_round
 
 
-def joined() -> tuple[WorkerEngine, Cluster]:
+def joined_worker() -> tuple[WorkerEngine, Cluster]:
     run = cluster_of(1, density=0.5)
     run.drain()
     return run.workers[0].engine, run
 
 
-def test_a_worker_refuses_what_makes_no_sense() -> None:
-    engine, _ = joined()
+def test_worker_rejects_invalid_messages() -> None:
+    engine, _ = joined_worker()
     with pytest.raises(MalformedMessageError, match="not open"):
         engine.on_message(AggregateChunk(7, 0, 0, b""))
     with pytest.raises(MalformedMessageError, match="bucket 3"):
@@ -65,20 +65,20 @@ def test_a_worker_refuses_what_makes_no_sense() -> None:
         engine.on_message(OpenRound(replace(plan, count=1000), 0.0))
 
 
-def test_a_worker_takes_nothing_before_the_welcome() -> None:
+def test_worker_rejects_messages_before_the_welcome() -> None:
     fresh = WorkerEngine("w", incarnation("w"), layout(8), np.zeros(8, np.float32), np.zeros(0, np.float32))
-    engine, run = joined()
+    engine, run = joined_worker()
     assert engine.plan is not None
-    state = run.machine.replica
-    assert state is not None
-    catch_up = CatchUp(state.position, 0, state.term_history, 0, (), True, {}, (), 0)
+    replica = run.machine.replica
+    assert replica is not None
+    catch_up = CatchUp(replica.position, 0, replica.term_history, 0, (), True, {}, (), 0)
     for message in OpenRound(engine.plan, 0.0), catch_up, SnapshotRequest(SnapshotKind.ANCHOR):
         with pytest.raises(MalformedMessageError, match="welcome"):
             fresh.on_message(message)
 
 
-def test_a_worker_refuses_another_run_and_an_earlier_term() -> None:
-    engine, _ = joined()
+def test_worker_rejects_another_run_and_an_earlier_term() -> None:
+    engine, _ = joined_worker()
     welcome = engine.welcome
     assert welcome is not None
     engine.pin_run(engine.run_id, engine.slot)
@@ -87,7 +87,7 @@ def test_a_worker_refuses_another_run_and_an_earlier_term() -> None:
     plan = engine.plan
     assert plan is not None
     engine.on_message(replace(welcome, term=3))
-    engine.on_message(replace(welcome, term=2))  # the other one has opened no round
+    engine.on_message(replace(welcome, term=2))  # Term 3 has not opened a round yet.
     engine.on_message(replace(welcome, term=3))
     engine.on_message(OpenRound(plan, 0.0))
     with pytest.raises(RoundMismatchError, match="term 2"):
@@ -95,11 +95,11 @@ def test_a_worker_refuses_another_run_and_an_earlier_term() -> None:
     engine.on_message(replace(welcome, term=2, recovering=True))
 
 
-def test_values_of_a_catch_up_are_checked() -> None:
-    engine, run = joined()
-    state = run.machine.replica
-    assert state is not None
-    engine.on_message(CatchUp(Position(1, 9), 5, state.term_history, 0, (), True, {}, (), 1))
+def test_worker_validates_catch_up_chunks() -> None:
+    engine, run = joined_worker()
+    replica = run.machine.replica
+    assert replica is not None
+    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (), True, {}, (), 1))
     good = SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(40))
     for changes in (
         {"offset": 4},
@@ -114,15 +114,15 @@ def test_values_of_a_catch_up_are_checked() -> None:
     with pytest.raises(NonFiniteError):
         engine.on_message(replace(good, values=np.full(4, np.inf, np.float32).tobytes()))
     with pytest.raises(MalformedMessageError, match="partial"):
-        engine.on_message(CatchUp(Position(1, 9), 5, state.term_history, 0, (engine_plan(),), False, {}, (), 1))
+        engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (engine_plan(),), False, {}, (), 1))
 
 
-def test_a_catch_up_may_tell_of_a_round_that_carried_nothing() -> None:
-    engine, run = joined()
-    state = run.machine.replica
-    assert state is not None
+def test_catch_up_history_may_contain_an_empty_round() -> None:
+    engine, run = joined_worker()
+    replica = run.machine.replica
+    assert replica is not None
     empty = HistoryEntry(Position(1, 9), replace(engine_plan(), round=9, count=0), 5)
-    engine.on_message(CatchUp(Position(1, 9), 5, state.term_history, 0, (), True, {}, (empty,), 1))
+    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, 0, (), True, {}, (empty,), 1))
     effects = engine.on_message(SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(160)))
     assert any(isinstance(effect, CatchUpUpdate) for effect in effects)
 
@@ -131,9 +131,8 @@ def engine_plan() -> Any:
     return plan_module.RoundPlan(3, RoundKind.TRAIN, SelectionKind.ALL, 40, WireDtype.FLOAT32)
 
 
-def test_a_snapshot_belongs_to_the_announcement_that_it_followed() -> None:
-    """The values are taken in another thread; by the time they are handed over the round may be open on top of
-    another state, with which they must not be compared."""
+def test_snapshot_is_discarded_if_the_round_was_announced_again() -> None:
+    """The training thread takes the snapshot. Before it arrives, the round may reopen on a different replica."""
     run = cluster_of(2, density=1.0)
     run.drain()
     worker = run.workers[0]
@@ -148,7 +147,7 @@ def test_a_snapshot_belongs_to_the_announcement_that_it_followed() -> None:
     run.check_end()
 
 
-def test_a_snapshot_that_comes_too_late_or_twice() -> None:
+def test_late_or_duplicate_snapshot_is_not_sent() -> None:
     run = cluster_of(1, density=1.0)
     run.drain()
     worker = run.workers[0]
@@ -156,8 +155,8 @@ def test_a_snapshot_that_comes_too_late_or_twice() -> None:
     assert opened is not None
     values = worker.live[opened.indices]
     engine = worker.engine
-    another = replace(opened)  # an earlier announcement of the same round
-    assert engine.make_contribution(another, values, worker.statistics, 1, 0) is None
+    stale = replace(opened)  # an earlier announcement of the same round
+    assert engine.make_contribution(stale, values, worker.statistics, 1, 0) is None
     first = engine.make_contribution(opened, values, worker.statistics, 1, 0)
     assert first
     assert engine.make_contribution(opened, values + 1, worker.statistics, 1, 0) == []
@@ -165,7 +164,7 @@ def test_a_snapshot_that_comes_too_late_or_twice() -> None:
     assert engine.make_contribution(opened, values, worker.statistics, 1, 0) is None
 
 
-def test_updates_are_numbered_by_round_and_settle_what_was_sent() -> None:
+def test_updates_arrive_in_round_order_and_include_the_contribution() -> None:
     run = cluster_of(1, density=1.0)
     worker = run.workers[0]
     run.run()
@@ -174,13 +173,13 @@ def test_updates_are_numbered_by_round_and_settle_what_was_sent() -> None:
     assert all(u.contributed and u.fully_included and u.sent is not None for u in rounds)
 
 
-@pytest.mark.parametrize("kind", WireDtype)
-def test_parts_without_progress_travel_without_values(kind: WireDtype) -> None:
-    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, 9, kind)
-    delta, statistics = np.zeros(9, np.float32), np.zeros(2, np.float32)
+@pytest.mark.parametrize("dtype", WireDtype)
+def test_all_zero_parameter_buckets_are_sent_without_values(dtype: WireDtype) -> None:
+    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, 9, dtype)
+    delta, buffers = np.zeros(9, np.float32), np.zeros(2, np.float32)
     delta[3:6] = 1
     current = make_worker_round(plan, 1, 9, 2, SMALL)
-    record = current.contribute(delta.copy(), statistics, local_steps=5, message_bytes=1 << 18)
+    record = current.contribute(delta.copy(), buffers, local_steps=5, message_bytes=1 << 18)
     assert [(m.bucket, bool(m.values)) for m in record.messages] == [(0, False), (1, True), (2, False), (3, True)]
     assert record.messages[0].local_steps == 5
     restored = make_worker_round(plan, 1, 9, 2, SMALL).restore_record(record.messages)
@@ -190,18 +189,18 @@ def test_parts_without_progress_travel_without_values(kind: WireDtype) -> None:
             make_worker_round(plan, 1, 9, 2, SMALL).restore_record(wrong)
 
 
-@pytest.mark.parametrize("kind", WireDtype)
-def test_progress_in_bfloat16_is_sent_as_in_float32(kind: WireDtype) -> None:
-    """And what was sent is told from the messages, so that nobody has to keep it."""
-    halves = np.random.default_rng(3).normal(size=40).astype(np.float32).view(np.uint32) >> 16
-    halves[6:9] = 0  # a part without progress
-    exact = (halves << 16).view(np.float32)
-    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.ALL, 40, kind)
-    kept, told = (
+@pytest.mark.parametrize("dtype", WireDtype)
+def test_progress_in_bfloat16_is_sent_as_in_float32(dtype: WireDtype) -> None:
+    """The sent bfloat16 values are decoded from the messages, so the worker keeps no copy of them."""
+    bfloat16_bits = np.random.default_rng(3).normal(size=40).astype(np.float32).view(np.uint32) >> 16
+    bfloat16_bits[6:9] = 0  # This bucket has no progress.
+    exact = (bfloat16_bits << 16).view(np.float32)
+    plan = RoundPlan(3, RoundKind.TRAIN, SelectionKind.ALL, 40, dtype)
+    from_float32, from_bfloat16 = (
         make_worker_round(plan, 1, 40, 0, SMALL).contribute(delta, None, message_bytes=1)
-        for delta in (exact, halves.astype(np.uint16))
+        for delta in (exact, bfloat16_bits.astype(np.uint16))
     )
-    assert told.cached_values is None
-    assert told.messages == kept.messages
-    np.testing.assert_array_equal(told.sent, kept.sent)
-    np.testing.assert_array_equal(told.masked_values(0b101), kept.masked_values(0b101))
+    assert from_bfloat16.cached_values is None
+    assert from_bfloat16.messages == from_float32.messages
+    np.testing.assert_array_equal(from_bfloat16.sent, from_float32.sent)
+    np.testing.assert_array_equal(from_bfloat16.masked_values(0b101), from_float32.masked_values(0b101))
