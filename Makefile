@@ -64,8 +64,8 @@ release: test-all
 	$(BIN)/python -m twine check --strict dist/*
 	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
-# Run a server and workers in containers; see docs/deploy.md. `make down ARGS=-v` also removes the volumes. Custom
-# images are neither built nor replaced.
+# Run a server and workers in containers; see docs/guides/docker-compose.md. `make down ARGS=-v` also removes the
+# volumes. Custom images are neither built nor replaced.
 up: export LOSCAR_REVISION ?= $(shell git rev-parse HEAD 2>/dev/null)
 up: STOCK = $(strip $(if $(LOSCAR_SERVER_IMAGE),,server) $(if $(LOSCAR_WORKER_IMAGE),,worker))
 up:

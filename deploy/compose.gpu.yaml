@@ -1,4 +1,5 @@
-# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. docs/deploy.md explains how to build its image.
+# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. docs/guides/docker-compose.md explains how to build its
+# image.
 
 services:
   worker:

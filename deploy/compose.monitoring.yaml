@@ -1,5 +1,5 @@
 # Overlay for compose.yaml that adds Prometheus, which scrapes every server and worker, and a Grafana dashboard at
-# http://127.0.0.1:3000 on this host. See docs/metrics.md for the metrics.
+# http://127.0.0.1:3000 on this host. See docs/reference/metrics.md for the metrics.
 
 x-monitoring: &monitoring
   restart: ${LOSCAR_RESTART:-on-failure}

@@ -1,5 +1,5 @@
 # One worker that joins a server on another machine, using the join URL in the file `join-url` in this directory. The
-# container's user (UID 10001) must be able to read that file. See docs/deploy.md.
+# container's user (UID 10001) must be able to read that file. See docs/guides/docker-compose.md.
 
 services:
   worker:

@@ -1,5 +1,6 @@
-# One server and workers of different speeds on a private network; see docs/deploy.md. Works with docker-compose 1.29
-# and Compose v2. Every ${…} variable can be set in the environment or in a .env file in this directory.
+# One server and workers of different speeds on a private network; see docs/guides/docker-compose.md. Works with
+# docker-compose 1.29 and Compose v2. Every ${…} variable can be set in the environment or in a .env file in this
+# directory.
 
 x-contained: &contained
   read_only: true

@@ -1,5 +1,6 @@
-# The services of compose.yaml for Docker Swarm; see docs/deploy.md. `docker stack deploy` does not build images, so
-# they must be in a registry that the nodes can reach. Every ${…} variable is read from that command's environment.
+# The services of compose.yaml for Docker Swarm; see docs/guides/clusters.md. `docker stack deploy` does not build
+# images, so they must be in a registry that the nodes can reach. Every ${…} variable is read from that command's
+# environment.
 version: "3.8"
 
 x-contained: &contained

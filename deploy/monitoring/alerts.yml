@@ -1,5 +1,5 @@
-# Alerts on the metrics of docs/metrics.md. Prometheus lists them under /alerts. To receive notifications, configure an
-# Alertmanager in prometheus.yml.
+# Alerts on the metrics of docs/reference/metrics.md. Prometheus lists them under /alerts. To receive notifications,
+# configure an Alertmanager in prometheus.yml.
 
 groups:
   - name: loscar

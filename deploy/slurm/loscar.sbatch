@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs LOSCAR on a Slurm cluster as a job array. Each element is a worker, and element 0 also starts the server.
 # Elements may start in any order, and more can be added by submitting other indices, for example on another partition.
-# A preempted worker resumes from its checkpoint under the same name. See docs/deploy.md.
+# A preempted worker resumes from its checkpoint under the same name. See docs/guides/clusters.md.
 #
 #   LOSCAR_DIR          directory shared by all nodes (default: loscar-run in the submission directory). It must
 #                       contain the file `token` with mode 600, and receives checkpoints, models and the server log

@@ -86,7 +86,7 @@ SCRAPE_TIMEOUT_S = 5.0
 
 
 class ServerMetrics(Collector):
-    """Prometheus collector for one server. docs/metrics.md describes each metric."""
+    """Prometheus collector for one server. docs/reference/metrics.md describes each metric."""
 
     def __init__(self) -> None:
         self._service: ParameterService | None = None

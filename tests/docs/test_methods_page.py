@@ -1,4 +1,4 @@
-"""docs/methods.md says what the methods are, and its example is one."""
+"""Checks the methods in docs/concepts/algorithm.md against the code, and runs the example of a custom method."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from paths import ROOT
 
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError
@@ -18,40 +19,41 @@ from loscar_core.methods import METHODS, MergeInput
 from loscar_proto.system.plugins import load_method
 
 Capture = pytest.CaptureFixture[str]
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "methods.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "concepts" / "algorithm.md").read_text(encoding="utf-8")
 
 
-def table() -> dict[str, list[str]]:
-    rows = re.findall(r"^\| `([\w-]+)` \|(.*)\|(.*)\|(.*)\|(.*)\|$", PAGE, re.MULTILINE)
-    return {name: [cell.strip() for cell in cells] for name, *cells in rows if not cells[0].strip().startswith("z ←")}
+def documented_methods() -> dict[str, list[str]]:
+    """Return the options, fixed settings and default settings of each method in the page's table."""
+    rows = re.findall(r"^\| `([\w-]+)` \|(.*)\|(.*)\|(.*)\|$", PAGE, re.MULTILINE)
+    return {name: [cell.strip() for cell in cells] for name, *cells in rows}
 
 
-def text(value: Any) -> str:
+def format_value(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value.value if isinstance(value, Enum) else value)
 
 
-def words(settings: dict[str, Any]) -> str:
-    return ", ".join(f"{name.replace('_', ' ')} {text(value)}" for name, value in settings.items())
+def format_settings(settings: dict[str, Any]) -> str:
+    return ", ".join(f"{name.replace('_', ' ')} {format_value(value)}" for name, value in settings.items())
 
 
-def test_the_table_has_every_method_with_its_options_and_settings() -> None:
-    found = table()
-    assert list(found) == list(METHODS)
-    for name, kind in METHODS.items():
-        options = ", ".join(f"`{o}={text(default)}`" for o, (_, _, default) in kind.options().items())
-        assert found[name][:3] == [options, words(dict(kind.fixed)), words(dict(kind.defaults))], name
+def test_table_lists_every_method_with_its_options_and_settings() -> None:
+    rows = documented_methods()
+    assert list(rows) == list(METHODS)
+    for name, cls in METHODS.items():
+        options = ", ".join(f"`{key}={format_value(default)}`" for key, (_, _, default) in cls.options().items())
+        assert rows[name] == [options, format_settings(dict(cls.fixed)), format_settings(dict(cls.defaults))], name
 
 
-def test_the_sources_are_named() -> None:
-    for kind in METHODS.values():
-        for paper in re.findall(r"arXiv \S+", kind.source):
-            if kind.name != "loscar":  # whose page is the algorithm's
-                assert paper.strip(",;") in PAGE, kind.name
+def test_page_cites_the_paper_of_every_method() -> None:
+    for cls in METHODS.values():
+        for paper in re.findall(r"arXiv [\d.]*\d", cls.source):
+            assert paper in PAGE, cls.name
 
 
-def test_the_example_is_a_method(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
-    """Saved as the page says, it runs by the page's command, and is the equation."""
-    guide = (Path(__file__).resolve().parents[2] / "docs" / "guides" / "experiments.md").read_text(encoding="utf-8")
+def test_custom_method_example_runs_and_matches_its_equation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    guide = (ROOT / "docs" / "guides" / "experiments.md").read_text(encoding="utf-8")
     section = guide[guide.index("## Define a method") :]
     code, command = (re.search(rf"```{kind}\n(.*?)```", section, re.DOTALL) for kind in ("python", "console"))
     assert code is not None

@@ -1,11 +1,11 @@
-"""docs/metrics.md against the code: every metric with its type and labels, and every query."""
+"""Checks the metrics, labels, queries and log fields of docs/reference/metrics.md against the code."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from pathlib import Path
 
+from paths import ROOT
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
 from loscar.metrics import WorkerMetrics
@@ -14,7 +14,7 @@ from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
 from loscar_server.metrics import REASONS_BY_OUTCOME, ServerMetrics, _metric_name
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "metrics.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \|(.*?)\|(.+)\|$", re.MULTILINE)
 SUFFIX = {"counter": "_total", "info": "_info"}
 SAMPLES = {"histogram": ("_bucket", "_count", "_sum")}
@@ -22,21 +22,21 @@ SAMPLES = {"histogram": ("_bucket", "_count", "_sum")}
 Described = dict[str, tuple[str, tuple[str, ...]]]
 
 
-def documented() -> Described:
-    """Exposed name -> type and labels, from the page's tables."""
+def documented_metrics() -> Described:
+    """Return the type and labels of each metric in the page's tables, by name."""
     rows = ROW.findall(PAGE)
     assert len({name for name, *_ in rows}) == len(rows), "a metric is described twice"
     return {name: (kind, tuple(re.findall(r"`(\w+)`", labels))) for name, kind, labels, _ in rows}
 
 
-def exposed(families: Iterable[Metric]) -> Described:
-    """The same from the code."""
-    found = {}
+def exported_metrics(families: Iterable[Metric]) -> Described:
+    """Return the type and labels of each exported metric, by name."""
+    metrics = {}
     for family in families:
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         kind = "gauge" if family.type == "info" else family.type
-        found[family.name + SUFFIX.get(family.type, "")] = (kind, tuple(sorted(labels)))
-    return found
+        metrics[family.name + SUFFIX.get(family.type, "")] = (kind, tuple(sorted(labels)))
+    return metrics
 
 
 def all_families() -> list[Metric]:
@@ -44,27 +44,26 @@ def all_families() -> list[Metric]:
     return [*ServerMetrics().collect(), *WorkerMetrics().collect(), *process.collect()]
 
 
-def test_the_page_has_every_metric_and_no_other() -> None:
-    """Apart from figures of the status, which have names by a rule."""
+def test_page_lists_exactly_the_exported_metrics() -> None:
+    """Metrics of status fields may be omitted, because the page gives a rule for their names."""
     by_rule = {
         f"loscar_server_{of}{_metric_name(name)}" for of in ("mean_", "max_") for name in numeric_fields(MemberStatus())
     }
     by_rule |= {f"loscar_server_{_metric_name(name)}" for name in numeric_fields(RunStatus())}
-    described = {name: (kind, tuple(sorted(labels))) for name, (kind, labels) in documented().items()}
-    found = exposed(all_families())
-    assert described == {name: about for name, about in found.items() if name not in by_rule - described.keys()}
+    described = {name: (kind, tuple(sorted(labels))) for name, (kind, labels) in documented_metrics().items()}
+    metrics = exported_metrics(all_families())
+    assert described == {name: spec for name, spec in metrics.items() if name not in by_rule - described.keys()}
 
 
-def test_both_sides_have_their_own_names() -> None:
+def test_server_and_worker_metrics_have_distinct_prefixes() -> None:
     for prefix, collector in (("loscar_server_", ServerMetrics()), ("loscar_worker_", WorkerMetrics())):
-        names = list(exposed(collector.collect()))
+        names = list(exported_metrics(collector.collect()))
         assert len(names) > 15
         assert all(name.startswith(prefix) for name in names)
 
 
-def test_what_is_mentioned_exists() -> None:
-    """Names in queries and in the text are those of samples."""
-    kinds = exposed(all_families())
+def test_mentioned_metrics_and_labels_exist() -> None:
+    kinds = exported_metrics(all_families())
     samples = {name + suffix for name, (kind, _) in kinds.items() for suffix in ("", *SAMPLES.get(kind, ()))}
     mentioned = set(re.findall(r"\b(?:loscar_(?:server|worker)|process)_[a-z_]+\b", PAGE))
     assert mentioned - {"loscar_server_mean_", "loscar_server_max_"} <= samples
@@ -77,13 +76,13 @@ def test_what_is_mentioned_exists() -> None:
             assert labels <= set((kinds.get(name) or kinds[base])[1]), query
 
 
-def test_the_outcomes_are_those_of_the_code() -> None:
-    section = PAGE.partition("### Contributions by outcome and reason")[2].partition("\n## ")[0]
+def test_contribution_outcomes_match_the_code() -> None:
+    section = PAGE.partition("### Contribution outcomes")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(REASONS_BY_OUTCOME)
 
 
-def test_the_fields_of_a_log_line_are_those_of_the_code() -> None:
-    section = PAGE.partition("## Logs")[2]
+def test_log_fields_match_the_code() -> None:
+    section = PAGE.partition("## Log fields")[2]
     cells = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \|", section, re.MULTILINE)
     fields = {field for cell in cells for field in re.findall(r"`(\w+)`", cell)}
     always = {"time", "level", "logger", "message", *JsonFormatter().context}

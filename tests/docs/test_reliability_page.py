@@ -1,4 +1,4 @@
-"""docs/reliability.md and CONTRIBUTING.md against the README and the tests that they name."""
+"""Checks that tests/FAILURES.md lists every guarantee, and that the tests it and CONTRIBUTING.md link to exist."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 import pytest
 from doc_pages import ROOT
 
-PAGE = ROOT / "docs" / "reliability.md"
+PAGE = ROOT / "tests" / "FAILURES.md"
 ROW = re.compile(r"^\| (.+) \| .+ \| \[`(\w+)`\]\((.+)\) \|$", re.MULTILINE)
 
 
@@ -24,9 +24,10 @@ def test_each_promise_is_the_readmes_and_has_its_test() -> None:
     assert set(re.findall(r"^ {4}(\w+): \w+,$", tests, re.MULTILINE)) <= {test for _, test, _ in rows}
 
 
-@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/reliability.md"])
-def test_the_tests_that_are_linked_exist(page: str) -> None:
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "tests/FAILURES.md"])
+def test_linked_tests_exist(page: str) -> None:
     path = ROOT / page
-    linked = re.findall(r"\((?:\.\./)?(tests/[\w/.]+)\)", path.read_text(encoding="utf-8"))
-    assert len(linked) > 8
-    assert [name for name in linked if not (ROOT / name).exists()] == []
+    targets = [(path.parent / link).resolve() for link in re.findall(r"\]\(([\w/.]+)\)", path.read_text("utf-8"))]
+    tests = [target for target in targets if target.is_relative_to(ROOT / "tests")]
+    assert len(tests) > 8
+    assert [test for test in tests if not test.exists()] == []

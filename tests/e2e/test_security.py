@@ -367,7 +367,8 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_documented_openssl_recipe_gives_mutual_tls(processes: Processes, tmp_path: Path) -> None:
-    recipe = [line for line in shown_commands(ROOT / "docs" / "deploy.md") if line.startswith("openssl req")]
+    commands = shown_commands(ROOT / "docs" / "guides" / "networking.md")
+    recipe = [line for line in commands if line.startswith("openssl req")]
     assert len(recipe) == 3
     for line in recipe:
         command = processes.line(line.replace("HOST", "localhost"), tmp_path)

@@ -40,8 +40,8 @@ _GAUGES: dict[str, tuple[str, Callable[[Session], float]]] = {
 class WorkerMetrics(Collector):
     """A Prometheus collector that reads the metrics of one worker at each scrape.
 
-    docs/metrics.md describes the metrics. All of them exist from the first scrape on, even before the worker has
-    joined, except for the round-trip time, which appears once it was measured.
+    docs/reference/metrics.md describes the metrics. All of them exist from the first scrape on, even before the worker
+    has joined, except for the round-trip time, which appears once it was measured.
 
     Attributes:
         record_step: Function that takes the duration of one optimizer step in seconds and adds it to a histogram.

@@ -35,7 +35,7 @@ spec:
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
-      # Do not retry errors that would recur or cause harm. docs/failures.md explains the exit codes.
+      # Do not retry errors that would recur or cause harm. docs/reference/exit-codes.md lists the exit codes.
       - action: FailIndex
         onExitCodes:
           containerName: worker

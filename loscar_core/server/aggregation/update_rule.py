@@ -18,8 +18,8 @@ arrive later, so that their work is not applied twice. The second term of L is t
 members. It bounds the harm of a false step count, and it lets a slow worker train embedding rows that no fast worker
 touches.
 
-The exponents were chosen by measurement (docs/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related rule for
-whole tensors. The server and the audits share this module, so both compute the same bits.
+The exponents were chosen by measurement (docs/concepts/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related
+rule for whole tensors. The server and the audits share this module, so both compute the same bits.
 """
 
 from __future__ import annotations

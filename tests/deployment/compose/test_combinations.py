@@ -1,4 +1,4 @@
-"""Tests that the Compose overlays can be combined as docs/deploy.md says.
+"""Tests that the Compose overlays can be combined as docs/guides/docker-compose.md says.
 
 These tests only resolve the configuration. test_overlays.py starts containers for some of the combinations.
 """
@@ -64,8 +64,8 @@ def resolve_services(engine: Engine, overlays: list[str]) -> dict[str, dict[str,
 
 
 def test_documented_table_lists_the_compatible_overlays() -> None:
-    page = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
-    [head] = re.findall(r"^\| with \|(.*)\|$", page, re.MULTILINE)
+    page = (ROOT / "docs" / "guides" / "docker-compose.md").read_text(encoding="utf-8")
+    [head] = re.findall(r"^\| Overlay \|(.*)\|$", page, re.MULTILINE)
     columns = re.findall(r"`([\w.]+)`", head)
     assert tuple(columns) == OVERLAYS
     cells = {}

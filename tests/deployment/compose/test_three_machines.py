@@ -1,4 +1,4 @@
-"""Runs the three-machine walkthrough of docs/deploy.md, with this machine playing all three roles.
+"""Runs the three-machine walkthrough of docs/guides/docker-compose.md, with this machine playing all three roles.
 
 The machines' containers share no network. Workers connect through the port that the server publishes.
 """
@@ -24,7 +24,7 @@ from stack import Stack, inspect, member
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
-SECTION = "## Three unlike machines, step by step"
+SECTION = "## Run on three machines"
 OLD_CPU_ENVIRONMENT = {
     "ATEN_CPU_CAPABILITY": "default",
     "ONEDNN_MAX_CPU_ISA": "SSE41",
@@ -35,7 +35,7 @@ OLD_CPU_ENVIRONMENT = {
 
 def console_blocks() -> list[tuple[str, list[str]]]:
     """Return the machine and the commands of each console block in the walkthrough."""
-    page = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "guides" / "docker-compose.md").read_text(encoding="utf-8")
     section = page[page.index(f"{SECTION}\n") :].split("\n## ", 1)[0]
     parsed = []
     for body in re.findall(r"^```console\n(.*?)^```$", section, re.MULTILINE | re.DOTALL):
