@@ -32,7 +32,13 @@ from loscar_core.errors import DivergedError, MalformedMessageError
 
 
 class WireDtype(Enum):
-    """The values of the `--wire-dtype` option. Each has its encoder and decoder as the attribute `codec`."""
+    """The values of the `--wire-dtype` option. Each has its encoder and decoder as the attribute `codec`.
+
+    Example:
+        >>> from loscar.methods import WireDtype
+        >>> WireDtype("int8") is WireDtype.INT8
+        True
+    """
 
     FLOAT32 = "float32", Float32Codec()
     BFLOAT16 = "bfloat16", BFloat16Codec()

@@ -130,7 +130,13 @@ class AllSelector(Selector):
 
 
 class SelectionKind(Enum):
-    """The values of the `--selection` option. Each has its strategy as the attribute `selector`."""
+    """The values of the `--selection` option. Each has its strategy as the attribute `selector`.
+
+    Example:
+        >>> from loscar.methods import SelectionKind
+        >>> SelectionKind("topk") is SelectionKind.TOPK
+        True
+    """
 
     RANDOM = "random", RandomSelector()
     SWEEP = "sweep", SweepSelector()

@@ -32,8 +32,6 @@ from processes import Processes, Server
 
 import loscar
 
-WITHOUT_EXAMPLES = ("loscar.methods",)
-"""Prefixes of the public names whose examples are not checked."""
 
 INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.tasks\.(?!models$).*")
 """Modules that users do not import. Their public names are exported by a parent package."""
@@ -127,7 +125,7 @@ def test_every_public_name_has_an_example_that_runs(
     processes: Processes, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    run_examples((item for item in public_objects() if not item[0].startswith(WITHOUT_EXAMPLES)), processes)
+    run_examples(public_objects(), processes)
 
 
 @pytest.mark.slow

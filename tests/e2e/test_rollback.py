@@ -190,7 +190,7 @@ def test_finished_run_is_extended_only_by_a_higher_limit(
     run.restart("--resume", "--rounds", "2", "--seed", "7").says("To continue it, raise --rounds")
     assert run.server is not None
     run.server.says("--seed 7 (the run has 0)")
-    assert status_of(run.address).phase == "finished"
+    wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server to announce the end")
 
     server = run.restart("--resume", "--rounds", "12")
     assert processes.loscar(*worker).wait() == 0
