@@ -9,8 +9,8 @@ from typing import Any
 from loscar.tasks.base import Evaluation, Task
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Leave, Reason
-from loscar_core.server.effects import Notice, ServerEffect
+from loscar_core.protocol.messages import Leave, LeaveReason
+from loscar_core.server.effects import LogLine, ServerEffect
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
 
@@ -95,7 +95,7 @@ class FleetSimulation(Simulation):
         return super()._make_batches(index, incarnation)
 
     def _on_server_effects(self, effects: Sequence[ServerEffect]) -> None:
-        self.log += [effect.text for effect in effects if isinstance(effect, Notice)]
+        self.log += [effect.text for effect in effects if isinstance(effect, LogLine)]
         super()._on_server_effects(effects)
 
     def _start_step(self, worker: Any) -> None:
@@ -109,5 +109,5 @@ class FleetSimulation(Simulation):
             resumes_s = self._events.now + (self._fleet.pause[1] - progress) * self._duration_s + 1e-6
             self._events.call_at(resumes_s, lambda: self._on_step_boundary(worker))
         else:
-            self._network.send_to_server(worker, Leave(Reason.LEFT))
+            self._network.send_to_server(worker, Leave(LeaveReason.LEFT))
             worker.alive = False

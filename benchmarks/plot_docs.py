@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from benchmarks import _bench, figures
 from benchmarks.papers.paper import FIGURES, HEADINGS, MERGES
 from loscar_cli.run_dir.reader import RunData, load_run
-from loscar_core.selection.selectors import SelectionKind, count_for_density, select, sweep_length
+from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, rounds_to_cover_model, select
 from loscar_lab.report import plots
 from loscar_lab.report.timeline import in_flight_spans, training_spans
 
@@ -111,8 +111,8 @@ def losses(scratch: Path) -> Figure:
 
 def selection(_: Path) -> Figure:
     dimension = 4810  # Number of parameters of the digits task.
-    count = count_for_density(DENSITY, dimension)
-    rounds = sweep_length(dimension, count)
+    count = num_coordinates_for_density(DENSITY, dimension)
+    rounds = rounds_to_cover_model(dimension, count)
     figure = plots.new_figure(3.3)
     panels = figure.subplots(1, 2, sharey=True)
     for axes, kind, color in zip(

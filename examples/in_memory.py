@@ -17,9 +17,9 @@ from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.server import effects
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.worker import effects as updates
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 LAYOUT = Layout((TensorSpec("x", (20,), "float32"),))
 NO_BUFFERS = np.empty(0, np.float32)
@@ -28,7 +28,7 @@ NO_BUFFERS = np.empty(0, np.float32)
 class Worker:
     def __init__(self, name: str, goal: float) -> None:
         self.goal, self.x = goal, np.zeros(20, np.float32)
-        self.engine = WorkerEngine(name, name.encode().ljust(16), LAYOUT, self.x.copy(), NO_BUFFERS)
+        self.engine = WorkerStateMachine(name, name.encode().ljust(16), LAYOUT, self.x.copy(), NO_BUFFERS)
 
     def on_message(self, message: ServerMessage) -> Iterator[WorkerMessage]:
         """Pass a server message to the worker's state machine, carry out its effects, and yield the replies."""
@@ -49,16 +49,18 @@ class Worker:
 def run(workers: list[Worker], rounds: int) -> float:
     """Run the protocol to its end, and return the simulated seconds, counting 10 ms per worker message."""
     now = 0.0
-    server = ServerMachine(RunConfig(rounds=rounds), ServerLimits(min_workers=len(workers)), b"a run in memory!", now)
+    server = ServerStateMachine(
+        RunConfig(rounds=rounds), ServerLimits(min_workers=len(workers)), b"a run in memory!", now
+    )
     messages = deque((peer, worker.engine.make_hello()) for peer, worker in enumerate(workers))
     while messages:
         peer, message = messages.popleft()
         now += 0.01
-        for effect in server.on_message(peer, message, now) + server.on_drained(peer, now):
+        for effect in server.on_message(peer, message, now) + server.on_outbox_empty(peer, now):
             match effect:
-                case effects.Send(peers, outgoing):
+                case effects.SendToPeers(peers, outgoing):
                     messages += [(to, reply) for to in peers for reply in workers[to].on_message(outgoing)]
-                case effects.Close(error=error) if error is not None:
+                case effects.CloseStream(error=error) if error is not None:
                     raise error
     return now
 

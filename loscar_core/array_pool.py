@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 MAX_FREE_ARRAYS = 2
 
-MAX_SIZE_SLACK = 1
+MAX_OVERSIZE_VALUES = 1
 """Number of values by which a reused array may exceed the requested size. The rounds of a sweep differ by one."""
 
 
@@ -65,9 +65,9 @@ class ArrayPool:
             return np.empty(size, np.float32)
         owner = None
         with contextlib.suppress(IndexError):  # The pool is empty, possibly because of another thread.
-            while owner is None or not size <= owner.size <= size + MAX_SIZE_SLACK:
+            while owner is None or not size <= owner.size <= size + MAX_OVERSIZE_VALUES:
                 owner = self._free_arrays.pop()
-        if owner is None or not size <= owner.size <= size + MAX_SIZE_SLACK:
+        if owner is None or not size <= owner.size <= size + MAX_OVERSIZE_VALUES:
             owner = np.frombuffer(_map_anonymous(4 * size), np.float32)
         # Basing the array on a memoryview makes NumPy keep `array`, not `owner`, as the base of its views. The
         # finalizer therefore runs only after the last view is gone.

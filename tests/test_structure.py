@@ -48,7 +48,7 @@ REPLACED = re.compile(
 
 
 def test_constants_of_other_modules_are_not_patched() -> None:
-    """Modules that imported a constant would not see a patch, so tests pass `Sizes` instead.
+    """Modules that imported a constant would not see a patch, so tests pass `TransferSizes` instead.
 
     Durations may be patched, and so may the listed constants, which only their own module reads.
     """

@@ -20,7 +20,7 @@ import numpy as np
 
 from benchmarks import _bench
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
-from loscar_core.selection.selectors import SelectionKind, count_for_density, select
+from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, select
 
 DENSITIES = (1e-4, 1e-3, 1e-2, 1e-1)
 MIN_SPEED, MAX_SIZE_RATIO = 40.0, 1.1
@@ -44,7 +44,7 @@ def entropy_bits(span: int, count: int) -> float:
 
 
 def measure(dimension: int, density: float) -> dict[str, Any]:
-    count = count_for_density(density, dimension)
+    count = num_coordinates_for_density(density, dimension)
     chosen = select(SelectionKind.RANDOM, 0, 1, dimension, count)
     payload = encode_indices(chosen, dimension)
     if not np.array_equal(decode_indices(payload, count, dimension), chosen):

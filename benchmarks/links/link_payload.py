@@ -28,7 +28,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import LoadTest, SyntheticWorker
 from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkFarm
+from loscar_netem.proxy import LinkProxyGroup
 from loscar_proto.rpc.address import format_address, parse_address
 
 TARGET = 0.95
@@ -56,7 +56,7 @@ class MeteredLoadTest(LoadTest):
         samples: Counters every `SAMPLE_S` seconds, by worker index.
     """
 
-    def __init__(self, plan: LoadTestOptions, farm: LinkFarm) -> None:
+    def __init__(self, plan: LoadTestOptions, farm: LinkProxyGroup) -> None:
         super().__init__(plan)
         self._farm = farm
         self.commits: list[list[Counts]] = [[] for _ in farm.links]
@@ -105,7 +105,7 @@ def utilization(samples: list[Counts], began: Counts, ended: Counts, direction: 
 
 async def over_links(address: str, plan: LoadTestOptions) -> MeteredLoadTest:
     host, port = parse_address(address, "the server")
-    async with LinkFarm(host, port, [plan.link] * plan.workers) as farm:
+    async with LinkProxyGroup(host, port, [plan.link] * plan.workers) as farm:
         test = MeteredLoadTest(plan, farm)
         await test.run_workers([link.address[1] for link in farm.links])
         return test

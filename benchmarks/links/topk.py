@@ -20,7 +20,7 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar_core.selection.selectors import count_for_density
+from loscar_core.selection.selectors import num_coordinates_for_density
 from loscar_core.selection.topk import top_k
 
 DENSITIES = (0.001, 0.01, 0.1)
@@ -54,7 +54,7 @@ def seconds(function: Callable[[], object]) -> float:
 
 
 def measure(name: str, values: np.ndarray, density: float) -> dict[str, Any]:
-    count = count_for_density(density, values.size)
+    count = num_coordinates_for_density(density, values.size)
     tensor = torch.from_numpy(values)
 
     def theirs() -> object:

@@ -51,7 +51,7 @@ from benchmarks.memory.large_model import (
 )
 from loscar_core.errors import ConnectError
 from loscar_core.server.status import RunStatus
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
 ROUNDS_S, CUT_S, TOKENS, LR = 120.0, 30.0, 16, 1e-4
@@ -178,7 +178,7 @@ class Trial(Processes):
         """Poll the server until its status satisfies `predicate`, and return that status."""
 
         async def poll() -> RunStatus | None:
-            client = Client(self.address, ClientSecurity())
+            client = AdminClient(self.address, ClientSecurity())
             try:
                 return await client.status()
             except ConnectError:

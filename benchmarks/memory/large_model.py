@@ -31,7 +31,7 @@ import time
 from typing import Any
 
 from benchmarks import _bare_transfer, _bench
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
 MAX_WORKER_MEMORY, MAX_SERVER_MEMORY, MAX_SERVER_MEMORY_JOINING, MAX_JOIN_RATIO = 1.25, 1.1, 1.25, 1.1
@@ -133,7 +133,7 @@ def bare_transfer(parameters: int, link: str) -> float:
 
 async def stop(address: str) -> None:
     """Stop the run in this process, because starting `loscar stop` would take seconds on busy cores."""
-    client = Client(address, ClientSecurity())
+    client = AdminClient(address, ClientSecurity())
     try:
         await client.stop("the measurement is over")
     finally:

@@ -18,7 +18,7 @@ from loscar.tasks import Task
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_lab.simulator.result import Churn
+from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_netem.link_spec import LinkSpec
 
@@ -35,7 +35,7 @@ def simulate(task: Task, workers: int, seed: int) -> SimulationResult:
     links = (LinkSpec.parse("rtt=100ms,rate=20mbit"),) * workers
     step_s = tuple(0.1 * (1 + 3 * i / max(1, workers - 1)) for i in range(workers))
     limits = ServerLimits(min_workers=workers, worker_timeout_s=60.0, heartbeat_s=5.0, max_workers=4096)
-    churn = {"churn": Churn(0.01, interval_s=10.0, downtime_s=5.0)}
+    churn = {"churn": WorkerChurn(0.01, interval_s=10.0, downtime_s=5.0)}
     return Simulation(SimulationPlan(task, config, workers, links, step_s, limits=limits, **churn)).run()
 
 

@@ -38,7 +38,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.tasks.base import ArrayDataset, Task
 from loscar.tasks.models import ResNet, mlp
 from loscar.tasks.partition import BatchIterator, partition
-from loscar_lab.sharpness import Landscape, Vector
+from loscar_lab.sharpness import LossLandscape, Vector
 
 WORKERS, PERIOD = 4, 8
 ALPHA = 0.5
@@ -176,7 +176,7 @@ def valley(task: Problem, model: nn.Module, points: list[Vector]) -> float | Non
         original.inputs[:LANDSCAPE_SAMPLES], original.targets[:LANDSCAPE_SAMPLES], task.test.transform
     )
     try:
-        return Landscape(task, model, points).valley().mean_width
+        return LossLandscape(task, model, points).measure_valley_width().mean_width
     finally:
         task.train = original
 

@@ -41,10 +41,10 @@ from benchmarks.reliability._soak_echo import Echo
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.layout import Layout, TensorSpec
-from loscar_core.protocol.messages import Reason, WorkerReport
+from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 MAX_MEMORY_GROWTH = 0.05
 MAX_LATENCY_CHANGE = 0.20
@@ -71,7 +71,7 @@ class Worker:
         self._names = 0
         self._rng = random.Random(soak.seed * 1000 + number)
         self._noise = np.random.default_rng(number).normal(size=DIMENSION).astype(np.float32) * np.float32(1e-3)
-        self._engine: WorkerEngine | None = None
+        self._engine: WorkerStateMachine | None = None
         self._connection: Connection | None = None
         self._rounds_left = 0
         self._departing = asyncio.Event()
@@ -79,12 +79,12 @@ class Worker:
         self._contribution_timer: asyncio.TimerHandle | None = None
         self._began = 0.0
 
-    def _new_engine(self) -> WorkerEngine:
+    def _new_engine(self) -> WorkerStateMachine:
         if self._rng.random() < 0.5:
             self._names += 1
         name = f"w{self._number}.{self._names}"
         self._began = time.perf_counter()
-        return WorkerEngine(name, os.urandom(16), LAYOUT, np.zeros(DIMENSION, np.float32), NO_BUFFERS)
+        return WorkerStateMachine(name, os.urandom(16), LAYOUT, np.zeros(DIMENSION, np.float32), NO_BUFFERS)
 
     async def run(self, address: str) -> None:
         """Join and depart until the run finishes."""
@@ -117,7 +117,7 @@ class Worker:
             self._contribution_timer.cancel()
         departure = self._rng.choice(("leaves", "is cut off", "is lost"))
         if self._soak.finished or departure == "leaves":
-            self._connection.leave(Reason.FINISHED if self._soak.finished else Reason.LEFT)
+            self._connection.leave(LeaveReason.FINISHED if self._soak.finished else LeaveReason.LEFT)
         else:
             running.cancel()
         if not running.done():

@@ -31,7 +31,7 @@ from benchmarks import _bench
 from loscar_core.protocol.layout import Layout, Shard, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.anchor import Anchor
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.runner import NO_BUFFERS, LoadTest, SyntheticWorker
 
@@ -70,7 +70,9 @@ class ShardWorker(SyntheticWorker):
     def __init__(self, test: ShardTest, name: str, full_layout: Layout, shard: Shard) -> None:
         super().__init__(test, 0)
         layout = shard.slice_layout(full_layout)
-        self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS, shard=shard)
+        self._engine = WorkerStateMachine(
+            name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS, shard=shard
+        )
         self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
 
 

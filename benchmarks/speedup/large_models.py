@@ -42,7 +42,7 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
 from loscar_core.methods import parse_method
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_lab.report import plots
 from loscar_netem.link_spec import LinkSpec, parse_links
@@ -72,16 +72,16 @@ MIN_GAIN = 0.12
 PLOT = _bench.PLOT_DIR / "real-sizes.png"
 
 
-def scaled_sizes(weight: float) -> Sizes:
+def scaled_sizes(weight: float) -> TransferSizes:
     """Return the protocol's size limits divided by `weight`, so that the small model behaves like the large one."""
 
     def scaled(size: int) -> int:
         return max(256, int(size / weight))
 
-    defaults = Sizes()
+    defaults = TransferSizes()
     names = ("max_bucket_size", "min_bucket_size", "top_k_bucket_size", "max_partial_catch_up")
     memory = MemoryLimits(large_model_size=scaled(defaults.memory.large_model_size))
-    return Sizes(**{name: scaled(getattr(defaults, name)) for name in names}, memory=memory)
+    return TransferSizes(**{name: scaled(getattr(defaults, name)) for name in names}, memory=memory)
 
 
 def run_loscar(options: argparse.Namespace, aggregation: Aggregation, machines: int, seed: int) -> dict[str, Any]:

@@ -43,7 +43,7 @@ from benchmarks import _bench
 from benchmarks.speedup._gpt_worker import MARKS, SYMBOLS, WorkerSpec, new_model, next_token_loss, sample_windows, split
 from loscar_core.units import read_duration
 from loscar_netem.link_spec import LinkSpec, parse_links
-from loscar_netem.proxy import LinkFarm, LinkProxy
+from loscar_netem.proxy import LinkProxy, LinkProxyGroup
 from loscar_proto.rpc.address import format_address, parse_address
 
 MIN_GAIN_FRACTION = 0.8
@@ -157,7 +157,7 @@ class Trial:
         flags += ["--listen", "127.0.0.1:0", "--json", "--log-level", "warning"]
         server = await self._start(*_bench.loscar(["server", *flags, *shlex.split(options.server)]))
         address = parse_address((await self._line(server))["listening"], "the server")
-        async with LinkFarm(*address, self._links, seed=seed) as farm:
+        async with LinkProxyGroup(*address, self._links, seed=seed) as farm:
             workers = [
                 await self._machine(format_address(*link.address), number, seed)
                 for number, link in enumerate(farm.links)

@@ -25,7 +25,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.effects import RoundResolved
+from loscar_core.worker.effects import ContributionsResolved
 
 DENSITIES = (0.001, 0.01, 0.05, 0.1)
 KINDS = (SelectionKind.SWEEP, SelectionKind.RANDOM)
@@ -45,7 +45,7 @@ def measure(view: FlatModel, kind: SelectionKind, density: float) -> dict[str, A
     indices = plan.indices(1, dimension)
     selected, index_tensor = view.select(indices), torch.from_numpy(indices)
     storage, change = view.storages[0], torch.randn(indices.size)
-    update = PreparedUpdate(RoundResolved(0), 0.0, selected, (change,))
+    update = PreparedUpdate(ContributionsResolved(0), 0.0, selected, (change,))
 
     def bare() -> None:
         values = storage.index_select(0, index_tensor)

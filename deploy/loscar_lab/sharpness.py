@@ -25,15 +25,15 @@ from loscar_cli.extras import require_package
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.errors import ConfigError, DataMissingError
 
-KAPPA = 2.0
-MAX_DOUBLINGS = 40
+DEFAULT_LOSS_GROWTH_FACTOR = 2.0
+MAX_LINE_SEARCH_DOUBLINGS = 40
 RELATIVE_TOLERANCE = 1e-3
 GRID_SIZE = 25
 Vector = NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True)
-class Valley:
+class LossValleyWidth:
     """The width of the minimum around the mean model x_A.
 
     Attributes:
@@ -52,7 +52,7 @@ class Valley:
     sharpness: float | None
 
 
-class Landscape:
+class LossLandscape:
     """The training loss as a function of the trainable parameters.
 
     Args:
@@ -108,7 +108,7 @@ class Landscape:
                 count += targets.numel()
         return total / count if np.isfinite(total) else float("inf")
 
-    def valley(self, kappa: float = KAPPA) -> Valley:
+    def measure_valley_width(self, kappa: float = DEFAULT_LOSS_GROWTH_FACTOR) -> LossValleyWidth:
         """Measure how far from the mean the loss grows by the factor `kappa`, in each worker's direction."""
         center_loss = self.loss(self.average)
         directions = [p - self.average for p in self.points]
@@ -119,12 +119,12 @@ class Landscape:
         ]
         known = [w for w in widths if w is not None]
         mean = sum(known) / len(known) if known else None
-        return Valley(center_loss, distances, widths, mean, 1 / mean if mean else None)
+        return LossValleyWidth(center_loss, distances, widths, mean, 1 / mean if mean else None)
 
     def _distance_to_loss(self, direction: Vector, start: float, level: float) -> float | None:
         """Return the distance along a unit vector at which the loss reaches `level`, or None if it never does."""
         near, far = 0.0, start
-        for _ in range(MAX_DOUBLINGS):
+        for _ in range(MAX_LINE_SEARCH_DOUBLINGS):
             if self.loss(self.average + np.float32(far) * direction) >= level:
                 break
             near, far = far, 2 * far
@@ -138,7 +138,7 @@ class Landscape:
                 near = middle
         return (near + far) / 2
 
-    def surface(self, first: int, second: int) -> Surface:
+    def compute_loss_surface(self, first: int, second: int) -> LossSurface:
         """Compute the loss on a grid in the plane through the mean and the workers `first` and `second`.
 
         Raises:
@@ -162,11 +162,11 @@ class Landscape:
         losses = np.array(
             [[self.loss((self.average + x * x_axis + y * y_axis).astype(np.float32)) for x in xs] for y in ys]
         )
-        return Surface(xs, ys, losses, points, (first, second))
+        return LossSurface(xs, ys, losses, points, (first, second))
 
 
 @dataclass(frozen=True, slots=True)
-class Surface:
+class LossSurface:
     """The training loss on a plane in parameter space.
 
     Attributes:
@@ -183,7 +183,7 @@ class Surface:
     workers: tuple[int, int]
 
 
-def plot_surface(surface: Surface, path: Path) -> None:
+def plot_surface(surface: LossSurface, path: Path) -> None:
     """Write a contour plot of `surface`. The suffix of `path` selects the file format.
 
     Raises:
@@ -219,7 +219,7 @@ def plot_surface(surface: Surface, path: Path) -> None:
     figure.savefig(path)
 
 
-def valley_to_json(valley: Valley) -> dict[str, Any]:
+def valley_to_json(valley: LossValleyWidth) -> dict[str, Any]:
     """Return the fields that `loscar evaluate --sharpness --json` prints."""
     return {
         "training_loss": valley.training_loss,

@@ -6,12 +6,12 @@ import math
 import random
 from collections.abc import Sequence
 
-from loscar_netem.link_spec import DirectionSpec
+from loscar_netem.link_spec import OneWayLinkSpec
 
 Window = tuple[float, float]
 
 
-class DirectionModel:
+class OneWayLinkModel:
     """The timing of one direction of a link. It takes the time as an argument, so it also works with a virtual clock.
 
     Args:
@@ -20,7 +20,7 @@ class DirectionModel:
         rng: Source of the jitter.
     """
 
-    def __init__(self, spec: DirectionSpec, outages: Sequence[Window], rng: random.Random) -> None:
+    def __init__(self, spec: OneWayLinkSpec, outages: Sequence[Window], rng: random.Random) -> None:
         self.spec = spec
         self._rng = rng
         self._outages = _merge_windows(outages)
@@ -30,7 +30,7 @@ class DirectionModel:
         """Replace the outages. Bytes that are already in flight keep their arrival times."""
         self._outages = _merge_windows(outages)
 
-    def transit(self, now_s: float, num_bytes: int) -> float:
+    def compute_arrival_time(self, now_s: float, num_bytes: int) -> float:
         """Queue `num_bytes` that are sent at `now_s`, and return the time at which the last byte arrives.
 
         Calls must be made in the order of sending. Zero bytes represent a packet without payload, which is queued and

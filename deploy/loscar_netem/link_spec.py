@@ -11,7 +11,7 @@ from typing import Any
 from loscar_core.errors import ConfigError
 from loscar_core.units import read_duration, read_rate, write_duration, write_rate
 
-PRESETS = {
+LINK_PRESETS = {
     "none": "",
     "lan": "rtt=1ms,rate=1gbit",
     "wan": "rtt=80ms,rate=100mbit",
@@ -38,7 +38,7 @@ def _check_duration(label: str, value_s: float, max_s: float) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class DirectionSpec:
+class OneWayLinkSpec:
     """The properties of one direction of a link.
 
     Attributes:
@@ -92,8 +92,8 @@ class LinkSpec:
         ConfigError: If a time is negative or longer than 30 days.
     """
 
-    up: DirectionSpec = DirectionSpec()
-    down: DirectionSpec = DirectionSpec()
+    up: OneWayLinkSpec = OneWayLinkSpec()
+    down: OneWayLinkSpec = OneWayLinkSpec()
     outages: tuple[tuple[float, float], ...] = ()
     resets: tuple[float, ...] = ()
 
@@ -110,7 +110,7 @@ class LinkSpec:
     def parse(cls, text: str) -> LinkSpec:
         """Parse the text of `--link`. Raises ConfigError naming the wrong item."""
         first, *rest = [item.strip() for item in text.split(",")]
-        preset = PRESETS.get(first.lower())
+        preset = LINK_PRESETS.get(first.lower())
         preset_items = preset.split(",") if preset else []
         explicit_items = [first, *rest] if preset is None else rest
         link = cls()
@@ -146,7 +146,7 @@ class LinkSpec:
                 return replace(self, resets=tuple(sorted([*self.resets, read_duration(label, name[6:])])))
             case _:
                 raise ConfigError(
-                    f"link: unknown item {item!r}: use one of {', '.join(PRESETS)}, and after it or alone rtt=200ms, "
+                    f"link: unknown item {item!r}: use one of {', '.join(LINK_PRESETS)}, and after it or alone rtt=200ms, "
                     "delay-up=10ms, jitter=20ms, dist=normal, rate=10mbit, up=1mbit, outage=5s@30s or reset@20s"
                 )
         return replace(self, **{side: replace(getattr(self, side), **change) for side in sides})
@@ -163,7 +163,7 @@ class LinkSpec:
             ("rate", "rate_bytes_per_s", lambda rate: "unlimited" if rate is None else write_rate(rate)),
             ("dist", "distribution", str),
         ):
-            up_value, down_value, default = (getattr(direction, field) for direction in (up, down, DirectionSpec()))
+            up_value, down_value, default = (getattr(direction, field) for direction in (up, down, OneWayLinkSpec()))
             if up_value != down_value:
                 items += [f"{key}-up={write(up_value)}", f"{key}-down={write(down_value)}"]
             elif up_value != default:

@@ -30,8 +30,8 @@ from types import TracebackType
 from typing import Self
 
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_netem.link_model import DirectionModel, Window
-from loscar_netem.link_spec import DirectionSpec, LinkSpec
+from loscar_netem.link_model import OneWayLinkModel, Window
+from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address
 
 _PACKET_BYTES = 1448
@@ -48,11 +48,11 @@ async def _sleep_until(at_s: float) -> None:
         await asyncio.sleep(max(_TIMER_RESOLUTION_S, wait_s))  # Some loops round shorter waits to zero and would spin.
 
 
-class Direction:
+class OneWayLink:
     """The timing model, buffer limits and counters of one direction of a proxy, shared by all its connections."""
 
-    def __init__(self, spec: DirectionSpec, rng: random.Random) -> None:
-        self.model = DirectionModel(spec, (), rng)
+    def __init__(self, spec: OneWayLinkSpec, rng: random.Random) -> None:
+        self.model = OneWayLinkModel(spec, (), rng)
         rate = spec.rate_bytes_per_s
         if rate is None:  # With unlimited bandwidth, the limits only bound the memory use.
             self.chunk_bytes = _MAX_CHUNK_BYTES
@@ -72,7 +72,7 @@ class Direction:
 class _Stream:
     """One direction of one connection, which forwards bytes from `source` to `sink` from the time `opens_s` on."""
 
-    def __init__(self, direction: Direction, source: socket.socket, sink: socket.socket, opens_s: float) -> None:
+    def __init__(self, direction: OneWayLink, source: socket.socket, sink: socket.socket, opens_s: float) -> None:
         self._direction = direction
         self._source, self._sink = source, sink
         self._last_arrival_s = opens_s
@@ -85,7 +85,9 @@ class _Stream:
 
     def arrival_s(self, size: int) -> float:
         """Queue `size` bytes on the link now, and return their arrival time."""
-        self._last_arrival_s = max(self._last_arrival_s, self._direction.model.transit(time.monotonic(), size))
+        self._last_arrival_s = max(
+            self._last_arrival_s, self._direction.model.compute_arrival_time(time.monotonic(), size)
+        )
         return self._last_arrival_s
 
     async def read_source(self) -> None:
@@ -132,8 +134,8 @@ class LinkProxy:
 
     def __init__(self, target_host: str, target_port: int, spec: LinkSpec, *, seed: int = 0) -> None:
         self.spec = spec
-        self.up = Direction(spec.up, random.Random(f"link/{seed}/up"))
-        self.down = Direction(spec.down, random.Random(f"link/{seed}/down"))
+        self.up = OneWayLink(spec.up, random.Random(f"link/{seed}/up"))
+        self.down = OneWayLink(spec.down, random.Random(f"link/{seed}/down"))
         self.connections_total = 0
         """Number of connections accepted since the start."""
         self._target = target_host, target_port
@@ -203,7 +205,7 @@ class LinkProxy:
         loop = asyncio.get_running_loop()
         self._resets = [loop.call_later(wait_s, self.reset_connections) for wait_s in waits if wait_s >= 0]
 
-    def cut(self, duration_s: float, *, up: bool = True, down: bool = True) -> None:
+    def start_outage(self, duration_s: float, *, up: bool = True, down: bool = True) -> None:
         """Start an outage now, in addition to the scheduled ones. Bytes that are already in flight still arrive."""
         now_s = time.monotonic()
         self._manual_outages = [cut for cut in self._manual_outages if cut[0][1] > now_s]
@@ -275,9 +277,9 @@ class LinkProxy:
     async def _serve_connection(self, sockets: list[socket.socket]) -> None:
         """Emulate the handshake, then forward until both ends close. Raises OSError if either end fails."""
         now_s, (client,) = time.monotonic(), sockets
-        syn_s = self.up.model.transit(now_s, 0)
-        syn_ack_s = self.down.model.transit(syn_s, 0)
-        ack_s = self.up.model.transit(syn_ack_s, 0)
+        syn_s = self.up.model.compute_arrival_time(now_s, 0)
+        syn_ack_s = self.down.model.compute_arrival_time(syn_s, 0)
+        ack_s = self.up.model.compute_arrival_time(syn_ack_s, 0)
         await _sleep_until(syn_s)
         try:
             target = await self._connect_to_target(sockets)
@@ -328,7 +330,7 @@ class LinkProxy:
         raise ConfigError(f"link: {format_address(*self._target)} has no address")
 
 
-class LinkFarm:
+class LinkProxyGroup:
     """A `LinkProxy` for each worker, all to the same target and in the same event loop. Worker i uses `specs[i]`."""
 
     def __init__(self, target_host: str, target_port: int, specs: Sequence[LinkSpec], *, seed: int = 0) -> None:

@@ -11,13 +11,22 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-DIGITS_PER_DTYPE = {"int64": 4, "uint64": 4, "int32": 2, "uint32": 2, "int16": 1, "uint16": 1, "int8": 1, "uint8": 1}
+FLOATS_PER_INTEGER_DTYPE = {
+    "int64": 4,
+    "uint64": 4,
+    "int32": 2,
+    "uint32": 2,
+    "int16": 1,
+    "uint16": 1,
+    "int8": 1,
+    "uint8": 1,
+}
 """Number of digits of each integer dtype. Any other dtype takes one float32 value."""
 
 DIGIT_BASE = 1 << 16
 
 
-def split_digits(numbers: Any, num_digits: int) -> list[Any]:
+def split_integers_into_floats(numbers: Any, num_digits: int) -> list[Any]:
     """Split a NumPy array or a tensor of signed integers into `num_digits` arrays, least significant first."""
     return [
         *((numbers >> 16 * index) & (DIGIT_BASE - 1) for index in range(num_digits - 1)),
@@ -25,7 +34,7 @@ def split_digits(numbers: Any, num_digits: int) -> list[Any]:
     ]
 
 
-def join_digits(values: NDArray[np.float32], num_digits: int) -> NDArray[np.int64]:
+def join_floats_into_integers(values: NDArray[np.float32], num_digits: int) -> NDArray[np.int64]:
     """Reassemble int64 numbers from groups of `num_digits` consecutive digits. Averaged digits give a rounded mean."""
     digits = values.reshape(-1, num_digits).astype(np.float64)
     numbers, fraction = np.zeros(len(digits), np.int64), np.zeros(len(digits))

@@ -200,13 +200,13 @@ class DataCursor:
 
     # --- Data loader ----------------------------------------------------------------------------------------
 
-    def begin_pass(
+    def begin_loader_pass(
         self, *, across_epochs: bool = False, external_batches: int = 0, batch_size: int | None = None
     ) -> int:
         """Begin a pass and return its number. Untrained batches of the previous pass are queued again.
 
         Args:
-            across_epochs: If True, the pass yields only full batches and continues across epochs until `end_pass`.
+            across_epochs: If True, the pass yields only full batches and continues across epochs until `end_loader_pass`.
             external_batches: Number of batches that the loader has from another source and that are trained first.
             batch_size: Batch size from this pass on; None keeps the current one.
         """
@@ -248,11 +248,11 @@ class DataCursor:
         self._pass_exhausted = not batch
         return batch
 
-    def end_pass(self) -> None:
+    def end_loader_pass(self) -> None:
         """Record that the data loader has taken all batches of the current pass."""
         self._pass_exhausted = True
 
-    def assign_offline(self) -> None:
+    def choose_samples_without_server(self) -> None:
         """Queue samples without a server, so that training continues during an outage.
 
         The samples begin at a random offset in the next epoch, because other workers hold most of the current epoch
@@ -278,14 +278,14 @@ class DataCursor:
         """Mark the oldest `num_batches` batches that the data loader has taken as trained."""
         self._trained.add(self._pending.pop(num_batches))
 
-    def release(self) -> None:
+    def release_untrained_samples(self) -> None:
         """Give up all untrained samples after training has ended. The next report returns them to the server."""
         self._queue.close()
         self._pending.clear()
 
     # --- Server ---------------------------------------------------------------------------------------------
 
-    def should_request_more(self) -> bool:
+    def should_request_samples(self) -> bool:
         """Return whether the queue is so low that a report should be sent before the next regular heartbeat.
 
         The method returns True at most once until `on_reply` or `on_reply_lost` is called.

@@ -14,7 +14,7 @@ from loscar_core.data.ranges import (
     MAX_ASSIGNED_RANGES,
     MAX_REPORTED_RANGES,
     MAX_REQUESTED_SAMPLES,
-    UNBOUNDED_STOP,
+    UNBOUNDED_RANGE_END,
     DataAssignment,
     SampleRange,
     merge_ranges,
@@ -26,13 +26,13 @@ MAX_DATASETS = 1024
 MAX_DATASETS_PER_WORKER = 64
 """Maximum number of datasets that one worker may register, so that it cannot use up `MAX_DATASETS` alone."""
 
-MAX_FREE_RANGES = 2 * MAX_REPORTED_RANGES
+MAX_UNASSIGNED_SAMPLE_RANGES = 2 * MAX_REPORTED_RANGES
 """Above this number of ranges, the highest free ranges are merged, and the samples between them are trained twice."""
 
-MAX_TRUSTED_SAMPLE_NUMBER = UNBOUNDED_STOP // 4
+MAX_TRUSTED_SAMPLE_NUMBER = UNBOUNDED_RANGE_END // 4
 """Highest sample number to which a report can advance a dataset, so that a false report cannot exhaust the numbers."""
 
-MAX_VALID_SAMPLE_NUMBER = UNBOUNDED_STOP // 2
+MAX_VALID_SAMPLE_NUMBER = UNBOUNDED_RANGE_END // 2
 """Reports with sample numbers from this one on are rejected, because assignments never get this far."""
 
 UNKNOWN_WORKER = b""
@@ -58,10 +58,10 @@ class DatasetState:
         self.assigned: dict[bytes, list[SampleRange]] = {}
         self._reports_since_watermark = 0
 
-    def clip_report(self, report: DataAssignment) -> DataAssignment:
+    def drop_implausible_sample_numbers(self, report: DataAssignment) -> DataAssignment:
         """Return the report without sample numbers that are too high to be trusted (`MAX_TRUSTED_SAMPLE_NUMBER`)."""
         limit = max(MAX_TRUSTED_SAMPLE_NUMBER, self.free[-1][0])
-        untrusted = [(limit, UNBOUNDED_STOP)]
+        untrusted = [(limit, UNBOUNDED_RANGE_END)]
         return replace(
             report,
             low_watermark=min(report.low_watermark, limit),
@@ -81,11 +81,11 @@ class DatasetState:
         first = max(self.free[-1][0], _highest_sample_number(report))
         if first:
             first += (self.spec.length - first % self.spec.length) // 2
-        self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.free, [(first, UNBOUNDED_STOP)])
+        self.assigned[UNKNOWN_WORKER] = subtract_ranges(self.free, [(first, UNBOUNDED_RANGE_END)])
         self.free = subtract_ranges(self.free, [(0, first)])
         return first > 0
 
-    def on_report(self, worker_id: bytes, report: DataAssignment) -> DataAssignment:
+    def on_progress_report(self, worker_id: bytes, report: DataAssignment) -> DataAssignment:
         """Record the ranges that a worker has trained and still holds, and return a reply with new ranges."""
         accounted = [(0, report.low_watermark), *report.trained, *report.assigned]
         if UNKNOWN_WORKER in self.assigned:
@@ -101,7 +101,7 @@ class DatasetState:
             remaining -= split - start
             if split < stop:
                 free.insert(0, (split, stop))
-        self.free = _coarsen(free, MAX_FREE_RANGES)
+        self.free = _coarsen(free, MAX_UNASSIGNED_SAMPLE_RANGES)
         if report.assigned or granted:
             self.assigned[worker_id] = merge_ranges([*report.assigned, *granted])
         self._reports_since_watermark += 1
@@ -110,7 +110,7 @@ class DatasetState:
             self.spec = replace(self.spec, low_watermark=self.untrained_ranges()[0][0])
         return replace(self.spec, assigned=tuple(granted))
 
-    def release(self, worker_id: bytes) -> None:
+    def release_worker_samples(self, worker_id: bytes) -> None:
         """Free all ranges that a worker holds."""
         self.free = merge_ranges([*self.free, *self.assigned.pop(worker_id, ())])
 
@@ -139,7 +139,7 @@ class DataDispatcher:
         self._reported_names: set[str] = set()  # Datasets that a worker has reported to this server.
         self._reconnect_deadlines: dict[bytes, float] = {}
 
-    def on_report(self, worker_id: bytes, report: DataAssignment, now: float) -> DataAssignment:
+    def on_progress_report(self, worker_id: bytes, report: DataAssignment, now: float) -> DataAssignment:
         """Process the dataset report in a worker's heartbeat, and return the reply with newly assigned ranges.
 
         Raises:
@@ -167,7 +167,7 @@ class DataDispatcher:
             if len(self.datasets) >= MAX_DATASETS:
                 raise RejectedError(f"a run has at most {MAX_DATASETS} datasets")
             dataset = self.datasets[report.name] = DatasetState(
-                replace(report, low_watermark=0, assigned=((0, UNBOUNDED_STOP),)), worker_id
+                replace(report, low_watermark=0, assigned=((0, UNBOUNDED_RANGE_END),)), worker_id
             )
         for setting, reported, expected in (
             ("length", report.length, dataset.spec.length),
@@ -178,12 +178,12 @@ class DataDispatcher:
                 raise ConfigError(
                     f"dataset {report.name!r} has {setting} {reported} on this worker, but {expected} in the run"
                 ).with_hint("give all workers the same data and seed, and give each dataset a unique name")
-        report = dataset.clip_report(report)
+        report = dataset.drop_implausible_sample_numbers(report)
         if report.name not in self._reported_names:
             self._reported_names.add(report.name)
             if dataset.reserve_for_unknown_workers(report):
                 self._reconnect_deadlines[UNKNOWN_WORKER] = now + self._lease_s
-        return dataset.on_report(worker_id, report)
+        return dataset.on_progress_report(worker_id, report)
 
     def on_disconnect(self, worker_id: bytes, now: float) -> None:
         """Keep a disconnected worker's ranges for one lease, because it continues to train and may reconnect."""
@@ -193,9 +193,9 @@ class DataDispatcher:
         """Free the ranges of a worker that has left for good."""
         self._reconnect_deadlines.pop(worker_id, None)
         for name, dataset in list(self.datasets.items()):
-            dataset.release(worker_id)
+            dataset.release_worker_samples(worker_id)
             # A misconfigured worker that trained nothing must not keep the others from using the name.
-            is_unused = not any(dataset.assigned.values()) and dataset.free == [(0, UNBOUNDED_STOP)]
+            is_unused = not any(dataset.assigned.values()) and dataset.free == [(0, UNBOUNDED_RANGE_END)]
             if dataset.creator == worker_id and is_unused:
                 del self.datasets[name]
                 self._reported_names.discard(name)
@@ -203,7 +203,7 @@ class DataDispatcher:
     def export_state(self) -> tuple[DataAssignment, ...]:
         """Return the untrained ranges of each dataset, for a checkpoint."""
         return tuple(
-            replace(dataset.spec, assigned=tuple(_coarsen(dataset.untrained_ranges(), MAX_FREE_RANGES)))
+            replace(dataset.spec, assigned=tuple(_coarsen(dataset.untrained_ranges(), MAX_UNASSIGNED_SAMPLE_RANGES)))
             for dataset in self.datasets.values()
         )
 

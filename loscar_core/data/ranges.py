@@ -18,7 +18,7 @@ from loscar_core.selection.permutation import derive_key, permute
 SampleRange = tuple[int, int]
 """A half-open range [start, stop) of sample numbers."""
 
-UNBOUNDED_STOP = 1 << 62
+UNBOUNDED_RANGE_END = 1 << 62
 """The `stop` of a range that has no end."""
 
 MAX_ASSIGNED_RANGES = 256
@@ -30,7 +30,7 @@ MAX_REPORTED_RANGES = 4096
 MAX_REQUESTED_SAMPLES = 1 << 24
 """Maximum number of samples that the server assigns in one reply."""
 
-DATA_ORDER_PURPOSE = 4
+DATA_SHUFFLE_KEY_SALT = 4
 """The `purpose` argument of `derive_key` for the permutations that shuffle each epoch."""
 
 
@@ -89,4 +89,4 @@ def sample_indices(sample_range: SampleRange, length: int, seed: int) -> list[in
     """Return the dataset indices of a range of sample numbers, which must lie within one epoch."""
     epoch, first = divmod(sample_range[0], length)
     offsets = np.arange(first, first + sample_range[1] - sample_range[0])
-    return [int(i) for i in permute(offsets, length, derive_key(seed, DATA_ORDER_PURPOSE, epoch))]
+    return [int(i) for i in permute(offsets, length, derive_key(seed, DATA_SHUFFLE_KEY_SALT, epoch))]

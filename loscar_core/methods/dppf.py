@@ -41,7 +41,7 @@ MAX_VALLEY_WIDTH = 1e6
 """Upper limit of λ/α, the distance from the average at which the workers settle."""
 
 
-class PushSchedule(StrEnum):
+class PushStrengthSchedule(StrEnum):
     """How the push λ changes with the completed fraction s of the run."""
 
     CONSTANT = "constant"
@@ -76,7 +76,7 @@ class Dppf(Method):
 
     alpha: float = 0.1
     push: float = 0.1
-    schedule: PushSchedule = PushSchedule.CONSTANT
+    schedule: PushStrengthSchedule = PushStrengthSchedule.CONSTANT
 
     def __post_init__(self) -> None:
         if not 0 < self.alpha <= 1:
@@ -93,16 +93,16 @@ class Dppf(Method):
 
     @property
     def requires_run_length(self) -> bool:
-        return self.schedule is not PushSchedule.CONSTANT
+        return self.schedule is not PushStrengthSchedule.CONSTANT
 
-    def push_at(self, progress: float) -> float:
+    def push_strength_at(self, progress: float) -> float:
         """Return the push λ when the fraction `progress` of the run is complete."""
         match self.schedule:
-            case PushSchedule.CONSTANT:
+            case PushStrengthSchedule.CONSTANT:
                 return self.push
-            case PushSchedule.INCREASING:
+            case PushStrengthSchedule.INCREASING:
                 return self.push * progress
-            case PushSchedule.DECREASING:
+            case PushStrengthSchedule.DECREASING:
                 return self.push * (1.0 - progress)
 
     def merge(self, merge_input: MergeInput) -> Merge | None:
@@ -111,6 +111,6 @@ class Dppf(Method):
         to_average = merge_input.new_anchor  # Becomes m̄ − y in the next line.
         to_average -= merge_input.anchor + merge_input.sent  # Exactly 0 if all workers have equal parameters.
         distance = float(np.linalg.norm(to_average)) / math.sqrt(merge_input.fraction)
-        force = self.alpha - self.push_at(merge_input.progress) / max(distance, EPSILON)
+        force = self.alpha - self.push_strength_at(merge_input.progress) / max(distance, EPSILON)
         to_average *= np.float32(force)
         return Merge(to_average, distance=abs(1.0 - force) * distance)

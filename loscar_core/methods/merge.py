@@ -65,7 +65,7 @@ class MergeKind(StrEnum):
     OVERWRITE = "overwrite"
 
 
-def projection(progress_dot_gain: float, gain_dot_gain: float) -> float:
+def rejoin_projection_factor(progress_dot_gain: float, gain_dot_gain: float) -> float:
     """Return the factor β with which a worker rejoins after an absence, in x = c + u − βg.
 
     Here c is the current global model, u is the worker's unsent progress, and g is the change of the global model

@@ -26,7 +26,7 @@ from loscar_core.methods.base import MergeInput, Method
 from loscar_core.methods.merge import Merge
 from loscar_core.selection.selectors import SelectionKind
 
-MAX_BUDGET = 10**9
+MAX_MINIBATCHES_PER_ROUND = 10**9
 
 
 class MixVrSchedule(StrEnum):
@@ -67,8 +67,10 @@ class MixVr(Method):
     def __post_init__(self) -> None:
         if not 0 < self.sync_fraction < 1:
             raise ConfigError(f"method mixvr: sync_fraction={self.sync_fraction:g} is outside (0, 1)")
-        if not 0 < self.budget <= MAX_BUDGET:
-            raise ConfigError(f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_BUDGET:g}")
+        if not 0 < self.budget <= MAX_MINIBATCHES_PER_ROUND:
+            raise ConfigError(
+                f"method mixvr: a budget of {self.budget!s:.20} is not in 1..{MAX_MINIBATCHES_PER_ROUND:g}"
+            )
         if self.local_steps < 1:
             raise ConfigError(
                 f"method mixvr: budget={self.budget} and sync_fraction={self.sync_fraction:g} leave "

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.units import ceil_div
 
 
@@ -42,7 +42,7 @@ class Bucket:
 
 
 def make_buckets(
-    num_selected: int, buffer_size: int = 0, sizes: Sizes = Sizes(), bucket_size: int | None = None
+    num_selected: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes(), bucket_size: int | None = None
 ) -> tuple[Bucket, ...]:
     """Return the buckets of a round: first those of the selected parameters, then those of the buffers.
 

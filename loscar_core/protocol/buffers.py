@@ -20,7 +20,7 @@ Floats = NDArray[np.float32]
 MAX_MAGNITUDE = 1e30
 """Largest accepted magnitude of a contributed value. A sum of thousands of them still fits in float32."""
 
-UNCHANGED = np.float32(np.nan)
+UNCHANGED_VALUE_MARKER = np.float32(np.nan)
 
 
 def diff_buffers(values: Floats, previous: Floats) -> Floats | None:
@@ -46,7 +46,7 @@ def diff_buffers(values: Floats, previous: Floats) -> Floats | None:
             f"the model's buffers: {new_nans.size} of {values.size} are NaN, the first at {new_nans[0]}"
         )
     changed &= np.abs(values) <= MAX_MAGNITUDE
-    return np.where(changed, values, UNCHANGED) if changed.any() else None
+    return np.where(changed, values, UNCHANGED_VALUE_MARKER) if changed.any() else None
 
 
 def to_bytes(values: Floats) -> bytes:

@@ -8,7 +8,7 @@ from loscar_core.data.ranges import DataAssignment
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.replica import Floats, Replica
+from loscar_core.protocol.replica import Floats, GlobalModelReplica
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class SavedState:
     term: int
     config: RunConfig
     layout: Layout
-    replica: Replica
+    replica: GlobalModelReplica
     residual: Floats | None
     elapsed_s: float
     finish_reason: str = ""
@@ -61,7 +61,7 @@ class SavedState:
         """Name of the run, or its ID in hexadecimal if it has no name."""
         return self.config.name or self.run_id.hex()
 
-    def is_extended_by(self, config: RunConfig) -> bool:
+    def is_continued_by_higher_limit(self, config: RunConfig) -> bool:
         """Return whether a server with this configuration asks the finished run to continue.
 
         That is so if it sets other limits for the run's length, and the run has reached none of them.
@@ -71,11 +71,11 @@ class SavedState:
             "--duration": self.elapsed_s,
             "--max-steps": self.config.max_steps or 0,
         }
-        limits = {flag: limit for flag, limit in config.length_limits.items() if limit is not None}
-        has_changed = bool(limits) and config.length_limits != self.config.length_limits
+        limits = {flag: limit for flag, limit in config.run_length_limits.items() if limit is not None}
+        has_changed = bool(limits) and config.run_length_limits != self.config.run_length_limits
         return bool(self.finish_reason) and has_changed and all(limit > reached[flag] for flag, limit in limits.items())
 
-    def with_generation(self, generation: int) -> SavedState:
+    def with_restart_generation(self, generation: int) -> SavedState:
         """Return this state as the start of a new generation, which replaces any state that workers hold."""
         config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
         return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={})

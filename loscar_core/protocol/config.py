@@ -18,7 +18,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.methods.merge import MergeKind
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.layout import Shard, parse_shard
-from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind, count_for_density
+from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind, num_coordinates_for_density
 
 MAX_SEED = (1 << 63) - 1
 MAX_DURATION_S = 1e9
@@ -158,13 +158,13 @@ class RunConfig:
         """Yield (field name, default) for each setting that the other settings prevent the server from tuning."""
         if self.selection is SelectionKind.ALL:
             yield "density", 1.0
-        if self.has_fixed_schedule or self.coordinates is not None or self.selection in TOP_K_SELECTIONS:
+        if self.has_fixed_sync_schedule or self.coordinates is not None or self.selection in TOP_K_SELECTIONS:
             yield "density", DEFAULT_DENSITY
-        if self.has_fixed_schedule:
+        if self.has_fixed_sync_schedule:
             yield from (("wire_dtype", WireDtype.FLOAT32), ("sync_interval_s", DEFAULT_SYNC_INTERVAL_S))
 
     @property
-    def has_fixed_schedule(self) -> bool:
+    def has_fixed_sync_schedule(self) -> bool:
         """Whether the local or overlap steps are fixed, so that a round's duration depends on the workers' speed."""
         return (self.local_steps, self.overlap_steps) != (None, None)
 
@@ -176,7 +176,7 @@ class RunConfig:
         )
 
     @property
-    def length_limits(self) -> dict[str, float | None]:
+    def run_length_limits(self) -> dict[str, float | None]:
         """The limits that end the run, by option name. A server that resumes the run replaces them with its own."""
         return {"--rounds": self.rounds, "--duration": self.duration_s, "--max-steps": self.max_steps}
 
@@ -201,16 +201,16 @@ class RunConfig:
         fractions = [done / limit for done, limit in limits if limit is not None]
         return min(1.0, max(0.0, *fractions)) if fractions else None
 
-    def requested_count(self, num_parameters: int) -> int | None:
+    def requested_num_coordinates(self, num_parameters: int) -> int | None:
         """Return the number of coordinates per round that the options ask for, or None if the server tunes it.
 
-        `round_plan.resolve_count` adjusts this number to what the selection can provide.
+        `round_plan.resolve_num_coordinates` adjusts this number to what the selection can provide.
 
         Raises:
             ConfigError: If `coordinates` exceeds `num_parameters`.
         """
         if self.coordinates is None:
-            return None if self.density is None else count_for_density(self.density, num_parameters)
+            return None if self.density is None else num_coordinates_for_density(self.density, num_parameters)
         if self.coordinates > num_parameters:
             raise ConfigError(
                 f"{self.coordinates} coordinates per round were requested, but the model has only {num_parameters}"

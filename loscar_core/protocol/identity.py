@@ -10,12 +10,12 @@ import hashlib
 
 from loscar_core.errors import MalformedMessageError
 
-INCARNATION_BYTES = 16
-OWNED_INCARNATION_PREFIX = b"\xf0OWN"
+INCARNATION_ID_BYTES = 16
+SECRET_DERIVED_ID_PREFIX = b"\xf0OWN"
 """Prefix of the incarnations that are derived from a secret. Only a worker with that secret may use them (R10)."""
 
 
-def make_incarnation(secret: bytes, nonce: bytes) -> bytes:
+def make_incarnation_id(secret: bytes, nonce: bytes) -> bytes:
     """Return a new incarnation for a worker process.
 
     Incarnations are public within a run, so only the secret proves ownership. The proof needs no stored state, and thus
@@ -25,22 +25,22 @@ def make_incarnation(secret: bytes, nonce: bytes) -> bytes:
         secret: The worker's secret, which is saved in its checkpoint; may be empty.
         nonce: Random bytes. With a secret the first 4 are used; without one, all 16 become the incarnation.
     """
-    return OWNED_INCARNATION_PREFIX + hashlib.sha256(secret).digest()[:8] + nonce[:4] if secret else nonce
+    return SECRET_DERIVED_ID_PREFIX + hashlib.sha256(secret).digest()[:8] + nonce[:4] if secret else nonce
 
 
 def worker_id_of(incarnation: bytes) -> bytes:
     """Return the worker ID, the prefix that all incarnations of one worker share."""
-    return incarnation[:-4] if incarnation.startswith(OWNED_INCARNATION_PREFIX) else incarnation
+    return incarnation[:-4] if incarnation.startswith(SECRET_DERIVED_ID_PREFIX) else incarnation
 
 
-def owns_incarnation(secret: bytes, incarnation: bytes) -> bool:
+def is_id_derived_from_secret(secret: bytes, incarnation: bytes) -> bool:
     """Return whether `incarnation` was derived from `secret`."""
-    return incarnation.startswith(OWNED_INCARNATION_PREFIX) and incarnation == make_incarnation(
+    return incarnation.startswith(SECRET_DERIVED_ID_PREFIX) and incarnation == make_incarnation_id(
         secret, incarnation[-4:]
     )
 
 
-def require_owner(secret: bytes, incarnation: bytes) -> None:
+def verify_incarnation_secret(secret: bytes, incarnation: bytes) -> None:
     """Raise MalformedMessageError if `incarnation` was derived from a secret other than `secret`."""
-    if incarnation.startswith(OWNED_INCARNATION_PREFIX) and not owns_incarnation(secret, incarnation):
+    if incarnation.startswith(SECRET_DERIVED_ID_PREFIX) and not is_id_derived_from_secret(secret, incarnation):
         raise MalformedMessageError("the incarnation belongs to another worker")

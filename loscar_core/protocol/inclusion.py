@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from loscar_core.protocol.identity import INCARNATION_BYTES, worker_id_of
+from loscar_core.protocol.identity import INCARNATION_ID_BYTES, worker_id_of
 
 MAX_SLOTS = 1 << 20
 """Maximum number of slots in a roster."""
 MIN_INCLUSION_TABLE_CAPACITY = 1024
 """The table holds this many entries, or twice the number of slots if that is more. The oldest are evicted first."""
-EVICTED_INCARNATION = bytes(INCARNATION_BYTES)
+EVICTED_ENTRIES_KEY = bytes(INCARNATION_ID_BYTES)
 """Key of a special entry that holds the latest round of any evicted entry."""
 
 
@@ -85,10 +85,10 @@ class InclusionTable:
         )
         self._pending.clear()
         if len(self._entries) > capacity:
-            evicted_round = self._entries.pop(EVICTED_INCARNATION, InclusionEntry()).round
+            evicted_round = self._entries.pop(EVICTED_ENTRIES_KEY, InclusionEntry()).round
             while len(self._entries) >= capacity:
                 evicted_round = max(evicted_round, self._entries.pop(next(iter(self._entries))).round)
-            self._entries = {EVICTED_INCARNATION: InclusionEntry(evicted_round), **self._entries}
+            self._entries = {EVICTED_ENTRIES_KEY: InclusionEntry(evicted_round), **self._entries}
 
     def record_async(self, entries: Mapping[bytes, InclusionEntry]) -> None:
         """Record the entries of stragglers' updates, which appear in no round's bitmaps."""
@@ -115,10 +115,10 @@ class InclusionTable:
             self.entries_for_worker(incarnation).values(), key=lambda entry: entry.sort_key, default=InclusionEntry()
         )
 
-    def knows_outcome(self, incarnation: bytes, round_: int) -> bool:
+    def knows_if_included(self, incarnation: bytes, round_: int) -> bool:
         """Return whether the table shows if a contribution to `round_` was included, which an eviction can prevent."""
         self._apply_pending()
-        return incarnation in self._entries or round_ > self.entry_for(EVICTED_INCARNATION).round
+        return incarnation in self._entries or round_ > self.entry_for(EVICTED_ENTRIES_KEY).round
 
     def workers_last_included_in(self, round_: int) -> dict[bytes, bytes]:
         """Return the incarnation, by worker ID, of each entry that records a synchronous contribution to `round_`."""
@@ -131,7 +131,7 @@ class InclusionTable:
         """Return each worker's latest entry among all of its incarnations, by worker ID."""
         self._apply_pending()
         by_age = sorted(self._entries.items(), key=lambda item: item[1].sort_key)
-        return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_INCARNATION}
+        return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_ENTRIES_KEY}
 
     def entries(self) -> dict[bytes, InclusionEntry]:
         """Return a copy of all entries, by incarnation."""

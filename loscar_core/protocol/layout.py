@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 
-from loscar_core.compression.integers import DIGITS_PER_DTYPE
+from loscar_core.compression.integers import FLOATS_PER_INTEGER_DTYPE
 from loscar_core.errors import ConfigError, MalformedMessageError, MetadataMismatchError, ModelMismatchError
 
 MAX_NUM_PARAMETERS = 1 << 40
@@ -72,7 +72,7 @@ class TensorSpec:
     @property
     def size(self) -> int:
         """Number of float32 values that the tensor takes in a flat vector. A wide integer takes several."""
-        return prod(self.shape) * DIGITS_PER_DTYPE.get(self.dtype, 1)
+        return prod(self.shape) * FLOATS_PER_INTEGER_DTYPE.get(self.dtype, 1)
 
     def describe(self) -> str:
         """Return the name, dtype and shape as printable text, such as `fc.weight float32[10x64]`."""

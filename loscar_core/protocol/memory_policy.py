@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.units import ceil_div
 
 MAX_FULL_SYNC_ROUNDS = 32
@@ -58,7 +58,7 @@ class MemoryPolicy:
 
     @staticmethod
     @lru_cache(maxsize=16)
-    def for_model(num_parameters: int, sizes: Sizes = Sizes()) -> MemoryPolicy:
+    def for_model(num_parameters: int, sizes: TransferSizes = TransferSizes()) -> MemoryPolicy:
         """Return the policy for a model with `num_parameters` parameters. It is computed once and then cached."""
         limits = sizes.memory
         large = num_parameters > limits.large_model_size

@@ -26,7 +26,7 @@ from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 
 
-class Reason(StrEnum):
+class LeaveReason(StrEnum):
     """Why a member left or was disconnected. The values also appear in logs, in the status and in metrics."""
 
     FINISHED = "finished"
@@ -54,7 +54,13 @@ class Reason(StrEnum):
 
 
 RECONNECT_REASONS = frozenset(
-    (Reason.SERVER_STOPPED, Reason.STEPPED_DOWN, Reason.NO_QUORUM, Reason.LEASE_EXPIRED, Reason.STREAM_CLOSED)
+    (
+        LeaveReason.SERVER_STOPPED,
+        LeaveReason.STEPPED_DOWN,
+        LeaveReason.NO_QUORUM,
+        LeaveReason.LEASE_EXPIRED,
+        LeaveReason.STREAM_CLOSED,
+    )
 )
 """The reasons after which a worker reconnects, to the same server or to another one."""
 
@@ -154,11 +160,11 @@ class Hello:
     probed_position: Position | None = None
 
     @property
-    def has_state(self) -> bool:
+    def has_model_state(self) -> bool:
         """Whether the worker has a replica of the run, even if that is only the initial model."""
         return self.position.term > 0 and self.digest != 0
 
-    def predates(self, config: RunConfig) -> bool:
+    def is_from_before_restart(self, config: RunConfig) -> bool:
         """Return whether the worker's state is from before the run's last rollback or extension."""
         return self.config is not None and self.config.generation < config.generation
 
@@ -332,7 +338,7 @@ class StopRun:
 class Leave:
     """Announces that the worker is leaving the run, with a reason code and a line for the server's log."""
 
-    reason: Reason
+    reason: LeaveReason
     detail: str = ""
 
 
@@ -570,7 +576,7 @@ class Goodbye:
         detail: One line of explanation for the user.
     """
 
-    reason: Reason
+    reason: LeaveReason
     detail: str = ""
 
 

@@ -34,7 +34,7 @@ def slice_indexer(indexer: Indexer, positions: slice) -> Indexer:
     )
 
 
-def positions_within(indexer: Indexer, start: int, stop: int) -> slice:
+def selection_offsets_within(indexer: Indexer, start: int, stop: int) -> slice:
     """Return the positions in a selection of the coordinates that lie in [start, stop)."""
     if isinstance(indexer, slice):
         first, end = (min(max(bound, indexer.start), indexer.stop) - indexer.start for bound in (start, stop))
@@ -61,7 +61,7 @@ def as_bytes(values: NDArray[Any]) -> memoryview:
 
 
 @dataclass
-class Replica:
+class GlobalModelReplica:
     """The global model at one position, with the metadata that is replicated along with it.
 
     Attributes:
@@ -109,9 +109,9 @@ class Replica:
             self.position, self.digest, self.term_history, inclusion, history, self.members, config, max(0.0, elapsed_s)
         )
 
-    def copy(self, vector: Floats | None = None) -> Replica:
+    def copy(self, vector: Floats | None = None) -> GlobalModelReplica:
         """Return a deep copy. If the caller has already copied the parameters, it passes that array as `vector`."""
-        duplicate = Replica(
+        duplicate = GlobalModelReplica(
             self.vector.copy() if vector is None else vector,
             self.buffers.copy(),
             self.position,
@@ -173,11 +173,11 @@ class Replica:
         self.inclusion.record_round(plan.round, bitmaps, roster)
         self.members = members
 
-    def digest_at(self, position: Position) -> int | None:
+    def digest_at_position(self, position: Position) -> int | None:
         """Return the digest that this replica had at `position`, or None if its history does not contain it."""
         return self.digest if position == self.position else self.history.digest_at(position)
 
-    def has_reached(self, position: Position) -> bool:
+    def has_reached_position(self, position: Position) -> bool:
         """Return whether this replica is at `position` or has passed through it, judging by term and round alone."""
         if position.round == 0:
             return self.position.round > 0 or self.position == position
@@ -188,7 +188,7 @@ class Replica:
 
         If the history no longer has the digest of that position, only the term of its round is compared.
         """
-        known_digest = self.digest_at(position)
+        known_digest = self.digest_at_position(position)
         if known_digest is not None:
             return known_digest == digest
         return position.round < self.position.round and self.term_history.term_of(position.round) == position.term

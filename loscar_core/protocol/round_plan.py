@@ -22,16 +22,16 @@ from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.memory_policy import MemoryPolicy
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import (
     Indexer,
     Indices,
     SelectionKind,
     as_indices,
+    rounds_to_cover_model,
     select_indexer,
     selection_checksum,
     selection_size,
-    sweep_length,
     union,
 )
 
@@ -125,12 +125,12 @@ class RoundPlan:
         return selection_size(self.selection, seed, self.round, num_parameters, self.count)
 
     def buckets(
-        self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: Sizes = Sizes()
+        self, seed: int, num_parameters: int, buffer_size: int = 0, sizes: TransferSizes = TransferSizes()
     ) -> tuple[Bucket, ...]:
         """Return the round's buckets for a model with `buffer_size` buffer values."""
         return _cached_buckets(self, seed, num_parameters, buffer_size, sizes)
 
-    def checksum(self, seed: int, num_parameters: int, sizes: Sizes = Sizes()) -> int:
+    def checksum(self, seed: int, num_parameters: int, sizes: TransferSizes = TransferSizes()) -> int:
         """Return a checksum with which two peers verify that they use the same coordinates and buckets."""
         return _cached_checksum(self, seed, num_parameters, sizes)
 
@@ -142,42 +142,44 @@ _cached_indexer = lru_cache(maxsize=_CACHED_ROUNDS)(select_indexer)
 
 
 @lru_cache(maxsize=_CACHED_ROUNDS)
-def _cached_checksum(plan: RoundPlan, seed: int, num_parameters: int, sizes: Sizes) -> int:
+def _cached_checksum(plan: RoundPlan, seed: int, num_parameters: int, sizes: TransferSizes) -> int:
     return selection_checksum(plan.selection, seed, plan.round, num_parameters, plan.count) ^ sizes.checksum_salt
 
 
 @lru_cache(maxsize=_CACHED_ROUNDS)
 def _cached_buckets(
-    plan: RoundPlan, seed: int, num_parameters: int, buffer_size: int, sizes: Sizes
+    plan: RoundPlan, seed: int, num_parameters: int, buffer_size: int, sizes: TransferSizes
 ) -> tuple[Bucket, ...]:
     if plan.is_top_k:
         return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
     return make_buckets(plan.size(seed, num_parameters), buffer_size, sizes)
 
 
-def resolve_selection(config: RunConfig, num_parameters: int, sizes: Sizes) -> SelectionKind:
+def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:
     """Return the selection of regular rounds: the configured one, or else the memory policy's default."""
     if config.selection is not None:
         return config.selection
     return SelectionKind.RANGE if MemoryPolicy.for_model(num_parameters, sizes).selects_ranges else SelectionKind.SWEEP
 
 
-def resolve_count(config: RunConfig, num_parameters: int, sizes: Sizes) -> int | None:
+def resolve_num_coordinates(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> int | None:
     """Return the number of coordinates in a regular round, or None if the server tunes it.
 
     Raises:
         ConfigError: If the configuration asks for more coordinates than the model has.
     """
-    requested = config.requested_count(num_parameters)
+    requested = config.requested_num_coordinates(num_parameters)
     if requested is None:
         return None
-    return resolve_selection(config, num_parameters, sizes).selector.effective_count(num_parameters, requested)
+    return resolve_selection(config, num_parameters, sizes).selector.max_coordinates_per_round(
+        num_parameters, requested
+    )
 
 
 def plan_round(
     config: RunConfig,
     num_parameters: int,
-    sizes: Sizes,
+    sizes: TransferSizes,
     round_: int,
     count: int,
     wire_dtype: WireDtype,
@@ -203,14 +205,14 @@ def plan_round(
             final_dtype = max(wire_dtype, narrowest, key=lambda dtype: dtype.itemsize)
             final = RoundPlan(round_, RoundKind.FINAL, SelectionKind.ALL, num_parameters, final_dtype)
             return _covering_all_coordinates(final, num_parameters, sizes)
-        return make_end_plan(round_)
+        return make_end_of_run_plan(round_)
     return make_regular_plan(config, num_parameters, sizes, round_, RoundKind.TRAIN, count, wire_dtype)
 
 
 def make_regular_plan(
     config: RunConfig,
     num_parameters: int,
-    sizes: Sizes,
+    sizes: TransferSizes,
     round_: int,
     kind: RoundKind,
     count: int,
@@ -223,12 +225,12 @@ def make_regular_plan(
     return RoundPlan(round_, kind, selection, count, wire_dtype)
 
 
-def make_full_sync_plan(plan: RoundPlan, num_parameters: int, sizes: Sizes) -> RoundPlan:
+def make_full_sync_plan(plan: RoundPlan, num_parameters: int, sizes: TransferSizes) -> RoundPlan:
     """Return `plan` changed into a round of a full sync, which covers all coordinates in one or several rounds."""
     return _covering_all_coordinates(replace(plan, kind=RoundKind.FULL_SYNC), num_parameters, sizes)
 
 
-def _covering_all_coordinates(plan: RoundPlan, num_parameters: int, sizes: Sizes) -> RoundPlan:
+def _covering_all_coordinates(plan: RoundPlan, num_parameters: int, sizes: TransferSizes) -> RoundPlan:
     """Return `plan` with all coordinates selected, or with one range of them if the model is large."""
     count = MemoryPolicy.for_model(num_parameters, sizes).full_sync_count
     if count >= num_parameters:
@@ -236,20 +238,20 @@ def _covering_all_coordinates(plan: RoundPlan, num_parameters: int, sizes: Sizes
     return replace(plan, selection=SelectionKind.RANGE, count=count)
 
 
-def num_final_rounds(config: RunConfig, num_parameters: int, sizes: Sizes) -> int:
+def num_final_rounds(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> int:
     """Return the number of final rounds that follow the last training round."""
     plan = plan_round(config, num_parameters, sizes, 1, 1, WireDtype.FLOAT32, stopping=True)
-    return sweep_length(num_parameters, plan.count) if plan.kind is RoundKind.FINAL else 0
+    return rounds_to_cover_model(num_parameters, plan.count) if plan.kind is RoundKind.FINAL else 0
 
 
-def completes_sweep(plans: Sequence[RoundPlan], num_parameters: int) -> bool:
+def covers_all_coordinates(plans: Sequence[RoundPlan], num_parameters: int) -> bool:
     """Return whether the run of equal plans at the end of `plans` consists of complete sweeps over the model."""
     last = plans[-1]
     num_equal = sum(1 for _ in takewhile(last.equals_except_round, reversed(plans)))
-    return num_equal % sweep_length(num_parameters, last.count) == 0
+    return num_equal % rounds_to_cover_model(num_parameters, last.count) == 0
 
 
-def make_end_plan(round_: int) -> RoundPlan:
+def make_end_of_run_plan(round_: int) -> RoundPlan:
     """Return the plan that announces the end of the run in place of round `round_`."""
     return RoundPlan(round_, RoundKind.END, SelectionKind.ALL, 0, WireDtype.FLOAT32)
 
@@ -302,7 +304,7 @@ class RoundHistory:
 
 
 def missed_coordinates(
-    seed: int, num_parameters: int, plans: tuple[RoundPlan, ...] | None, sizes: Sizes
+    seed: int, num_parameters: int, plans: tuple[RoundPlan, ...] | None, sizes: TransferSizes
 ) -> NDArray[np.int64] | None:
     """Return the sorted union of the coordinates of the missed rounds, or None if a full snapshot is needed.
 

@@ -34,7 +34,7 @@ class MemoryLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Sizes:
+class TransferSizes:
     """Sizes of the pieces in which a model is sent, copied and merged.
 
     The attributes up to `max_partial_catch_up` are part of the protocol: the server rejects contributions from a worker
@@ -82,7 +82,7 @@ class Sizes:
         return _protocol_sizes_crc(self) ^ _DEFAULT_SIZES_CRC
 
 
-def _protocol_sizes_crc(sizes: Sizes) -> int:
+def _protocol_sizes_crc(sizes: TransferSizes) -> int:
     protocol_sizes = (
         sizes.max_bucket_size,
         sizes.min_bucket_size,
@@ -94,4 +94,4 @@ def _protocol_sizes_crc(sizes: Sizes) -> int:
     return crc32(repr(protocol_sizes).encode())
 
 
-_DEFAULT_SIZES_CRC = _protocol_sizes_crc(Sizes())
+_DEFAULT_SIZES_CRC = _protocol_sizes_crc(TransferSizes())

@@ -46,9 +46,9 @@ class Selector:
     is_top_k = False
     is_cyclic = False
 
-    def effective_count(self, num_parameters: int, count: int) -> int:
+    def max_coordinates_per_round(self, num_parameters: int, count: int) -> int:
         """Return the size of the largest round if `count` coordinates are requested. The function is idempotent."""
-        return ceil_div(num_parameters, sweep_length(num_parameters, count)) if self.is_cyclic else count
+        return ceil_div(num_parameters, rounds_to_cover_model(num_parameters, count)) if self.is_cyclic else count
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
         """Return the coordinates of a round. For top-k selection, return all coordinates that workers choose from."""
@@ -58,7 +58,7 @@ class Selector:
         """Return the number of coordinates of a round. Subclasses override this to avoid computing the selection."""
         return indexer_size(self.indexer(seed, round, num_parameters, count))
 
-    def choose(self, values: NDArray[np.float32], count: int) -> Indices:
+    def choose_values_to_send(self, values: NDArray[np.float32], count: int) -> Indices:
         """Return the ascending positions of the `count` values that a worker sends. Only top-k selectors have this."""
         raise NotImplementedError
 
@@ -82,12 +82,12 @@ class SweepSelector(Selector):
     is_cyclic = True
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        length = sweep_length(num_parameters, count)
+        length = rounds_to_cover_model(num_parameters, count)
         coordinates = sweep_indices(range(ceil_div(num_parameters, length)), length, seed, round)
         return coordinates[:-1] if coordinates[-1] >= num_parameters else coordinates
 
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
-        length = sweep_length(num_parameters, count)
+        length = rounds_to_cover_model(num_parameters, count)
         full_blocks, rest = divmod(num_parameters, length)
         if not rest:
             return full_blocks
@@ -102,7 +102,7 @@ class RangeSelector(Selector):
     is_cyclic = True
 
     def indexer(self, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-        length = sweep_length(num_parameters, count)
+        length = rounds_to_cover_model(num_parameters, count)
         range_index = (round - 1) % length
         return slice(num_parameters * range_index // length, num_parameters * (range_index + 1) // length)
 
@@ -116,7 +116,7 @@ class TopKSelector(Selector):
     def size(self, seed: int, round: int, num_parameters: int, count: int) -> int:
         return count
 
-    def choose(self, values: NDArray[np.float32], count: int) -> Indices:
+    def choose_values_to_send(self, values: NDArray[np.float32], count: int) -> Indices:
         return top_k(values, count)
 
 
@@ -125,7 +125,7 @@ class AllSelector(Selector):
 
     code = 5
 
-    def effective_count(self, num_parameters: int, count: int) -> int:
+    def max_coordinates_per_round(self, num_parameters: int, count: int) -> int:
         return num_parameters
 
 
@@ -166,7 +166,7 @@ def as_indices(indexer: Indexer) -> Indices:
     return np.arange(indexer.start, indexer.stop, dtype=np.int64) if isinstance(indexer, slice) else indexer
 
 
-def count_for_density(density: float, num_parameters: int) -> int:
+def num_coordinates_for_density(density: float, num_parameters: int) -> int:
     """Return ceil(density * num_parameters), computed exactly from the density's decimal form, such as 0.07.
 
     Raises:
@@ -178,7 +178,7 @@ def count_for_density(density: float, num_parameters: int) -> int:
     return math.ceil(Fraction(str(float(density))) * num_parameters)
 
 
-def sweep_length(num_parameters: int, count: int) -> int:
+def rounds_to_cover_model(num_parameters: int, count: int) -> int:
     """Return the number of rounds of `count` coordinates that cover the model once.
 
     Raises:

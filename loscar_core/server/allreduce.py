@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from loscar_core.errors import LoscarError, MalformedMessageError, NonFiniteError, RejectedError
 from loscar_core.protocol.allreduce import AllReduceChunk, AllReduceResult
 from loscar_core.protocol.messages import RECONNECT_REASONS
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.table import Departure
 from loscar_core.server.status import AllReduceStatus
@@ -109,7 +109,7 @@ class AllReducer:
         limit_bytes: Memory for all tensors and results together.
     """
 
-    def __init__(self, machine: ServerMachine, limit_bytes: int) -> None:
+    def __init__(self, machine: ServerStateMachine, limit_bytes: int) -> None:
         self._machine = machine
         self._limit_bytes = limit_bytes
         self._calls: dict[int, _Call] = {}  # By stream.
@@ -162,7 +162,7 @@ class AllReducer:
         alive = {member.incarnation for member in members.values()} | self._reconnect_deadlines.keys()
         self._missed_calls = Counter({worker: count for worker, count in self._missed_calls.items() if worker in alive})
         is_returning = now < self._restart_deadline_s and len(members) < self._workers_before_restart
-        is_stable = self._machine.running_position is not None and not is_returning
+        is_stable = self._machine.committed_position is not None and not is_returning
         # Like a round, an all-reduce waits only for members that contribute (R11).
         active = {member.incarnation for member in members.values() if member.is_contributing}
         active -= {worker for worker, count in self._missed_calls.items() if count >= MAX_MISSED_CALLS}

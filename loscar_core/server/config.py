@@ -12,7 +12,7 @@ from loscar_core.options import check_bounds, option
 from loscar_core.protocol.history import Position, parse_position
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 
 
 def _parse_divergence_factor(text: str) -> float:
@@ -23,7 +23,7 @@ def _parse_divergence_factor(text: str) -> float:
         raise ConfigError(f"divergence factor must be a number above 1 or 'off', got {text!r}") from None
 
 
-class InitialModel(Protocol):
+class InitialModelSource(Protocol):
     """A source of the initial model other than a worker."""
 
     name: str
@@ -85,8 +85,8 @@ class ServerLimits:
     max_backlog_rounds: int = 8
     full_sync_fraction: float = 0.0
     file_allocator: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
-    initial_model: InitialModel | None = field(default=None, compare=False, repr=False)
-    sizes: Sizes = Sizes()
+    initial_model: InitialModelSource | None = field(default=None, compare=False, repr=False)
+    sizes: TransferSizes = TransferSizes()
 
     def __post_init__(self) -> None:
         check_bounds(self)

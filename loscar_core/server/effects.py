@@ -10,12 +10,12 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Goodbye, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server.aggregation.update_rule import BucketWeights
-from loscar_core.server.membership.member import Caller
+from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.membership.table import Departure
 
 
 @dataclass(frozen=True, slots=True)
-class Send:
+class SendToPeers:
     """Encode a message once and queue it on each of the given streams."""
 
     peers: tuple[int, ...]
@@ -23,7 +23,7 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
-class Close:
+class CloseStream:
     """Close a stream after its queued messages, with an error status or a goodbye message if one is given."""
 
     peer: int
@@ -32,7 +32,7 @@ class Close:
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class StreamRejected:
     """A stream was rejected with an error. A `Close` effect for it follows."""
 
     peer: int
@@ -43,7 +43,7 @@ class Rejected:
 class MemberJoined:
     name: str
     slot: int
-    caller: Caller = Caller()
+    caller: CallerIdentity = CallerIdentity()
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ class SteppedDown:
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class LogLine:
     """One line for the log."""
 
     text: str
@@ -142,9 +142,9 @@ class Notice:
 
 
 ServerEffect = (
-    Send
-    | Close
-    | Rejected
+    SendToPeers
+    | CloseStream
+    | StreamRejected
     | MemberJoined
     | MemberLeft
     | RunStarted
@@ -152,5 +152,5 @@ ServerEffect = (
     | RoundCommitted
     | RunFinished
     | SteppedDown
-    | Notice
+    | LogLine
 )

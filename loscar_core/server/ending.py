@@ -9,7 +9,7 @@ from loscar_core.protocol.messages import StopRun
 
 
 @dataclass(slots=True)
-class Ending:
+class RunEndState:
     """The state of a run's end. All fields are empty while the run continues.
 
     Attributes:
@@ -25,7 +25,7 @@ class Ending:
     shutdown_reason: str | None = None
 
     @classmethod
-    def from_checkpoint(cls, saved: SavedState) -> Ending:
+    def from_checkpoint(cls, saved: SavedState) -> RunEndState:
         if saved.finish_reason:
             return cls(saved.finish_reason, lost_progress=dict(saved.lost_progress))
         if saved.pending_stop_reason:
@@ -37,13 +37,13 @@ class Ending:
         if self.stop_reason is None:
             self.stop_reason = reason
 
-    def accept_request(self, reason: str) -> StopRun:
+    def accept_stop_request(self, reason: str) -> StopRun:
         """Mark the run as ending on request, and return the message that announces this to the members."""
         self.stop(reason)
         self.stop_request = StopRun(reason, relayed=True)
         return self.stop_request
 
-    def add_lost_progress(self, name: str, reason: str) -> None:
+    def record_missing_updates(self, name: str, reason: str) -> None:
         self.lost_progress[name] = reason
 
     def shut_down(self, reason: str) -> None:

@@ -9,12 +9,12 @@ from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
-def describe_lost_progress(name: str, reason: str) -> str:
+def describe_missing_final_update(name: str, reason: str) -> str:
     """Return the sentence that logs, status and summary show for one worker."""
     return f"the final model lacks the last progress of worker {name}: {reason}"
 
 
-class LostProgressTracker:
+class MissingFinalUpdateTracker:
     """Compares the contributors of the final rounds with the workers that have trained.
 
     Args:
@@ -33,11 +33,11 @@ class LostProgressTracker:
 
     def on_final_round(self, final_round: RoundAccumulator) -> None:
         """Record a final round that was just committed; a large model has several."""
-        included = {worker_id_of(final_round.slots[slot]) for slot in final_round.complete_slots()}
+        included = {worker_id_of(final_round.slots[slot]) for slot in final_round.fully_contributed_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
         self._disconnected |= self._aggregator.disconnected.names_by_worker()
 
-    def on_end(self) -> dict[str, str]:
+    def on_run_finished(self) -> dict[str, str]:
         """Return, by worker name, why the final model lacks a worker's progress. Call this when the run ends."""
         complete, members = self._complete_workers(), self._aggregator.members
         disconnected = self._disconnected | self._aggregator.disconnected.names_by_worker()
@@ -56,7 +56,7 @@ class LostProgressTracker:
                 reasons[member.name] = self._late_reason(member)
         return reasons
 
-    def has_missed_end(self, member: Member) -> bool:
+    def missed_final_round(self, member: Member) -> bool:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""
         position = member.hello.position
         is_behind = position.term > 0 and position != self._aggregator.replica.position

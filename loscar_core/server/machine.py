@@ -1,7 +1,7 @@
 """The server side of the protocol, as a state machine that turns events into effects.
 
 The machine has no sockets and no clock, and is not thread-safe. The transport calls `on_message`, `on_disconnect`,
-`on_drained` and `tick` with the current time, and carries out the returned effects in order.
+`on_outbox_empty` and `tick` with the current time, and carries out the returned effects in order.
 
 The machine itself admits and removes members, and replies to heartbeats. It passes all other events to the handler of
 the current phase: `Recovery` obtains a replica of the global model, and `Training` runs the rounds.
@@ -33,9 +33,9 @@ from loscar_core.protocol.messages import (
     HeartbeatReply,
     Hello,
     Leave,
+    LeaveReason,
     LogMessage,
     Ready,
-    Reason,
     ResyncRequest,
     SnapshotChunk,
     SnapshotHeader,
@@ -46,16 +46,16 @@ from loscar_core.protocol.replica import Floats
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.ending import Ending
-from loscar_core.server.membership.member import Caller, Member, MemberNotice
+from loscar_core.server.ending import RunEndState
+from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases.handler import Phase, PhaseHandler, ServerState
+from loscar_core.server.phases.handler import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 
 
-class ServerMachine(ServerState):
+class ServerStateMachine(ServerState):
     """The state machine of one run on one server process.
 
     Args:
@@ -84,10 +84,10 @@ class ServerMachine(ServerState):
         self.terms = TermTracker(self.limits, saved.term)
         self.quorum = Quorum(self.limits, self.terms)
         self.data_dispatcher = DataDispatcher(self.limits.worker_timeout_s, saved.data)
-        self.enter_phase(Phase.RECOVERING)
+        self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
         self.config = replace(self.config, generation=saved.config.generation)
-        self.ending = Ending.from_checkpoint(saved)
+        self.ending = RunEndState.from_checkpoint(saved)
         if saved.finish_reason:
             self.config = saved.config
             self.handler.finish(saved.finish_reason)
@@ -144,9 +144,9 @@ class ServerMachine(ServerState):
         )
 
     @property
-    def running_position(self) -> Position | None:
+    def committed_position(self) -> Position | None:
         """This server's term with the last committed round; None until the server has opened a round."""
-        if self.replica is None or self.phase not in (Phase.RUNNING, Phase.FINISHED):
+        if self.replica is None or self.phase not in (ServerPhase.RUNNING, ServerPhase.FINISHED):
             return None
         return Position(self.term, self.replica.position.round)
 
@@ -156,7 +156,7 @@ class ServerMachine(ServerState):
         return None if self.aggregator is None else self.aggregator.residual
 
     @property
-    def open_round(self) -> RoundAccumulator | None:
+    def current_round(self) -> RoundAccumulator | None:
         """The open round, or None."""
         return None if self.aggregator is None else self.aggregator.open_round
 
@@ -182,7 +182,7 @@ class ServerMachine(ServerState):
             return
         replica, residual = yield from aggregator.copy_incrementally(vector_out, residual_out)
         if self.aggregator is aggregator:
-            is_finished = self.phase is Phase.FINISHED
+            is_finished = self.phase is ServerPhase.FINISHED
             yield SavedState(
                 run_id=self.run_id,
                 term=self.term,
@@ -199,7 +199,7 @@ class ServerMachine(ServerState):
             )
 
     def on_message(
-        self, peer: int, message: WorkerMessage, now: float, caller: Caller = Caller()
+        self, peer: int, message: WorkerMessage, now: float, caller: CallerIdentity = CallerIdentity()
     ) -> list[fx.ServerEffect]:
         """Handle a message from the stream `peer`. An invalid message closes that stream.
 
@@ -238,24 +238,24 @@ class ServerMachine(ServerState):
         self.now = now
         member = self.members.by_peer.get(peer)
         if member is not None:
-            self.remove(member, Reason.STREAM_CLOSED, "the connection broke")
+            self.remove(member, LeaveReason.STREAM_CLOSED, "the connection broke")
             self._advance()
         return self._flush()
 
-    def on_drained(self, peer: int, now: float) -> list[fx.ServerEffect]:
+    def on_outbox_empty(self, peer: int, now: float) -> list[fx.ServerEffect]:
         """Refill the empty outbox of a stream."""
         self.now = now
         member = self.members.by_peer.get(peer)
         if member is not None:
-            self.handler.on_drained(member)
+            self.handler.on_outbox_empty(member)
         return self._flush()
 
     def tick(self, now: float) -> list[fx.ServerEffect]:
         """Act on expired leases and deadlines."""
         self.now = now
-        self.members.renew_leases_of_loading_members(now)
+        self.members.renew_leases_while_loading_model(now)
         for member in self.members.expired(now):
-            self.dismiss(member, Reason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
+            self.dismiss(member, LeaveReason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
         self.handler.tick()
         self._advance()
         return self._flush()
@@ -273,7 +273,7 @@ class ServerMachine(ServerState):
     def next_wakeup(self) -> float | None:
         """Return the server time at which `tick` is due next, or None if no deadline is pending."""
         times = [self.members.next_lease_expiry(), *self.handler.deadlines()]
-        if self.stop_reason is not None and self.phase is not Phase.FINISHED and not self.members.by_peer:
+        if self.stop_reason is not None and self.phase is not ServerPhase.FINISHED and not self.members.by_peer:
             times += self.future_deadlines(self._no_members_deadline())
         return min((time_s for time_s in times if time_s is not None), default=None)
 
@@ -289,7 +289,7 @@ class ServerMachine(ServerState):
         detail = "the server is shutting down"
         self.ending.shut_down(detail)
         for member in list(self.members.by_peer.values()):
-            self.dismiss(member, Reason.SERVER_STOPPED, detail)
+            self.dismiss(member, LeaveReason.SERVER_STOPPED, detail)
         return self._flush()
 
     def _advance(self) -> None:
@@ -340,8 +340,10 @@ class ServerMachine(ServerState):
         self.step_counter.on_report(member.stats.speed.steps, self.config.max_steps, self.limits.heartbeat_s, self.now)
         # A straggler has round numbers of its own, so it is sent the run's round separately.
         run_round = self.replica.position.round if member.straggler_aggregator and self.replica else 0
-        data = tuple(self.data_dispatcher.on_report(member.worker_id, usage, self.now) for usage in heartbeat.data)
-        num_pending = self.handler.num_pending_for(member)
+        data = tuple(
+            self.data_dispatcher.on_progress_report(member.worker_id, usage, self.now) for usage in heartbeat.data
+        )
+        num_pending = self.handler.num_workers_awaited_by(member)
         self.send(member, HeartbeatReply(heartbeat.timestamp_ns, num_pending, self.steps, run_round, data))
         if report.done and self.handler.all_workers_done():
             self._stop("all workers have finished training")
@@ -361,7 +363,7 @@ class ServerMachine(ServerState):
             workers = self.members.workers()
             if 2 * sum(worker.stop_acked for worker in workers) >= len(workers):
                 self._stop(request.reason)
-        elif member.claim_notice(MemberNotice.STOP_DENIED):
+        elif member.should_warn_once(OneTimeWarning.STOP_DENIED):
             text = f"worker {member.name} ({member.caller}) asked to stop the run, but its join URL does not allow that"
             self.warn(text)
             self.send(member, LogMessage(text))
@@ -378,25 +380,27 @@ class ServerMachine(ServerState):
             case Contribution(term=term) if term > max(self.term, self.terms.highest_seen):
                 raise RoundMismatchError(f"contribution to term {term}; this server is in term {self.term}")
 
-    def _on_hello(self, peer: int, hello: Hello, caller: Caller) -> None:
+    def _on_hello(self, peer: int, hello: Hello, caller: CallerIdentity) -> None:
         self._check_run(hello)
         hello = self.members.admit(hello, self.now)
-        if (hello.run_id and hello.run_id != self.run_id) or hello.predates(self.config):
+        if (hello.run_id and hello.run_id != self.run_id) or hello.is_from_before_restart(self.config):
             hello = hello.as_new_worker()
         full_hello = hello
-        if self.handler.has_straggler_state(hello):
+        if self.handler.is_straggler_replica(hello):
             hello = hello.without_state()
         must_yield = self._must_yield_to(hello)
-        if self.phase is Phase.WAITING:
-            self.quorum.check_start(hello, is_first=not self.members.by_peer)
+        if self.phase is ServerPhase.WAITING:
+            self.quorum.check_may_start_new_run(hello, is_first=not self.members.by_peer)
         self._supersede(hello)
         if must_yield:
             self._recover()
             for member in list(self.members.by_peer.values()):  # They rejoin with reports of their replicas.
-                self.dismiss(member, Reason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run")
+                self.dismiss(
+                    member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
+                )
         if self.layout is None:
             self.layout = hello.layout
-        if self.terms.on_hello(hello) and self.phase is Phase.SYNCING and self.aggregator is not None:
+        if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.aggregator is not None:
             self.terms.start_term(self.aggregator.replica)
             for member in self.members.by_peer.values():
                 self.send_welcome(member)
@@ -405,7 +409,7 @@ class ServerMachine(ServerState):
             member.mark_contributing()
         self.quorum.on_hello(hello)
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
-        starts_recovery = hello.position.round > 0 and not self.has_committed_state and not self.handler.is_recovering
+        starts_recovery = hello.position.round > 0 and not self.has_committed_model and not self.handler.is_recovering
         if starts_recovery:
             self._recover()
         self.send_welcome(member)
@@ -429,7 +433,7 @@ class ServerMachine(ServerState):
                 raise RejectedError(
                     f"the model has {size} coordinates; this server accepts at most {self.limits.max_parameters}"
                 )
-            self.config.requested_count(hello.layout.num_parameters)
+            self.config.requested_num_coordinates(hello.layout.num_parameters)
             if self.limits.initial_model is not None:
                 self.limits.initial_model.check(hello.layout)
             return
@@ -440,7 +444,7 @@ class ServerMachine(ServerState):
                     if member.name != hello.name:
                         require_same_metadata(member.hello.layout, hello.layout)
         except ModelMismatchError:
-            if self.phase is Phase.FINISHED:  # The worker was probably started for the next run.
+            if self.phase is ServerPhase.FINISHED:  # The worker was probably started for the next run.
                 raise RunMismatchError(
                     f"run {self.run_id.hex()} has finished, and it trained a different model"
                 ) from None
@@ -451,16 +455,16 @@ class ServerMachine(ServerState):
         if self.shutdown_reason is not None:
             raise RoundMismatchError(self.shutdown_reason)
         self.terms.check(hello)
-        if self.handler.should_yield_to(hello):
+        if self.handler.should_adopt_worker_replica(hello):
             return True
-        if self.has_committed_state:
+        if self.has_committed_model:
             self._reject_if_server_is_stale(hello)
         return False
 
     def _reject_if_server_is_stale(self, hello: Hello) -> None:
         """Reject a worker that knows a later term, and step down if that term is confirmed (R4)."""
         is_alone = not self.members.by_peer
-        no_workers = is_alone and self.phase is not Phase.FINISHED
+        no_workers = is_alone and self.phase is not ServerPhase.FINISHED
         has_other_servers = self.quorum.has_other_servers
         reason = self.terms.stale_reason(
             hello, self.replica, no_workers=no_workers, has_other_servers=has_other_servers
@@ -480,17 +484,17 @@ class ServerMachine(ServerState):
         if previous is None:
             return
         if previous.incarnation == hello.incarnation:
-            self.dismiss(previous, Reason.STREAM_CLOSED, "joined again on another connection")
+            self.dismiss(previous, LeaveReason.STREAM_CLOSED, "joined again on another connection")
             return
         text = f"a newer worker named {hello.name!r} has taken over"
-        self.remove(previous, Reason.SUPERSEDED, text)
-        self.effects.append(fx.Close(previous.peer, error=SupersededError(text)))
+        self.remove(previous, LeaveReason.SUPERSEDED, text)
+        self.effects.append(fx.CloseStream(previous.peer, error=SupersededError(text)))
 
     def _recover(self) -> None:
         """Abandon the run that this server has started, and recover the run that the workers hold (R5)."""
         self.log("workers hold a replica of this run; recovering it")
-        abandoned = self.handler.abandon()
-        self.enter_phase(Phase.RECOVERING)
+        abandoned = self.handler.abandon_replica()
+        self.enter_phase(ServerPhase.RECOVERING)
         self.quorum = Quorum(self.limits, self.terms, has_other_servers=self.quorum.has_other_servers)
         self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))
 
@@ -498,7 +502,7 @@ class ServerMachine(ServerState):
         if self.stop_reason is None:
             self.log(f"ending the run: {reason}")
         if self.stop_request is None:
-            self.effects.append(fx.Send(tuple(self.members.by_peer), self.ending.accept_request(reason)))
+            self.effects.append(fx.SendToPeers(tuple(self.members.by_peer), self.ending.accept_stop_request(reason)))
         self._advance()
 
     def _can_finish_without_round(self) -> bool:
@@ -506,10 +510,10 @@ class ServerMachine(ServerState):
 
         If connected workers hold a replica, the run is first recovered and then ends normally.
         """
-        if self.stop_reason is None or self.phase in (Phase.RUNNING, Phase.FINISHED):
+        if self.stop_reason is None or self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED):
             return False
         if self.members.by_peer:
-            return not self.handler.is_recovering and not self.has_committed_state
+            return not self.handler.is_recovering and not self.has_committed_model
         return self.now >= self._no_members_deadline()
 
     def _no_members_deadline(self) -> float:
@@ -517,7 +521,7 @@ class ServerMachine(ServerState):
         return self.members.departures.last_s + self.limits.recovery_timeout_s
 
     @property
-    def stop_is_replicated(self) -> bool:
+    def is_stop_request_replicated(self) -> bool:
         """Whether a majority of the members knows of the stop request, so that it survives a crash of this server."""
         workers = self.members.workers()
         return 2 * sum(member.stop_acked for member in workers) > len(workers)

@@ -19,15 +19,15 @@ from loscar_core.options import iter_options
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig, estimate_remaining_s
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 
 T = TypeVar("T")
 QUARANTINED = "quarantined"
 """Shown in place of the state of a member whose updates the divergence guard discards."""
 
-MAX_INSPECTED_BUCKETS = 64
+MAX_BUCKETS_FOR_UPLOAD_STATE = 64
 """Maximum number of buckets of a round that are inspected to determine `upload_state`."""
 
 
@@ -243,7 +243,7 @@ def config_to_dict(config: RunConfig) -> dict[str, Any]:
 
 
 def build_status(
-    machine: ServerMachine,
+    machine: ServerStateMachine,
     now: float,
     *,
     bytes_in: int = 0,
@@ -268,11 +268,11 @@ def build_status(
         all_reduces: All-reduces that are waiting for tensors.
     """
     replica = machine.replica
-    open_round = machine.open_round
+    open_round = machine.current_round
     rounds = replica.position.round if replica else 0
     elapsed_s = machine.elapsed_s(now)
     phase = phase or machine.phase.value
-    finished = phase == Phase.FINISHED.value
+    finished = phase == ServerPhase.FINISHED.value
     progress = None
     if finished:
         progress = 1.0
@@ -336,7 +336,7 @@ _REPORT_FIELDS = [spec.name for spec in fields(WorkerReport)]
 
 
 def _member_status(
-    member: Member, machine: ServerMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
+    member: Member, machine: ServerStateMachine, now: float, upload_state: str, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
     is_quarantined = machine.aggregator is not None and member.name in machine.aggregator.weighting.guard.quarantined
     report = member.stats.report
@@ -369,10 +369,10 @@ def _member_status(
 
 
 def _count_received_buckets(open_round: RoundAccumulator | None) -> Counter[int]:
-    """Return how many of the round's first `MAX_INSPECTED_BUCKETS` buckets have arrived from each slot."""
+    """Return how many of the round's first `MAX_BUCKETS_FOR_UPLOAD_STATE` buckets have arrived from each slot."""
     received_buckets: Counter[int] = Counter()
     if open_round is not None:
-        for bucket in range(min(MAX_INSPECTED_BUCKETS, len(open_round.buckets))):
+        for bucket in range(min(MAX_BUCKETS_FOR_UPLOAD_STATE, len(open_round.buckets))):
             received_buckets.update(open_round.contributors(bucket))
     return received_buckets
 
@@ -383,6 +383,6 @@ def _upload_state(member: Member, open_round: RoundAccumulator | None, received_
         received_buckets = _count_received_buckets(open_round)
     if open_round is None or member.slot not in open_round.slots:
         return "none"
-    if received_buckets[member.slot] == min(MAX_INSPECTED_BUCKETS, len(open_round.buckets)):
+    if received_buckets[member.slot] == min(MAX_BUCKETS_FOR_UPLOAD_STATE, len(open_round.buckets)):
         return "complete"
     return "arriving" if received_buckets[member.slot] else "pending"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-MIN_STEP_RAMP_S = 32.0
+STEP_COUNT_RATE_LIMIT_WINDOW_S = 32.0
 """Minimum number of seconds in which reports can raise the step count from 0 to `--max-steps`."""
 
 
@@ -23,7 +23,7 @@ class StepCounter:
         """Raise the count toward `steps`, by at most the allowance of one heartbeat interval."""
         if max_steps is not None:
             interval_s = min(now - self._changed_s, heartbeat_s)
-            steps = min(steps, self.steps + math.ceil(max_steps * interval_s / MIN_STEP_RAMP_S))
+            steps = min(steps, self.steps + math.ceil(max_steps * interval_s / STEP_COUNT_RATE_LIMIT_WINDOW_S))
         if steps > self.steps:
             self.steps = steps
             self._changed_s = now

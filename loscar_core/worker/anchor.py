@@ -15,7 +15,14 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.inclusion import InclusionTable
 from loscar_core.protocol.messages import Commit
-from loscar_core.protocol.replica import Floats, Replica, as_bytes, positions_within, slice_indexer, state_checksum
+from loscar_core.protocol.replica import (
+    Floats,
+    GlobalModelReplica,
+    as_bytes,
+    selection_offsets_within,
+    slice_indexer,
+    state_checksum,
+)
 from loscar_core.selection.selectors import Indexer, SelectionKind, as_indices
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
@@ -39,7 +46,7 @@ class AnchorStatus(Enum):
 
 
 @dataclass
-class Anchor(Replica):
+class Anchor(GlobalModelReplica):
     """The global model as of the last round that this worker has committed.
 
     Attributes:
@@ -57,9 +64,9 @@ class Anchor(Replica):
     _checksums: tuple[Position, int, tuple[int, int | None]] | None = field(default=None, repr=False)
 
     @classmethod
-    def from_replica(cls, replica: Replica) -> Anchor:
+    def from_replica(cls, replica: GlobalModelReplica) -> Anchor:
         """Create an anchor that shares the arrays and tables of `replica`."""
-        return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(Replica)})
+        return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(GlobalModelReplica)})
 
     @property
     def reported_digest(self) -> int:
@@ -87,7 +94,7 @@ class Anchor(Replica):
         previous_crc = 0
         for start in range(0, self.vector.size, CHECKSUM_BLOCK_SIZE):
             block = self.vector[start : start + CHECKSUM_BLOCK_SIZE].copy()
-            positions = positions_within(indexer, start, start + block.size)
+            positions = selection_offsets_within(indexer, start, start + block.size)
             block[as_indices(slice_indexer(indexer, positions)) - start] = values[positions]
             previous_crc = crc32(as_bytes(block), previous_crc)
         return checksum, crc32(as_bytes(buffers), previous_crc)
@@ -99,7 +106,7 @@ class Anchor(Replica):
         self.roster = roster
         self.local_slots = roster.slots_by_worker.get(worker_id_of(incarnation), ())
 
-    def included_bucket_mask(self, included: Sequence[bytes]) -> int:
+    def mask_of_own_included_buckets(self, included: Sequence[bytes]) -> int:
         """Return a bit mask of the buckets whose aggregate includes this worker's contribution.
 
         Args:
@@ -162,18 +169,18 @@ class Anchor(Replica):
         self.inclusion.record_async(commit.async_applied if is_async else {})
         return before, after
 
-    def begin_receiving(self, vector: Floats) -> None:
+    def begin_receiving_snapshot(self, vector: Floats) -> None:
         """Replace the parameters by `vector`, into which the first snapshot is received, to avoid a second copy."""
         self.vector = vector
         self.status = AnchorStatus.RECEIVING
         self._checksums = None
 
     def restore_initial_vector(self, vector: Floats) -> None:
-        """Undo `begin_receiving` by making the worker's own model the anchor again."""
+        """Undo `begin_receiving_snapshot` by making the worker's own model the anchor again."""
         self.vector = vector
         self.status = AnchorStatus.IN_SYNC
 
-    def release_vector(self) -> None:
+    def free_parameters(self) -> None:
         """Free the parameters after the run has ended."""
         self.vector = np.empty(0, np.float32)
 

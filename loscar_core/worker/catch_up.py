@@ -15,9 +15,9 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.inclusion import InclusionTable
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import CatchUp, Commit, PartialSnapshot, SnapshotChunk, SnapshotKind
-from loscar_core.protocol.replica import Floats, Replica, as_bytes, positions_within, slice_indexer
+from loscar_core.protocol.replica import Floats, GlobalModelReplica, as_bytes, selection_offsets_within, slice_indexer
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, missed_coordinates
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_core.worker.round import WorkerRound
 
@@ -91,7 +91,7 @@ class IncomingSnapshot:
         """
         if self.indices is not None:
             raise MalformedMessageError("received a commit during a partial catch-up")
-        positions = positions_within(open_round.indexer, 0, self.filled)
+        positions = selection_offsets_within(open_round.indexer, 0, self.filled)
         self.values[slice_indexer(open_round.indexer, positions)] += open_round.delta[positions]
         buffers = self.values[self.num_parameters :]
         if (new_buffers := open_round.updated_buffers(buffers)) is not None:
@@ -127,7 +127,7 @@ class SnapshotReceiver:
         incoming: The snapshot that is being received, or None.
     """
 
-    def __init__(self, sizes: Sizes, array_pool: ArrayPool) -> None:
+    def __init__(self, sizes: TransferSizes, array_pool: ArrayPool) -> None:
         self._array_pool = array_pool
         self._sizes = sizes
         self.incoming: IncomingSnapshot | None = None
@@ -153,7 +153,9 @@ class SnapshotReceiver:
             snapshot.catch_up.position, snapshot.catch_up.digest, min(snapshot.filled, num_parameters)
         )
 
-    def begin(self, catch_up: CatchUp, config: RunConfig, anchor: Replica, *, is_first: bool) -> IncomingSnapshot:
+    def begin(
+        self, catch_up: CatchUp, config: RunConfig, anchor: GlobalModelReplica, *, is_first: bool
+    ) -> IncomingSnapshot:
         """Start or resume the transfer that `catch_up` announces, and return the incoming snapshot.
 
         Args:
@@ -189,7 +191,7 @@ class SnapshotReceiver:
         return replace(interrupted, catch_up=catch_up, filled=offset, patch_indices=patch_indices, num_patched=0)
 
     def _allocate(
-        self, catch_up: CatchUp, missed: Indices | None, anchor: Replica, *, is_first: bool
+        self, catch_up: CatchUp, missed: Indices | None, anchor: GlobalModelReplica, *, is_first: bool
     ) -> IncomingSnapshot:
         """Allocate a new snapshot for the coordinates `missed`, or for the entire model if that is None."""
         if missed is None and not catch_up.full:
@@ -213,7 +215,7 @@ class SnapshotReceiver:
         return IncomingSnapshot(catch_up, missed, values, size, previous_vectors=previous_vectors)
 
 
-def snapshot_chunks(replica: Replica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:
+def snapshot_chunks(replica: GlobalModelReplica, kind: SnapshotKind, chunk_size: int) -> Iterator[SnapshotChunk]:
     """Yield a replica's parameters and buffers as messages of `chunk_size` values, which may share its memory."""
     total = replica.vector.size + replica.buffers.size
     for start in range(0, total, chunk_size):

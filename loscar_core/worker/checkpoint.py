@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.identity import INCARNATION_BYTES
+from loscar_core.protocol.identity import INCARNATION_ID_BYTES
 from loscar_core.protocol.layout import require_same_layout
 from loscar_core.worker.contribution_log import ContributionLog
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class SavedWorker:
     bytes_down: int
 
 
-def export_worker(engine: WorkerEngine) -> SavedWorker:
+def export_worker(engine: WorkerStateMachine) -> SavedWorker:
     """Return the engine's state. It shares memory with the engine, so serialize it before using the engine again.
 
     Raises:
@@ -64,7 +64,7 @@ def export_worker(engine: WorkerEngine) -> SavedWorker:
     )
 
 
-def import_worker(engine: WorkerEngine, saved: SavedWorker) -> None:
+def import_worker(engine: WorkerStateMachine, saved: SavedWorker) -> None:
     """Load a saved state into a new engine, which takes ownership of the state's arrays and tables.
 
     Raises:
@@ -76,8 +76,8 @@ def import_worker(engine: WorkerEngine, saved: SavedWorker) -> None:
     require_same_layout(state.layout, engine.layout)
     if engine.run_id and engine.run_id != state.run_id:
         raise RunMismatchError(f"the saved state belongs to run {state.run_name}, not to the requested run")
-    if len(saved.secret) != INCARNATION_BYTES:
-        raise MalformedMessageError(f"the saved secret must have {INCARNATION_BYTES} bytes, got {len(saved.secret)}")
+    if len(saved.secret) != INCARNATION_ID_BYTES:
+        raise MalformedMessageError(f"the saved secret must have {INCARNATION_ID_BYTES} bytes, got {len(saved.secret)}")
     sum_sizes = {unconfirmed.values.size for unconfirmed in saved.contribution_log.unconfirmed_sums.values()}
     if not sum_sizes <= {0, state.replica.vector.size}:
         raise MalformedMessageError("the saved sums of contributions differ in size from the model")

@@ -53,7 +53,7 @@ class ContributionBuilder:
         overlap_steps: int,
         total_steps: int,
     ) -> ContributionRecord:
-        """Encode a snapshot for `open_round`. `WorkerEngine.make_contribution` describes the snapshot's arguments.
+        """Encode a snapshot for `open_round`. `WorkerStateMachine.make_contribution` describes the snapshot's arguments.
 
         Raises:
             NonFiniteError: If the snapshot contains NaN or infinity.
@@ -75,7 +75,7 @@ class ContributionBuilder:
         self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
         return record
 
-    def on_included(self, record: ContributionRecord, open_round: WorkerRound) -> None:
+    def on_contribution_included(self, record: ContributionRecord, open_round: WorkerRound) -> None:
         """Count the steps of an included contribution as sent, unless it contained no parameter values."""
         num_buckets = len(open_round.parameter_buckets)
         if any(message.values for message in record.messages if message.bucket < num_buckets):

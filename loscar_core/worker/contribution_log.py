@@ -84,7 +84,7 @@ class ContributionRecord:
         self.terms.add(term)
         return self.messages
 
-    def set_async_applied(self, round_: int) -> None:
+    def set_async_applied_round(self, round_: int) -> None:
         self.async_applied = round_
 
     def iter_decoded(self) -> Iterator[tuple[slice, Floats]]:
@@ -106,7 +106,7 @@ class ContributionRecord:
         """Return the parameter buckets whose bit is set in `mask`."""
         return [bucket for bucket in self.buckets if not bucket.is_buffer and mask >> bucket.index & 1]
 
-    def masked_values(self, mask: int) -> Floats | None:
+    def values_of_buckets(self, mask: int) -> Floats | None:
         """Return the K values with 0 outside the buckets in `mask`, or None if `mask` selects no parameter bucket."""
         selected = self.buckets_in_mask(mask)
         if not selected:
@@ -361,12 +361,12 @@ class ContributionLog:
                     term_start_s, record.sort_key[0], np.zeros(sum_size, np.float32)
                 )
             unconfirmed = self.unconfirmed_sums[term]
-            sent = record.masked_values(record.subtracted_mask) if sum_size else None
+            sent = record.values_of_buckets(record.subtracted_mask) if sum_size else None
             if sent is not None and sent.any():  # Zero pages take no memory until they are written.
                 unconfirmed.values[record.indexer] += sent
             unconfirmed.count += 1
 
-    def pop_abandoned_sums(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
+    def pop_sums_of_discarded_terms(self, entry: InclusionEntry | None, term_history: TermHistory) -> list[Floats]:
         """Remove and return the sums of contributions that a new snapshot lacks, so that they can be added back.
 
         A sum is missing if its term is not in the snapshot's history, or if the worker's last included contribution

@@ -1,4 +1,4 @@
-"""The effects that `WorkerEngine` returns: messages to send, updates for the local model, and notifications.
+"""The effects that `WorkerStateMachine` returns: messages to send, updates for the local model, and notifications.
 
 K is the number of coordinates in an update. The anchor is the worker's replica of the global model.
 """
@@ -136,7 +136,7 @@ class CorrectionUpdate:
 
 
 @dataclass(frozen=True, slots=True)
-class RoundResolved:
+class ContributionsResolved:
     """The contributions up to `round` are resolved without an aggregate to merge, so another snapshot may be taken."""
 
     round: int
@@ -157,7 +157,7 @@ class ResetUpdate:
     buffers: Floats | None = None
 
 
-ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | RoundResolved | ResetUpdate
+ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | ContributionsResolved | ResetUpdate
 """An update that the training thread applies to the local model between two steps. The order must be kept."""
 
 
@@ -165,7 +165,7 @@ ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | RoundResolved
 class InitialModelRequested:
     """The server wants this worker's model as the initial model, but a catch-up has overwritten the engine's copy.
 
-    The caller must read the model again and send the result of `WorkerEngine.initial_model_chunks`.
+    The caller must read the model again and send the result of `WorkerStateMachine.initial_model_chunks`.
     """
 
 

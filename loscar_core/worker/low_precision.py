@@ -6,7 +6,7 @@ import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, decode_into, encode
 from loscar_core.protocol.layout import Layout, tensor_offsets
-from loscar_core.protocol.replica import Floats, positions_within, slice_indexer
+from loscar_core.protocol.replica import Floats, selection_offsets_within, slice_indexer
 from loscar_core.selection.selectors import Indexer
 
 ROUNDING_BLOCK_SIZE = 1 << 17
@@ -43,7 +43,9 @@ class LowPrecisionRounder:
     def round_in_place(self, indexer: Indexer | None, values: Floats) -> Floats:
         """Round `values`, which are at the coordinates `indexer` (None for all), in place and return them."""
         for start, end, dtype in self._ranges:
-            selected = values[positions_within(slice(0, values.size) if indexer is None else indexer, start, end)]
+            selected = values[
+                selection_offsets_within(slice(0, values.size) if indexer is None else indexer, start, end)
+            ]
             for offset in range(0, selected.size, ROUNDING_BLOCK_SIZE):
                 block = selected[offset : offset + ROUNDING_BLOCK_SIZE]
                 decode_into(encode(block, dtype), dtype, block)

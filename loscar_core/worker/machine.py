@@ -58,7 +58,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.replica import Floats, read_only_view, slice_indexer
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_async_round
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
 from loscar_core.worker.anchor import Anchor, AnchorStatus
@@ -69,6 +69,7 @@ from loscar_core.worker.effects import (
     AggregateUpdate,
     BFloat16Bits,
     CatchUpUpdate,
+    ContributionsResolved,
     GoodbyeReceived,
     HeartbeatAcked,
     InitializeModel,
@@ -76,27 +77,31 @@ from loscar_core.worker.effects import (
     LogWarning,
     ResetUpdate,
     RoundOpened,
-    RoundResolved,
     RunEnded,
     SendMessage,
     WorkerEffect,
 )
 from loscar_core.worker.low_precision import LowPrecisionRounder
-from loscar_core.worker.membership import Membership, ServerRoute
-from loscar_core.worker.reconcile import PredecessorState, discard_progress, last_included, reconcile
+from loscar_core.worker.membership import KnownServers, Membership
+from loscar_core.worker.reconcile import (
+    PreviousProcessState,
+    discard_local_progress,
+    last_included_contribution,
+    reconcile,
+)
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.round import WorkerRound, make_worker_round
 from loscar_core.worker.run_state import JoinedRun, RunProgress
 
 
-class WorkerEngine:
+class WorkerStateMachine:
     """The protocol state of one worker for one shard of a run.
 
     Only the engine's methods change its state. Other modules may read its attributes and properties.
 
     Args:
         name: Name of the worker.
-        incarnation: ID of this process, 16 bytes: random, or from `make_incarnation`.
+        incarnation: ID of this process, 16 bytes: random, or from `make_incarnation_id`.
         layout: Layout of the model.
         vector: The model's parameters, flat float32. The array becomes the anchor and is changed in place.
         buffers: The model's buffers, flat float32.
@@ -130,7 +135,7 @@ class WorkerEngine:
         shard: Shard = Shard(),
         secret: bytes = b"",
         finished_run_marker: bytes = b"",
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         array_pool: ArrayPool | None = None,
     ) -> None:
         self.layout = layout
@@ -143,7 +148,7 @@ class WorkerEngine:
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
         self._membership = Membership(name, incarnation, secret, shard, requested_slot=slot)
-        self._route = ServerRoute()
+        self._route = KnownServers()
         self._run = JoinedRun(run_id, finished_run_marker)
         self._progress = RunProgress()
         self._builder = ContributionBuilder(layout, sizes.message_bytes)
@@ -171,7 +176,7 @@ class WorkerEngine:
         return self._membership.slot
 
     @property
-    def predecessor_may_be_active(self) -> bool:
+    def previous_process_may_be_running(self) -> bool:
         return self._membership.predecessor_may_be_active
 
     @property
@@ -275,9 +280,9 @@ class WorkerEngine:
 
     # --- Setup and teardown ---------------------------------------------------------------------------------
 
-    def pin_run(self, run_id: bytes, slot: int) -> None:
+    def restrict_to_run(self, run_id: bytes, slot: int) -> None:
         """Join only the run `run_id` and request `slot`, so that this shard matches what shard 0 was assigned."""
-        self._run.pin(run_id)
+        self._run.restrict_to(run_id)
         self._membership.assign_slot(slot)
 
     def set_layout(self, layout: Layout) -> None:
@@ -309,13 +314,13 @@ class WorkerEngine:
         self._progress = RunProgress(term=state.term, term_start_s=term_start_s, elapsed_s=state.elapsed_s)
         self._builder = ContributionBuilder(self.layout, self.message_bytes, bytes_up)
 
-    def withhold_ready(self) -> None:
-        """Keep rounds from waiting for this worker until `announce_ready` is called."""
-        self._membership.withhold_ready()
+    def delay_ready_message(self) -> None:
+        """Keep rounds from waiting for this worker until `send_ready_message` is called."""
+        self._membership.delay_ready_message()
 
-    def announce_ready(self) -> list[WorkerMessage]:
+    def send_ready_message(self) -> list[WorkerMessage]:
         """Undo `withhold_ready`, and return the Ready message if the worker has caught up in the meantime."""
-        return self._membership.release_ready(self.anchor.position)
+        return self._membership.release_ready_message(self.anchor.position)
 
     def start_counting_steps(self, total_steps: int) -> None:
         """Treat the first `total_steps` optimizer steps as sent, because a resumed worker does not start at step 0."""
@@ -323,15 +328,15 @@ class WorkerEngine:
 
     def release_anchor(self) -> None:
         """Free the anchor's parameters after the run has ended. The engine cannot process messages afterwards."""
-        self.anchor.release_vector()
+        self.anchor.free_parameters()
 
     # --- Connection -----------------------------------------------------------------------------------------
 
     def set_addresses(self, *, has_other_servers: bool, is_fallback_address: bool) -> None:
         """Set whether the next hello reports that other addresses are known, and that this one is not the first."""
-        self._route = ServerRoute(has_other_servers, is_fallback_address, self._route.probed_position)
+        self._route = KnownServers(has_other_servers, is_fallback_address, self._route.probed_position)
 
-    def set_probed_position(self, position: Position | None) -> None:
+    def set_position_of_other_servers(self, position: Position | None) -> None:
         """Set the run's position on the other servers for the next hello; None if they were not probed.
 
         A worker that `has_never_contributed` must probe them before each stream.
@@ -444,9 +449,9 @@ class WorkerEngine:
             if not self._may_switch_run:
                 raise ProtocolError(f"the server is in another run: {welcome.run_id.hex()}, not {self.run_id.hex()}")
             self._progress.forget_terms()
-        self._run.track_generation(welcome)
-        if self._run.generation_changed:
-            self._progress.forget_generation()
+        self._run.detect_restart(welcome)
+        if self._run.was_restarted:
+            self._progress.reset_after_restart()
         self._progress.check_term(welcome)
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
@@ -459,11 +464,11 @@ class WorkerEngine:
 
     def _on_roster_change(self, change: RosterChange) -> None:
         self.anchor.set_roster(self.anchor.roster.with_change(change), self.incarnation)
-        if not self.predecessor_may_be_active or self.snapshot_receiver.incoming is not None:
+        if not self.previous_process_may_be_running or self.snapshot_receiver.incoming is not None:
             return
         # Once this incarnation holds a slot, the next round belongs to it.
         if any(entry.incarnation == self.incarnation for entry in change.slots):
-            self._membership.on_predecessor_replaced()
+            self._membership.on_previous_process_replaced()
 
     def _send_ready(self) -> list[WorkerEffect]:
         return [SendMessage(message) for message in self._membership.ready_messages(self.anchor.position)]
@@ -484,7 +489,9 @@ class WorkerEngine:
         if self._run.stop_request is not None:  # Repeat the request, in case the server has lost it (R16).
             effects.append(SendMessage(self._run.stop_request))
         if self.contribution_log.on_round_opened(plan):
-            effects.append(RoundResolved(plan.round))  # A recovery changed the plan; the progress is sent later.
+            effects.append(
+                ContributionsResolved(plan.round)
+            )  # A recovery changed the plan; the progress is sent later.
         if plan.kind is not RoundKind.END:
             size = self.anchor.vector.size
             if plan.count > size:
@@ -500,19 +507,21 @@ class WorkerEngine:
         open_round = self.open_round
         if open_round is None:
             return [] if self.plan is None else self._end_run()
-        if self.predecessor_may_be_active:
+        if self.previous_process_may_be_running:
             return []  # The previous process may have contributed to this round, so wait for the next one.
         plan = open_round.plan
         effects: list[WorkerEffect] = []
         if self.contribution_log.supersede_if_outdated(plan.round, self.term):
-            effects.append(RoundResolved(plan.round))
+            effects.append(ContributionsResolved(plan.round))
         record = self.contribution_log.in_flight_record(plan.round)
         if record is not None:  # Send the same values again instead of taking a new snapshot (R6).
             effects += map(SendMessage, record.resend(self.term))
         elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
             # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
-            effects.append(RoundResolved(later_round))
-        effects.append(open_round.announce(contributed=record is not None, pause_s=self._progress.sync_interval_s))
+            effects.append(ContributionsResolved(later_round))
+        effects.append(
+            open_round.request_model_snapshot(contributed=record is not None, pause_s=self._progress.sync_interval_s)
+        )
         return effects
 
     def _end_run(self) -> list[WorkerEffect]:
@@ -607,7 +616,7 @@ class WorkerEngine:
             raise MalformedMessageError(f"received a commit of round {commit.round}, which is not open")
         if not open_round.is_complete:
             raise MalformedMessageError(f"round {commit.round} was committed before its aggregate was complete")
-        if open_round.has_skipped_below(self.layout.num_parameters if snapshot is None else snapshot.filled):
+        if open_round.has_skipped_chunk_before(self.layout.num_parameters if snapshot is None else snapshot.filled):
             raise MalformedMessageError(
                 f"round {commit.round} was committed without the values of coordinates that the worker already has"
             )
@@ -627,7 +636,7 @@ class WorkerEngine:
         if plan.kind.is_async and self.incarnation not in commit.async_applied:
             raise MalformedMessageError(f"asynchronous round {plan.round} was committed without this worker's update")
         record = self.contribution_log.in_flight_record(plan.round)
-        mask = anchor.included_bucket_mask(open_round.included)
+        mask = anchor.mask_of_own_included_buckets(open_round.included)
         all_included = mask == (1 << len(open_round.buckets)) - 1
         encoded_record = None
         sent: Floats | None = None
@@ -664,8 +673,8 @@ class WorkerEngine:
             record=encoded_record,
         )
         effects: list[WorkerEffect] = [update]
-        if self.predecessor_may_be_active:
-            self._membership.on_predecessor_replaced()
+        if self.previous_process_may_be_running:
+            self._membership.on_previous_process_replaced()
             if record is None and mask:  # The previous process has sent the progress that the checkpoint contains.
                 effects.append(ResetUpdate(indices, after.copy()))  # The merge overwrites `after`.
         if not all_included:
@@ -682,10 +691,10 @@ class WorkerEngine:
             run_round = commit.async_applied[self.incarnation].round
             self._progress.set_global_round(run_round)
         if record is not None:
-            record.set_async_applied(run_round if is_async else 0)
+            record.set_async_applied_round(run_round if is_async else 0)
             self.contribution_log.record_outcome(record, mask, self.term)
             if mask:
-                self._builder.on_included(record, open_round)
+                self._builder.on_contribution_included(record, open_round)
         # If a majority contributed to this round, it has committed the previous one, which is therefore durable (R7).
         if 2 * open_round.min_contributors > commit.members:
             sum_size = self.anchor.vector.size if self.memory_policy.keeps_unconfirmed_sum else 0
@@ -700,7 +709,7 @@ class WorkerEngine:
         self.on_disconnect()  # A catch-up supersedes everything that came before it on this stream.
         snapshot = self.snapshot_receiver.begin(catch_up, config, self.anchor, is_first=not self.initialized)
         if not self.initialized and snapshot.indices is None and snapshot.values.size:
-            self.anchor.begin_receiving(snapshot.values[: self.layout.num_parameters])
+            self.anchor.begin_receiving_snapshot(snapshot.values[: self.layout.num_parameters])
         return self._apply_snapshot(snapshot) if snapshot.is_complete else []
 
     def _on_snapshot_chunk(self, chunk: SnapshotChunk) -> list[WorkerEffect]:
@@ -717,8 +726,10 @@ class WorkerEngine:
         self.snapshot_receiver.finish()
         missed_rounds = catch_up.position.round - self.last_round
         predecessor = None
-        if self.predecessor_may_be_active:
-            predecessor = PredecessorState(catch_up.base_round, last_included(anchor, self.incarnation))
+        if self.previous_process_may_be_running:
+            predecessor = PreviousProcessState(
+                catch_up.base_round, last_included_contribution(anchor, self.incarnation)
+            )
         before, after = anchor.apply_snapshot(snapshot)
         if not ends_with_async_round(catch_up.recent_rounds):
             self._progress.set_global_round(0)
@@ -726,7 +737,7 @@ class WorkerEngine:
         effects: list[WorkerEffect] = []
         if not self.initialized:
             effects += self._initialize_model(weights_differ=after.size > 0)
-        elif self._run.generation_changed:
+        elif self._run.was_restarted:
             effects += self._enter_next_generation()
         else:
             corrections = reconcile(
@@ -744,7 +755,7 @@ class WorkerEngine:
             effects += corrections
 
         if self.incarnation in anchor.roster:
-            self._membership.on_predecessor_replaced()
+            self._membership.on_previous_process_replaced()
         if self._awaits_resync:  # The snapshot was partial, but a diverged anchor needs a full one.
             return [*effects, SendMessage(ResyncRequest(anchor.position.round))]
         return [*effects, *self._send_ready(), *self._enter_round()]
@@ -764,12 +775,12 @@ class WorkerEngine:
 
     def _enter_next_generation(self) -> list[WorkerEffect]:
         """Return the effects that reset the local model after the run was rolled back or extended."""
-        config = self._run.enter_next_generation()
+        config = self._run.accept_restart()
         warning = LogWarning(
             f"the run was restarted from round {config.generation_round}: "
             f"worker {self.name} discards its own state and takes the global model"
         )
-        return [*discard_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
+        return [*discard_local_progress(self.contribution_log, self.anchor, self.anchor.buffers), warning]
 
     def _on_snapshot_request(self, kind: SnapshotKind) -> list[WorkerEffect]:
         """Send the anchor, either as the run's initial model or to a recovering server (R5)."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import Ready, WorkerMessage
 
 
 @dataclass(frozen=True, slots=True)
-class ServerRoute:
+class KnownServers:
     """What the worker reports about the servers that it knows, so that a minority cannot split the run (R9).
 
     Attributes:
@@ -63,15 +63,15 @@ class Membership:
         self.name = name
         self.secret = secret
         self.slot = slot
-        self.incarnation = make_incarnation(secret, self.incarnation[-4:])
+        self.incarnation = make_incarnation_id(secret, self.incarnation[-4:])
         self.predecessor_may_be_active = True
 
-    def on_predecessor_replaced(self) -> None:
+    def on_previous_process_replaced(self) -> None:
         """Record that the process that saved the checkpoint cannot contribute to any further round."""
         self.predecessor_may_be_active = False
 
-    def withhold_ready(self) -> None:
-        """Hold back Ready messages until `release_ready` is called."""
+    def delay_ready_message(self) -> None:
+        """Hold back Ready messages until `release_ready_message` is called."""
         self._withholds_ready = True
 
     def ready_messages(self, position: Position) -> list[WorkerMessage]:
@@ -79,7 +79,7 @@ class Membership:
         self._has_pending_ready = self._withholds_ready
         return [] if self._withholds_ready else [Ready(position)]
 
-    def release_ready(self, position: Position) -> list[WorkerMessage]:
+    def release_ready_message(self, position: Position) -> list[WorkerMessage]:
         """Stop withholding readiness, and return the deferred Ready message if there is one."""
         self._withholds_ready = False
         return self.ready_messages(position) if self._has_pending_ready else []

@@ -15,15 +15,15 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.protocol.inclusion import InclusionEntry
-from loscar_core.protocol.replica import Floats, positions_within, read_only_view
+from loscar_core.protocol.replica import Floats, read_only_view, selection_offsets_within
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
-from loscar_core.worker.effects import CorrectionUpdate, ModelUpdate, ResetUpdate, RoundResolved
+from loscar_core.worker.effects import ContributionsResolved, CorrectionUpdate, ModelUpdate, ResetUpdate
 
 
 @dataclass(frozen=True, slots=True)
-class PredecessorState:
+class PreviousProcessState:
     """What a resumed worker knew at its checkpoint, for detecting whether its previous process contributed afterwards.
 
     Attributes:
@@ -35,7 +35,7 @@ class PredecessorState:
     last_included: tuple[InclusionEntry, int]
 
 
-def last_included(anchor: Anchor, incarnation: bytes) -> tuple[InclusionEntry, int]:
+def last_included_contribution(anchor: Anchor, incarnation: bytes) -> tuple[InclusionEntry, int]:
     """Return the inclusion entry of a worker's last included contribution, and the term that closed its round."""
     entry = anchor.inclusion.latest_for_worker(incarnation)
     return entry, anchor.term_history.term_of(entry.round)
@@ -48,7 +48,7 @@ def reconcile(
     *,
     seed: int,
     residual_lost_round: int,
-    predecessor: PredecessorState | None,
+    predecessor: PreviousProcessState | None,
 ) -> list[ModelUpdate]:
     """Update the contribution log after a snapshot has replaced the anchor, and return corrections for the local model.
 
@@ -65,26 +65,26 @@ def reconcile(
     """
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     entry = anchor.inclusion.latest_for_worker(incarnation)
-    known_entry = entry if entry.round > 0 or anchor.inclusion.knows_outcome(incarnation, 1) else None
+    known_entry = entry if entry.round > 0 or anchor.inclusion.knows_if_included(incarnation, 1) else None
     is_ambiguous = known_entry is None and any(
         _is_inclusion_unknown(record, anchor, incarnation) for record in contribution_log.all_records()
     )
     corrections = contribution_log.reconcile(known_entry, anchor.position.round, anchor.term_history)
     resolved_round = max((record.plan.round for record in in_flight if record.decided), default=None)
-    updates: list[ModelUpdate] = [] if resolved_round is None else [RoundResolved(resolved_round)]
+    updates: list[ModelUpdate] = [] if resolved_round is None else [ContributionsResolved(resolved_round)]
     if is_ambiguous:
-        return updates + discard_progress(contribution_log, anchor)
+        return updates + discard_local_progress(contribution_log, anchor)
     for record, subtract, add_back in corrections:
-        if (sent := record.masked_values(subtract)) is not None:
+        if (sent := record.values_of_buckets(subtract)) is not None:
             updates.append(CorrectionUpdate(record.indexer, -sent))
-        if (sent := record.masked_values(add_back)) is not None:
+        if (sent := record.values_of_buckets(add_back)) is not None:
             updates.append(CorrectionUpdate(record.indexer, read_only_view(sent)))
     regained = [
         CorrectionUpdate(None, values)
-        for values in contribution_log.pop_abandoned_sums(known_entry, anchor.term_history)
+        for values in contribution_log.pop_sums_of_discarded_terms(known_entry, anchor.term_history)
     ]
     if predecessor is not None and _predecessor_contributed(contribution_log, anchor, incarnation, predecessor):
-        return [*updates, *regained, *discard_progress(contribution_log, anchor)]
+        return [*updates, *regained, *discard_local_progress(contribution_log, anchor)]
     restored = _restore_lost_residual(contribution_log, anchor, seed, residual_lost_round)
     if regained or restored or any(record.plan.kind is not RoundKind.FINAL for record, _, _ in corrections):
         contribution_log.mark_final_contributions_outdated()
@@ -103,20 +103,20 @@ def _is_inclusion_unknown(record: ContributionRecord, anchor: Anchor, incarnatio
     term = anchor.term_history.term_of(round_)
     if round_ > anchor.position.round or term in record.outcomes or term not in record.terms:
         return False
-    return not anchor.inclusion.knows_outcome(incarnation, round_)
+    return not anchor.inclusion.knows_if_included(incarnation, round_)
 
 
 def _predecessor_contributed(
-    contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PredecessorState
+    contribution_log: ContributionLog, anchor: Anchor, incarnation: bytes, predecessor: PreviousProcessState
 ) -> bool:
     """Return whether the anchor may include contributions that the previous process made after the checkpoint.
 
     The restored log lacks such contributions, so it is unknown how much of the restored progress they contained.
     """
-    last, term = last_included(anchor, incarnation)
+    last, term = last_included_contribution(anchor, incarnation)
     if (last, term) == predecessor.last_included:
         return False
-    if not anchor.inclusion.knows_outcome(incarnation, predecessor.last_common_round + 1):
+    if not anchor.inclusion.knows_if_included(incarnation, predecessor.last_common_round + 1):
         return True
     matching = next((record for record in contribution_log.all_records() if record.sort_key == last.sort_key), None)
     return last.round > predecessor.last_common_round and (matching is None or term not in matching.terms)
@@ -153,13 +153,13 @@ def _uncovered_values(record: ContributionRecord, anchor: Anchor, seed: int, res
     for plan in plans:
         covered = plan.indexer(seed, anchor.vector.size)
         if isinstance(covered, slice):
-            values[positions_within(record.indexer, covered.start, covered.stop)] = 0
+            values[selection_offsets_within(record.indexer, covered.start, covered.stop)] = 0
         else:
             values[np.isin(record.indices, covered, assume_unique=True)] = 0
     return values
 
 
-def discard_progress(
+def discard_local_progress(
     contribution_log: ContributionLog, anchor: Anchor, buffers: Floats | None = None
 ) -> list[ModelUpdate]:
     """Clear the contribution log, and return updates that reset the model to the anchor and to `buffers`, if given."""
@@ -168,4 +168,4 @@ def discard_progress(
         contribution_log.record_outcome(record, 0)
     contribution_log.clear()
     reset = ResetUpdate(None, anchor.vector.copy(), buffers)
-    return [reset, RoundResolved(max(record.plan.round for record in in_flight))] if in_flight else [reset]
+    return [reset, ContributionsResolved(max(record.plan.round for record in in_flight))] if in_flight else [reset]

@@ -15,9 +15,9 @@ from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.buffers import from_bytes, to_bytes
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats, positions_within
+from loscar_core.protocol.replica import Floats, selection_offsets_within
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.protocol.topk_chunks import SparseBucket, encode_sparse_chunks
 from loscar_core.selection.selectors import Indexer, as_indices, indexer_size
 from loscar_core.worker.contribution_log import ContributionRecord
@@ -67,7 +67,7 @@ class WorkerRound:
         seed: int,
         num_parameters: int,
         buffer_size: int,
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         array_pool: ArrayPool | None = None,
     ) -> None:
         self.plan = plan
@@ -88,7 +88,7 @@ class WorkerRound:
         """The aggregate at the coordinates `indexer`, float32; allocated on first use and valid once `is_complete`."""
         return self._array_pool.allocate(0 if self.plan.is_top_k else indexer_size(self.candidate_indexer))
 
-    def announce(self, *, contributed: bool, pause_s: float) -> RoundOpened:
+    def request_model_snapshot(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a new effect that requests a snapshot, and invalidate the earlier announcements."""
         self.announcement = RoundOpened(self.plan, self.candidate_indexer, contributed, pause_s)
         return self.announcement
@@ -262,11 +262,11 @@ class WorkerRound:
         self._skipped_starts.append(self.buckets[chunk.bucket].start)
         return True
 
-    def has_skipped_below(self, num_received: int) -> bool:
+    def has_skipped_chunk_before(self, num_received: int) -> bool:
         """Return whether a skipped bucket contains a coordinate below `num_received`."""
         if not self._skipped_starts:
             return False
-        received_positions: int = positions_within(self.candidate_indexer, 0, num_received).stop
+        received_positions: int = selection_offsets_within(self.candidate_indexer, 0, num_received).stop
         return min(self._skipped_starts) < received_positions
 
     def _add_parameter_chunk(self, bucket: Bucket, chunk: AggregateChunk) -> None:
@@ -321,7 +321,7 @@ class WorkerRound:
         Returns:
             Float32 values at `indexer`, with 0 in the other buckets. None if `mask` selects no parameter bucket.
         """
-        return record.masked_values(mask)
+        return record.values_of_buckets(mask)
 
 
 class TopKWorkerRound(WorkerRound):
@@ -333,7 +333,7 @@ class TopKWorkerRound(WorkerRound):
         seed: int,
         num_parameters: int,
         buffer_size: int,
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         array_pool: ArrayPool | None = None,
     ) -> None:
         super().__init__(plan, seed, num_parameters, buffer_size, sizes, array_pool)
@@ -343,7 +343,7 @@ class TopKWorkerRound(WorkerRound):
     def _encode(self, delta: Floats | BFloat16Bits, template: Contribution, message_bytes: int) -> ContributionRecord:
         delta = _to_float32(delta)
         try:
-            chosen = self.plan.selection.selector.choose(delta, self.plan.count)
+            chosen = self.plan.selection.selector.choose_values_to_send(delta, self.plan.count)
         except NonFiniteError:
             require_finite(delta, "the model's progress")
             raise
@@ -441,7 +441,7 @@ def make_worker_round(
     seed: int,
     num_parameters: int,
     buffer_size: int,
-    sizes: Sizes = Sizes(),
+    sizes: TransferSizes = TransferSizes(),
     array_pool: ArrayPool | None = None,
 ) -> WorkerRound:
     """Create a `TopKWorkerRound` for a top-k plan, and a `WorkerRound` for any other plan."""

@@ -35,7 +35,7 @@ class JoinedRun:
         self._next_config: RunConfig | None = None  # Replaces `config` once the new generation's snapshot has arrived.
 
     @property
-    def generation_changed(self) -> bool:
+    def was_restarted(self) -> bool:
         """Whether the run was rolled back or extended, and the worker still has the state from before."""
         return self._next_config is not None
 
@@ -45,7 +45,7 @@ class JoinedRun:
             raise MalformedMessageError("the first message of a server must be a welcome")
         return self.config
 
-    def pin(self, run_id: bytes) -> None:
+    def restrict_to(self, run_id: bytes) -> None:
         """Accept only the run with this ID from now on."""
         self.run_id = run_id
         self.accepts_any_run = False
@@ -59,8 +59,8 @@ class JoinedRun:
     def mark_initialized(self) -> None:
         self.initialized = True
 
-    def track_generation(self, welcome: Welcome) -> None:
-        """Set `generation_changed` according to a welcome, and drop a stop request for an abandoned generation."""
+    def detect_restart(self, welcome: Welcome) -> None:
+        """Set `was_restarted` according to a welcome, and drop a stop request for an abandoned generation."""
         self._next_config = None
         if self.config is None or not self.initialized or welcome.recovering:
             return
@@ -68,7 +68,7 @@ class JoinedRun:
             self._next_config = welcome.config
             self.stop_request = None
 
-    def enter_next_generation(self) -> RunConfig:
+    def accept_restart(self) -> RunConfig:
         """Switch to the configuration of the new generation, whose snapshot has arrived, and return it."""
         self.config = self._next_config
         self._next_config = None
@@ -88,7 +88,7 @@ class JoinedRun:
 
         A recovering server gets both from the workers, and a new generation applies only together with its snapshot.
         """
-        return not (welcome.recovering and self.initialized) and not self.generation_changed
+        return not (welcome.recovering and self.initialized) and not self.was_restarted
 
     def on_welcome(self, welcome: Welcome) -> None:
         self.run_id = welcome.run_id
@@ -129,7 +129,7 @@ class RunProgress:
         """Reset the terms, because the worker moves to a run with a history of its own."""
         self.term = self.highest_seen_term = 0
 
-    def forget_generation(self) -> None:
+    def reset_after_restart(self) -> None:
         """Reset the terms and the step count, because the history that they belong to was abandoned."""
         self.forget_terms()
         self.global_steps = 0

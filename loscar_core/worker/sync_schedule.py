@@ -13,7 +13,7 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.effects import AggregateUpdate, ModelUpdate, RoundOpened
 
 
-class Action(Enum):
+class TrainingAction(Enum):
     """The next thing that the training thread has to do."""
 
     TRAIN = "train"
@@ -66,7 +66,7 @@ class SyncSchedule:
         self.steps_since_merge += 1
         self.steps_since_snapshot += 1
 
-    def next_action(self, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
+    def next_action(self, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
         """Return the next action between two optimizer steps. Call it again after every SNAPSHOT and MERGE.
 
         Args:
@@ -81,27 +81,35 @@ class SyncSchedule:
             # Delay an aggregate until Q steps after its own snapshot (R15). No step follows a final snapshot (R14).
             is_awaited = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
             if is_awaited and not self.in_final_round and self._needs_overlap_steps():
-                return Action.TRAIN
-            return Action.MERGE
+                return TrainingAction.TRAIN
+            return TrainingAction.MERGE
         if opened is not None and opened.contributed and self.in_flight_round is None:
             self.on_snapshot(opened.plan)
         if self.in_flight_round is not None:
             if self.in_final_round:
-                return Action.WAIT
+                return TrainingAction.WAIT
             # With a fixed Q, the aggregate has to be merged at exactly that step, so training waits for it.
-            return Action.WAIT if self.overlap_steps is not None and not self._needs_overlap_steps() else Action.TRAIN
+            return (
+                TrainingAction.WAIT
+                if self.overlap_steps is not None and not self._needs_overlap_steps()
+                else TrainingAction.TRAIN
+            )
         if opened is not None and opened.plan.kind.ends_training:
-            return Action.SNAPSHOT
+            return TrainingAction.SNAPSHOT
         if opened is not None:
             self._training_ended = False  # The run was recovered from a state before its final round.
         if self._training_ended:
-            return Action.WAIT
+            return TrainingAction.WAIT
         if not self._is_snapshot_due(now):
-            return Action.TRAIN
+            return TrainingAction.TRAIN
         if opened is not None:
-            return Action.SNAPSHOT
+            return TrainingAction.SNAPSHOT
         # The round is late. Only with fixed N and Q does training wait for it, to keep runs reproducible.
-        return Action.WAIT if self.overlap_steps is not None and self.local_steps is not None else Action.TRAIN
+        return (
+            TrainingAction.WAIT
+            if self.overlap_steps is not None and self.local_steps is not None
+            else TrainingAction.TRAIN
+        )
 
     def on_snapshot(self, plan: RoundPlan) -> None:
         """Record that a snapshot was taken for the round of `plan`."""

@@ -21,7 +21,7 @@ from loscar_core.errors import (
     MalformedMessageError,
     RejectedError,
 )
-from loscar_core.server.membership.member import Caller
+from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
@@ -38,7 +38,7 @@ Continuation = Callable[[Any], Awaitable[grpc.RpcMethodHandler]]
 HEALTH_CHECK_METHOD = "/grpc.health.v1.Health/Check"
 HEALTHY_RESPONSE = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING).SerializeToString()
 MAX_UNAUTHENTICATED_PER_HOST = 16
-MAX_UNAUTHENTICATED_SCANS = 5
+MAX_SCANS_WITHOUT_AUTHENTICATION = 5
 """A connection is closed once this many consecutive scans have found it without an authenticated call."""
 
 MAX_HEALTH_CHECKS_PER_HOST = 4
@@ -74,12 +74,12 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self.num_fetches = 0
         self.revoked_names: frozenset[str] = frozenset()
 
-    async def identify_caller(self, context: Context) -> Caller:
+    async def identify_caller(self, context: Context) -> CallerIdentity:
         """Return the address, join URL name and permissions of an authenticated call."""
         if not isinstance(self._token, JoinUrlIssuer):
-            return Caller(peer_host(context))
+            return CallerIdentity(peer_host(context))
         name = self._join_url_name(context)
-        return Caller(peer_host(context), name, await asyncio.to_thread(self._token.may_stop, name))
+        return CallerIdentity(peer_host(context), name, await asyncio.to_thread(self._token.may_stop, name))
 
     def _join_url_name(self, context: Context) -> str:
         """Return the name in the token of a call that was authenticated with a join URL."""
@@ -106,7 +106,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """
         scan_counts: Counter[PeerAddress] = Counter()
         while self._token is not None:
-            await asyncio.sleep(self.limits.hello_timeout_s / MAX_UNAUTHENTICATED_SCANS)
+            await asyncio.sleep(self.limits.hello_timeout_s / MAX_SCANS_WITHOUT_AUTHENTICATION)
             if isinstance(self._token, JoinUrlIssuer):
                 with contextlib.suppress(OSError):
                     self.revoked_names = frozenset(await asyncio.to_thread(self._token.read_revoked_names))
@@ -118,7 +118,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             host_counts = Counter(host for host, _ in scan_counts)
             for peer, count in scan_counts.most_common():
                 is_over_host_limit = count > 1 and host_counts[peer[0]] > MAX_UNAUTHENTICATED_PER_HOST
-                if count >= MAX_UNAUTHENTICATED_SCANS or is_over_host_limit:
+                if count >= MAX_SCANS_WITHOUT_AUTHENTICATION or is_over_host_limit:
                     host_counts[peer[0]] -= 1
                     close_connection(connections[peer], peer)
                     self.record_rejection(peer[0], "", AuthenticationError("no authenticated call in time"))
@@ -223,10 +223,10 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             if not write_task.done():
                 write_task.cancel()
         if write_task.cancelled() or not write_task.done():
-            await self.reject(context, stall_error(self.limits.stall_timeout_s))
+            await self.reject(context, slow_reader_error(self.limits.stall_timeout_s))
         write_task.result()
 
 
-def stall_error(seconds: float) -> RejectedError:
+def slow_reader_error(seconds: float) -> RejectedError:
     """Return the error that closes a stream whose peer has read nothing for `seconds`."""
     return RejectedError(f"the client has read nothing for {seconds:g} s")

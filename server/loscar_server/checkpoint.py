@@ -52,7 +52,7 @@ NUM_RECENT_CHECKPOINTS = 3
 LATEST_FILE = "latest.json"
 """Names the newest checkpoint and its generation. If the user deletes that checkpoint, the run is rolled back."""
 
-ABANDONED_DIR = "abandoned"
+ROLLED_BACK_DIR = "abandoned"
 """Subdirectory that receives the checkpoints undone by the last rollback."""
 
 
@@ -156,7 +156,7 @@ class CheckpointStore:
         self._discard_partial()
         os.close(self._lock)
 
-    def allocate_copy(self, size: int) -> Floats | None:
+    def allocate_file_backed_array(self, size: int) -> Floats | None:
         """Allocate a file-backed array of `size` float32 values to copy the model into.
 
         The operating system can page the array out, so the server needs no memory for a second model. Allocation takes
@@ -167,7 +167,7 @@ class CheckpointStore:
         """
         return allocate_file_backed(size, self.directory) if 4 * size >= _MIN_MAPPED_BYTES else None
 
-    def write_final_range(self, vector: Floats, span: slice) -> None:
+    def write_final_parameter_range(self, vector: Floats, span: slice) -> None:
         """Write a range of parameters that will no longer change, in advance of the final checkpoint.
 
         This blocks on the disk. If it fails, the final checkpoint is later written in full like any other.
@@ -240,7 +240,7 @@ class CheckpointStore:
         while len(paths) > self.max_checkpoints or (
             len(paths) > NUM_RECENT_CHECKPOINTS and shutil.disk_usage(self.directory).free < needed_bytes
         ):
-            index = find_most_redundant([_term_and_round(path)[1] for path in paths])
+            index = choose_checkpoint_to_prune([_term_and_round(path)[1] for path in paths])
             paths.pop(index).unlink(missing_ok=True)
 
     def _sync_directory(self) -> None:
@@ -316,10 +316,10 @@ class CheckpointStore:
         latest, _ = self._read_latest()
         return latest is not None and all(_term_and_round(path) < _term_and_round(latest) for path in self.list_paths())
 
-    def restart_from(self, saved: SavedState) -> SavedState:
+    def roll_back_to(self, saved: SavedState) -> SavedState:
         """Write `saved` as the newest checkpoint of a new generation, and return the new state.
 
-        Workers discard replicas of earlier generations. Checkpoints of later rounds are moved to `ABANDONED_DIR`,
+        Workers discard replicas of earlier generations. Checkpoints of later rounds are moved to `ROLLED_BACK_DIR`,
         replacing those of an earlier rollback.
 
         Raises:
@@ -330,15 +330,15 @@ class CheckpointStore:
         # The time makes the generation new even if the directory was restored from a backup.
         generation = max(saved.config.generation + 1, latest_generation + 1, time.time_ns() // 10**6)
         term = 1 + max([saved.term, *(_term_and_round(path)[0] for path in (*paths, latest) if path is not None)])
-        state = replace(saved.with_generation(generation), term=term)
+        state = replace(saved.with_restart_generation(generation), term=term)
         newest = self._write_file(state)
         if abandoned := [
             path for path in paths if _term_and_round(path)[1] > saved.replica.position.round and path.exists()
         ]:
-            shutil.rmtree(self.directory / ABANDONED_DIR, ignore_errors=True)
-            (self.directory / ABANDONED_DIR).mkdir()
+            shutil.rmtree(self.directory / ROLLED_BACK_DIR, ignore_errors=True)
+            (self.directory / ROLLED_BACK_DIR).mkdir()
             for path in abandoned:
-                path.rename(self.directory / ABANDONED_DIR / path.name)
+                path.rename(self.directory / ROLLED_BACK_DIR / path.name)
         self._prune(newest)
         return state
 
@@ -355,7 +355,7 @@ def _complete_partial(partial: PartialCheckpoint, path: Path, header: bytes, arr
     return True
 
 
-def find_most_redundant(rounds: list[int]) -> int:
+def choose_checkpoint_to_prune(rounds: list[int]) -> int:
     """Return the index of the checkpoint whose removal leaves the smallest gap relative to its age.
 
     The newest `NUM_RECENT_CHECKPOINTS` and, if possible, the oldest are never chosen.

@@ -12,8 +12,8 @@ from loscar_core.protocol.history import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.state_copy import copy_state
 
@@ -35,7 +35,7 @@ class CheckpointSaver:
         saved_position: Position of the last checkpoint that this saver wrote, or None.
     """
 
-    def __init__(self, store: CheckpointStore, machine: ServerMachine, interval_s: float) -> None:
+    def __init__(self, store: CheckpointStore, machine: ServerStateMachine, interval_s: float) -> None:
         self._store = store
         self._machine = machine
         self._interval_s = interval_s
@@ -47,7 +47,7 @@ class CheckpointSaver:
         self._range_task: asyncio.Task[None] | None = None
         self._closed = False
 
-    def on_effect(self, effect: fx.ServerEffect) -> None:
+    def on_server_event(self, effect: fx.ServerEffect) -> None:
         """Start an early checkpoint, or write a range of the final model, if the effect calls for it."""
         if self._closed:
             return
@@ -56,7 +56,7 @@ class CheckpointSaver:
         if not isinstance(effect, fx.RoundCommitted):
             return
         if effect.plan.kind is RoundKind.FULL_SYNC:
-            next_round = self._machine.open_round
+            next_round = self._machine.current_round
             is_sync_complete = next_round is None or next_round.plan.kind is not RoundKind.FULL_SYNC
             # Only a few checkpoints are kept, so they should not follow each other too closely.
             if is_sync_complete and time.monotonic() >= self._saved_at_s + self._interval_s / 2:
@@ -99,7 +99,7 @@ class CheckpointSaver:
     def _end_reasons(self) -> tuple[str, str]:
         """The `finish_reason` and `pending_stop_reason` that a checkpoint would have if it were written now."""
         machine = self._machine
-        if machine.phase is Phase.FINISHED:
+        if machine.phase is ServerPhase.FINISHED:
             return machine.stop_reason or "", ""
         return "", "" if machine.stop_request is None else machine.stop_request.reason
 
@@ -112,7 +112,7 @@ class CheckpointSaver:
 
     async def _write(self) -> None:
         try:
-            state = await copy_state(self._machine, self._store.allocate_copy)
+            state = await copy_state(self._machine, self._store.allocate_file_backed_array)
             if state is None:
                 return  # A recovery has discarded the state in the meantime.
             if self._range_task is not None:
@@ -120,7 +120,7 @@ class CheckpointSaver:
             path = await asyncio.to_thread(self._store.write, state)
         except Exception as error:  # Training without checkpoints is better than stopping the run.
             reason = error.strerror if isinstance(error, OSError) else repr(error)
-            if self._machine.phase is Phase.FINISHED:
+            if self._machine.phase is ServerPhase.FINISHED:
                 log.error("the final model could not be saved: %s; retrying until this server exits", reason)
             else:
                 log.error("no checkpoint could be written: %s; training continues, and the last one is kept", reason)
@@ -135,7 +135,7 @@ class CheckpointSaver:
         machine = self._machine
         if machine.replica is None or plan.selection is not SelectionKind.RANGE:
             return
-        if machine.phase is Phase.FINISHED:
+        if machine.phase is ServerPhase.FINISHED:
             return  # The final checkpoint already covers this range.
         vector = machine.replica.vector
         span = plan.indexer(machine.config.seed, vector.size)
@@ -145,6 +145,6 @@ class CheckpointSaver:
         async def write_range() -> None:
             if previous_task is not None:
                 await previous_task
-            await asyncio.to_thread(self._store.write_final_range, vector, span)
+            await asyncio.to_thread(self._store.write_final_parameter_range, vector, span)
 
         self._range_task = asyncio.create_task(write_range(), name="write final range")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-MAX_CLOCK_GAP_S = 3.0
+SUSPEND_DETECTION_GAP_S = 3.0
 """A running server reads the clock every second, so a longer gap than this means that it was suspended."""
 
 
@@ -23,6 +23,6 @@ class UptimeClock:
         now = time.monotonic()
         gap_s = now - self._last_read_s
         self._last_read_s = now
-        if gap_s > MAX_CLOCK_GAP_S:
+        if gap_s > SUSPEND_DETECTION_GAP_S:
             self._suspended_s += gap_s
         return now - self._suspended_s

@@ -148,7 +148,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
             return {"event": "finished", "text": reason}
         case fx.SteppedDown(detail):
             return {"event": "stepped-down", "text": detail}
-        case fx.Notice(text):
+        case fx.LogLine(text):
             return {"event": "notice", "text": text}
         case _:
             return None

@@ -10,7 +10,7 @@ from loscar_core.protocol.messages import HeartbeatReply
 from loscar_core.server import effects as fx
 
 
-class FinalSaveGate:
+class FinalCheckpointGate:
     """Defers the state machine's effects while the final checkpoint is being written.
 
     Workers exit as soon as they learn that the run has finished. If the server crashed after that but before saving,
@@ -59,7 +59,7 @@ class FinalSaveGate:
 def _is_urgent(effect: fx.ServerEffect) -> bool:
     """Return whether an effect must not be deferred, because it keeps a stream alive or rejects one."""
     match effect:
-        case fx.Send(message=HeartbeatReply()) | fx.Rejected() | fx.Close(error=LoscarError()):
+        case fx.SendToPeers(message=HeartbeatReply()) | fx.StreamRejected() | fx.CloseStream(error=LoscarError()):
             return True
         case _:
             return False

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from loscar_core.compression.integers import DIGITS_PER_DTYPE, split_digits
+from loscar_core.compression.integers import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
 from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
 from loscar_core.protocol.layout import Layout, TensorSpec, require_same_layout, tensor_offsets, unsharded_tensor
 from loscar_core.protocol.replica import Floats
@@ -93,8 +93,10 @@ class InitialModelFile:
     def _shard_values(self, spec: TensorSpec) -> NDArray[Any]:
         tensor, start, stop = unsharded_tensor(spec)
         values = self._tensor_values(tensor.name)
-        if tensor.dtype in DIGITS_PER_DTYPE:
-            return np.stack(split_digits(values.astype(np.int64), DIGITS_PER_DTYPE[tensor.dtype]), axis=1).ravel()
+        if tensor.dtype in FLOATS_PER_INTEGER_DTYPE:
+            return np.stack(
+                split_integers_into_floats(values.astype(np.int64), FLOATS_PER_INTEGER_DTYPE[tensor.dtype]), axis=1
+            ).ravel()
         return values[start:stop]
 
     def _tensor_values(self, name: str) -> NDArray[Any]:

@@ -23,12 +23,12 @@ from prometheus_client.registry import Collector
 from loscar_core import errors
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.inclusion import decode_bitmap
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numeric_fields
 from loscar_server.service import ParameterService
 
@@ -61,7 +61,7 @@ _ERRORS: tuple[type[errors.LoscarError], ...] = (
 ERROR_LABELS = [error.__name__ for error in _ERRORS]
 """Error classes that label rejections; `LoscarError` stands for all other classes."""
 
-REASON_LABELS = [REASON_LATE, *(reason.value for reason in Reason)]
+REASON_LABELS = [REASON_LATE, *(reason.value for reason in LeaveReason)]
 REASONS_BY_OUTCOME = {
     "included": [COMPLETE],
     "partial": REASON_LABELS,
@@ -130,13 +130,13 @@ class ServerMetrics(Collector):
     def record(self, effect: fx.ServerEffect) -> None:
         """Update the counters for an effect of the state machine. Must be called for every effect, in order."""
         match effect:
-            case fx.Rejected(_, error):
+            case fx.StreamRejected(_, error):
                 self._last_rejection = error_label(type(error).__name__)
             case fx.MemberLeft(departure):
-                # If the worker was rejected, the `Rejected` effect with the error came just before.
+                # If the worker was rejected, the `StreamRejected` effect with the error came just before.
                 self._detect_round_restart()
                 if self._round is not None and departure.slot in self._round.slots:
-                    if departure.reason is Reason.REJECTED:
+                    if departure.reason is LeaveReason.REJECTED:
                         self._departed[departure.slot] = ("rejected", self._last_rejection)
                     else:
                         self._departed[departure.slot] = ("missed", departure.reason.value)
@@ -151,12 +151,12 @@ class ServerMetrics(Collector):
                 pass
 
     def _track_open_round(self) -> None:
-        self._round = None if self._service is None else self._service.machine.open_round
+        self._round = None if self._service is None else self._service.machine.current_round
         self._departed.clear()
 
     def _detect_round_restart(self) -> None:
         """Reset the per-round state if the open round was restarted because all its workers left."""
-        current = None if self._service is None else self._service.machine.open_round
+        current = None if self._service is None else self._service.machine.current_round
         tracked = self._round
         if current is None or tracked is None:
             return
@@ -185,7 +185,7 @@ class ServerMetrics(Collector):
             outcome, reason = ("missed", REASON_LATE) if slot in late else self._departed[slot]
             if slot in partial:
                 if outcome == "rejected":
-                    reason = Reason.REJECTED.value
+                    reason = LeaveReason.REJECTED.value
                 outcome = "partial"
             self._contributions.labels(outcome, reason).inc()
 
@@ -234,7 +234,7 @@ class ServerMetrics(Collector):
         phases = GaugeMetricFamily(
             "loscar_server_phase", "1 for the current phase of the run, otherwise 0.", labels=["phase"]
         )
-        for phase in Phase:
+        for phase in ServerPhase:
             phases.add_metric([phase.value], int(status.phase == phase))
         yield phases
         for name, value in numeric_fields(status).items():
@@ -274,7 +274,7 @@ def _departure_and_rejection_metrics(status: RunStatus) -> Iterator[Metric]:
     departures = CounterMetricFamily(
         "loscar_server_departures", "Workers that left the run, by reason.", labels=["reason"]
     )
-    for reason in Reason:
+    for reason in LeaveReason:
         departures.add_metric([reason.value], status.departure_counts.get(reason, 0))
     yield departures
     rejections = CounterMetricFamily(

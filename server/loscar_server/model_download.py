@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from loscar_core.errors import ModelUnavailableError
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_to_pb, position_to_pb
 from loscar_server.admission import AdmissionInterceptor, Context
@@ -30,7 +30,7 @@ class ModelDownloads:
 
     def __init__(
         self,
-        machine: ServerMachine,
+        machine: ServerStateMachine,
         admission: AdmissionInterceptor,
         on_effect: Callable[[fx.ServerEffect], None],
         allocate_copy: CopyAllocator | None,
@@ -39,7 +39,9 @@ class ModelDownloads:
         self._admission = admission
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
-        self._copy_task: asyncio.Task[Replica | None] | None = None  # Kept only while a download is in progress.
+        self._copy_task: asyncio.Task[GlobalModelReplica | None] | None = (
+            None  # Kept only while a download is in progress.
+        )
 
     async def fetch_model(self, data: bytes, context: Context) -> None:
         """Stream the global model of one committed round to the caller."""
@@ -47,7 +49,7 @@ class ModelDownloads:
         try:
             async with self._admission.admit_fetch(context):
                 caller = await self._admission.identify_caller(context)
-                self._on_effect(fx.Notice(f"a client ({caller}) fetches the model"))
+                self._on_effect(fx.LogLine(f"a client ({caller}) fetches the model"))
                 await self._send_model(context)
         finally:
             if not self._admission.num_fetches:
@@ -67,17 +69,17 @@ class ModelDownloads:
                 chunk.position.CopyFrom(position_to_pb(replica.position))
             await self._admission.write_or_reject(context, chunk.SerializeToString())
 
-    async def _get_or_copy_replica(self) -> Replica | None:
+    async def _get_or_copy_replica(self) -> GlobalModelReplica | None:
         """Return a copy of the server's replica, reusing a copy that is in progress or still up to date."""
         task = self._copy_task
         if task is None or (task.done() and _position(task.result()) != _position(self._machine.replica)):
             task = self._copy_task = asyncio.create_task(self._copy_replica(), name="copy model")
         return await asyncio.shield(task)
 
-    async def _copy_replica(self) -> Replica | None:
+    async def _copy_replica(self) -> GlobalModelReplica | None:
         state = await copy_state(self._machine, self._allocate_copy)
         return None if state is None else state.replica
 
 
-def _position(replica: Replica | None) -> Position | None:
+def _position(replica: GlobalModelReplica | None) -> Position | None:
     return None if replica is None else replica.position

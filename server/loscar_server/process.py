@@ -24,8 +24,8 @@ from loscar_core.errors import (
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.history import Position
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.server.status import config_to_dict
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.address import check_port_free, format_address, parse_address
@@ -72,13 +72,13 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return logging.INFO, f"run finished: {reason}"
         case fx.SteppedDown(detail):
             return logging.WARNING, f"stepping down: {detail}"
-        case fx.Notice(text, is_warning):
+        case fx.LogLine(text, is_warning):
             return logging.WARNING if is_warning else logging.INFO, text
         case _:
             return None
 
 
-def _make_machine(options: ServerOptions, start: StartState) -> ServerMachine:
+def _make_machine(options: ServerOptions, start: StartState) -> ServerStateMachine:
     saved = start.saved
     limits = replace(options.limits, file_allocator=allocate_in_temp_file)
     if options.init_from is not None and saved is None:  # The file may be gone by the time a run is resumed.
@@ -89,7 +89,7 @@ def _make_machine(options: ServerOptions, start: StartState) -> ServerMachine:
         # The user chose this state, so a majority of its workers does not have to confirm it.
         limits = replace(limits, minority=saved.replica.position)
     run_id = run_id_from_name(start.run_name) if start.run_name else os.urandom(16)
-    return ServerMachine(replace(options.config, name=start.run_name), limits, run_id, time.monotonic(), saved)
+    return ServerStateMachine(replace(options.config, name=start.run_name), limits, run_id, time.monotonic(), saved)
 
 
 def _claim_directory(store: CheckpointStore, run_name: str) -> None:
@@ -105,7 +105,7 @@ class ServerProcess:
 
     Args:
         options: Configuration of the server and its run.
-        on_effect: Called with every effect of the state machine other than `Send` and `Close`.
+        on_effect: Called with every effect of the state machine other than `SendToPeers` and `Close`.
 
     Attributes:
         address: HOST:PORT on which the server listens; empty before `start`.
@@ -139,7 +139,7 @@ class ServerProcess:
             self._handle_effect,
             options.stream_limits,
             save_final_state=None if self._saver is None else self._saver.save,
-            allocate_copy=None if store is None else store.allocate_copy,
+            allocate_copy=None if store is None else store.allocate_file_backed_array,
         )
         if start.saved is not None and start.saved.finish_reason:
             self._report_ignored_options()
@@ -163,7 +163,7 @@ class ServerProcess:
                 log.info("memory policy: %s", aggregator.memory_policy.describe())
             self._report_ignored_options()
         if self._saver is not None:
-            self._saver.on_effect(effect)
+            self._saver.on_server_event(effect)
         if self._on_effect is not None:
             self._on_effect(effect)
 
@@ -320,7 +320,7 @@ async def serve(
             if is_repeated:
                 log.warning("exiting immediately; only the workers hold the unsaved progress")
                 os._exit(InterruptedRunError.exit_code)  # sys.exit would wait for a thread that is stuck on the disk.
-        elif machine.phase is Phase.FINISHED:
+        elif machine.phase is ServerPhase.FINISHED:
             # The first signal ends the linger period. The second ends the wait for workers to get the final model.
             if exit_requested.is_set():
                 pause_requested.set()
@@ -375,7 +375,7 @@ async def _wait_for_clients(service: ParameterService, *, linger_skipped: bool) 
 
     If the linger period was cut short, also give monitoring clients time to see that the run has finished.
     """
-    await service.wait_for_final_delivery()
+    await service.wait_for_final_model_delivery()
     if linger_skipped:
         await service.wait_for_status_clients()
     await service.wait_for_fetches()

@@ -95,11 +95,11 @@ def _restart_if_requested(store: CheckpointStore, saved: SavedState, options: Se
         )
     elif store.was_newest_deleted:
         log.warning("rolling the run back to round %d, since the newer checkpoints were deleted", round_)
-    elif saved.is_extended_by(options.config):
+    elif saved.is_continued_by_higher_limit(options.config):
         log.warning("extending the finished run from round %d", round_)
     else:
         return None
     try:
-        return store.restart_from(saved)
+        return store.roll_back_to(saved)
     except OSError as error:
         raise ResourceError(f"checkpoints in {store.directory}: {error.strerror or error}") from None

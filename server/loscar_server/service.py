@@ -21,8 +21,8 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.server import effects as fx
 from loscar_core.server.allreduce import AllReducer
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.server.status import RunStatus, build_status
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_to_pb, sanitize_text
@@ -32,10 +32,10 @@ from loscar_proto.rpc.channel import SERVICE_NAME
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox
-from loscar_server.admission import AdmissionInterceptor, Context, stall_error
+from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
 from loscar_server.clock import UptimeClock
 from loscar_server.config import StreamLimits
-from loscar_server.final_save import FinalSaveGate
+from loscar_server.final_save import FinalCheckpointGate
 from loscar_server.model_download import ModelDownloads
 from loscar_server.rejections import RejectionTable
 from loscar_server.state_copy import CopyAllocator, copy_state
@@ -61,16 +61,16 @@ STOP_ACK_TIMEOUT_S = 5.0
 
 MAX_STATUS_POLL_INTERVAL_S = 1.5
 """Upper bound on the interval at which monitoring clients poll the status."""
-MAX_TICK_S = 1.0
+MAX_TICK_INTERVAL_S = 1.0
 
 
 class ParameterService:
-    """Implements the `ParameterServer` gRPC service on top of a `ServerMachine`.
+    """Implements the `ParameterServer` gRPC service on top of a `ServerStateMachine`.
 
     Args:
         machine: State machine of the run, whose times are based on `time.monotonic()`.
         token: Bearer token that calls must present, the issuer of join URLs, or None to admit all calls.
-        on_effect: Called in order with every effect other than `Send` and `Close`.
+        on_effect: Called in order with every effect other than `SendToPeers` and `Close`.
         stream_limits: Limits on streams and joins.
         save_final_state: Writes the final checkpoint. Workers learn that the run has finished only after it returns.
         allocate_copy: Allocates the arrays that the run's state is copied into.
@@ -84,7 +84,7 @@ class ParameterService:
 
     def __init__(
         self,
-        machine: ServerMachine,
+        machine: ServerStateMachine,
         token: str | JoinUrlIssuer | None,
         on_effect: Callable[[fx.ServerEffect], None],
         stream_limits: StreamLimits | None = None,
@@ -101,14 +101,14 @@ class ParameterService:
         self._allocate_copy = allocate_copy
         self._streams = StreamTable()
         self._all_reducer = AllReducer(machine, self.admission.limits.max_all_reduce_bytes)
-        self._final_save = FinalSaveGate(save_final_state, self._apply_effects)
+        self._final_save = FinalCheckpointGate(save_final_state, self._apply_effects)
         self._stop_replicated = asyncio.Event()
         self._last_status_call_s = -math.inf
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> ServerPhase:
         """Phase of the run, which is reported as running until the final checkpoint has been written."""
-        return Phase.RUNNING if self._final_save.is_saving else self.machine.phase
+        return ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase
 
     @property
     def rejections(self) -> RejectionTable:
@@ -117,7 +117,7 @@ class ParameterService:
 
     # --- streams --------------------------------------------------------------------------------------------
 
-    async def train(self, _: AsyncIterator[bytes], context: Context) -> None:
+    async def handle_train_stream(self, _: AsyncIterator[bytes], context: Context) -> None:
         """Serve one worker's `Train` stream until either side closes it."""
         async with self.admission.admit_member(context):
             outbox = Outbox(self.clock)
@@ -176,7 +176,7 @@ class ParameterService:
                     self._poll_all_reduces()
                 return
             effects = self.machine.on_message(peer, message, now, stream.caller)
-            if isinstance(message, StopRun) and self.machine.stop_is_replicated:
+            if isinstance(message, StopRun) and self.machine.is_stop_request_replicated:
                 self._stop_replicated.set()
         except LoscarError as error:
             effects = self.machine.reject(peer, error, now)
@@ -192,7 +192,7 @@ class ParameterService:
 
     async def _write(self, peer: int, outbox: Outbox, context: Context) -> None:
         def on_drained() -> None:
-            self._apply_effects(self.machine.on_drained(peer, self.clock()))
+            self._apply_effects(self.machine.on_outbox_empty(peer, self.clock()))
             self._send_all_reduce_chunk(peer)
 
         await outbox.write_all(context.write, self._streams.count_sent, on_drained)
@@ -213,16 +213,16 @@ class ParameterService:
     def _apply_effects(self, effects: list[fx.ServerEffect]) -> None:
         for effect in self._final_save.filter(effects):
             match effect:
-                case fx.Send():
+                case fx.SendToPeers():
                     self._streams.send(effect)
-                case fx.Close():
+                case fx.CloseStream():
                     self._streams.close(effect)
                 case _:
                     self._on_event(effect)
 
     def _on_event(self, effect: fx.ServerEffect) -> None:
         match effect:
-            case fx.Rejected(peer, error):
+            case fx.StreamRejected(peer, error):
                 stream = self._streams.by_peer.get(peer)
                 if stream is not None:
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
@@ -256,13 +256,17 @@ class ParameterService:
         while True:
             now = self.clock()
             self._apply_effects(self.machine.tick(now))
-            if now >= last_check_s + MAX_TICK_S:
+            if now >= last_check_s + MAX_TICK_INTERVAL_S:
                 last_check_s = now
                 self._drop_stalled(now)
                 self._drop_revoked()
                 self._poll_all_reduces()
             wakeup_s = self.machine.next_wakeup()
-            sleep_s = MAX_TICK_S if wakeup_s is None else min(MAX_TICK_S, max(0.001, wakeup_s - self.clock()))
+            sleep_s = (
+                MAX_TICK_INTERVAL_S
+                if wakeup_s is None
+                else min(MAX_TICK_INTERVAL_S, max(0.001, wakeup_s - self.clock()))
+            )
             await asyncio.sleep(sleep_s)
 
     def _drop_stalled(self, now: float) -> None:
@@ -270,7 +274,7 @@ class ParameterService:
         for peer, stream in list(self._streams.by_peer.items()):
             write_started_s = stream.outbox.write_started_s
             if write_started_s is not None and now >= write_started_s + self.admission.limits.stall_timeout_s:
-                self._reject(peer, stall_error(self.admission.limits.stall_timeout_s))
+                self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
 
     def _drop_revoked(self) -> None:
         """Close the streams that were opened with a join URL that has since been revoked."""
@@ -288,7 +292,7 @@ class ParameterService:
         await self._final_save.wait()
         await self.wait_for_streams_closed(GOODBYE_FLUSH_TIMEOUT_S)
 
-    async def wait_for_final_delivery(self) -> None:
+    async def wait_for_final_model_delivery(self) -> None:
         """Wait until every worker has received the final model or has disconnected."""
         while not self.machine.all_workers_synced:
             await self.wait_for_streams_closed(DELIVERY_POLL_INTERVAL_S)
@@ -315,7 +319,7 @@ class ParameterService:
     async def status(self, data: bytes, context: Context) -> pb.StatusReply:
         await self.admission.parse_request(pb.StatusRequest, data, context)
         self._last_status_call_s = self.clock()
-        running = self.machine.running_position
+        running = self.machine.committed_position
         return pb.StatusReply(
             json=to_json(self.current_status()),
             running=None if running is None else position_to_pb(running),
@@ -343,7 +347,7 @@ class ParameterService:
             await self.admission.reject(
                 context, StopDeniedError(f"join URL {caller.join_url_name} may not stop the run")
             )
-        self._on_effect(fx.Notice(f"a client ({caller}) asked to stop the run"))
+        self._on_effect(fx.LogLine(f"a client ({caller}) asked to stop the run"))
         self.stop(sanitize_text(request.reason) or "asked to stop")
         if self.machine.replica is not None:
             # Once most workers know of the request, the next server finishes the run even if this one crashes.
@@ -362,7 +366,7 @@ class ParameterService:
         """
         downloads = ModelDownloads(self.machine, self.admission, self._on_effect, self._allocate_copy)
         methods = {
-            "Train": grpc.stream_stream_rpc_method_handler(self.train),
+            "Train": grpc.stream_stream_rpc_method_handler(self.handle_train_stream),
             "Status": grpc.unary_unary_rpc_method_handler(
                 self.status, response_serializer=pb.StatusReply.SerializeToString
             ),

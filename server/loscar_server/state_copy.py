@@ -7,21 +7,21 @@ from collections.abc import Callable
 
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.replica import Floats
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 
 CopyAllocator = Callable[[int], Floats | None]
 """Returns a float32 array of the given size to copy into, or None to use ordinary memory. Called in a thread."""
 
 
-async def copy_state(machine: ServerMachine, allocate: CopyAllocator | None) -> SavedState | None:
+async def copy_state(machine: ServerStateMachine, allocate: CopyAllocator | None) -> SavedState | None:
     """Return a consistent copy of the run's state as of one commit, or None if the server has no state.
 
     The arrays are copied in steps, and rounds continue between the steps.
     """
 
     async def allocate_for(values: Floats | None) -> Floats | None:
-        if machine.phase is Phase.FINISHED:
+        if machine.phase is ServerPhase.FINISHED:
             return values  # The state of a finished run never changes, so it needs no copy.
         if values is None or allocate is None:
             return None

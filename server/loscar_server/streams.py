@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from loscar_core.protocol.messages import HeartbeatReply, SnapshotChunk
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.member import Caller
+from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto.convert.messages import encode_server_message
 from loscar_proto.rpc.outbox import Outbox
 
@@ -24,7 +24,7 @@ class WorkerStream:
         closing: Set when the server closes the stream.
     """
 
-    caller: Caller
+    caller: CallerIdentity
     outbox: Outbox
     name: str = ""
     closing: asyncio.Event = field(default_factory=asyncio.Event)
@@ -64,7 +64,7 @@ class StreamTable:
     def count_sent(self, num_bytes: int) -> None:
         self.bytes_out += num_bytes
 
-    def send(self, effect: fx.Send) -> None:
+    def send(self, effect: fx.SendToPeers) -> None:
         """Encode a message once and queue it for all recipients that are still connected."""
         streams = [self.by_peer[peer] for peer in effect.peers if peer in self.by_peer]
         if not streams:
@@ -76,7 +76,7 @@ class StreamTable:
         for stream in streams:
             stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply))
 
-    def close(self, effect: fx.Close) -> None:
+    def close(self, effect: fx.CloseStream) -> None:
         """Close a stream with the effect's error or `Goodbye` message, unless the stream has already ended."""
         stream = self.by_peer.get(effect.peer)
         if stream is not None:

@@ -32,7 +32,6 @@ from processes import Processes, Server
 
 import loscar
 
-
 INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.tasks\.(?!models$).*")
 """Modules that users do not import. Their public names are exported by a parent package."""
 

@@ -13,7 +13,7 @@ from paths import ROOT
 
 from loscar._sync.connection import RECONNECT_REASONS
 from loscar_core.errors import all_errors
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 
 FAILURE_MATRIX = ROOT / "tests" / "FAILURES.md"
 TROUBLESHOOTING = ROOT / "docs" / "troubleshooting.md"
@@ -54,7 +54,7 @@ def quoted_messages(page: Path) -> set[str]:
 
 def test_departure_reasons_match_the_code() -> None:
     rows = table(METRICS, "Reason")
-    assert [reason for reason, _ in rows] == [f"`{r.value}`" for r in Reason]
+    assert [reason for reason, _ in rows] == [f"`{r.value}`" for r in LeaveReason]
     assert {reason for reason, text in rows if "reconnects automatically" in text} == {
         f"`{r.value}`" for r in RECONNECT_REASONS
     }

@@ -14,10 +14,10 @@ from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.rice_coding import decode_indices, encode_indices
 from loscar_core.errors import all_errors
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import RECONNECT_REASONS
-from loscar_core.protocol.replica import Replica, state_checksum
+from loscar_core.protocol.replica import GlobalModelReplica, state_checksum
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
@@ -57,14 +57,14 @@ def test_names_and_checksums() -> None:
     model.base = torch.nn.Parameter(torch.arange(10.0), requires_grad=False)
     (frozen,) = FlatModel(model).layout.frozen
     parameters, none = np.array([1, 2, 3, 4], np.float32), np.empty(0, np.float32)
-    state = Replica.initial(parameters, none)
+    state = GlobalModelReplica.initial(parameters, none)
     digests = []
     for kind in (SelectionKind.RANDOM, SelectionKind.TOPK):
         plan = RoundPlan(1, RoundKind.TRAIN, kind, 2, WireDtype.FLOAT32)
         digests.append(state.next_digest(plan, np.array([1, 3]), np.array([2.5, 4.5], np.float32), None))
     assert [result for _, result in table("Names and checksums")] == [
         run_id_from_name("first-run").hex(),
-        make_incarnation(bytes(range(16)), bytes([1, 2, 3, 4])).hex(),
+        make_incarnation_id(bytes(range(16)), bytes([1, 2, 3, 4])).hex(),
         str(Shard(1, 2).derive_seed(42)),
         " ".join(f"{value:g}" for value in frozen.fingerprint),
         compute_fingerprint(bytes(range(16))),

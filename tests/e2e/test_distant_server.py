@@ -8,9 +8,9 @@ import pytest
 from processes import Processes
 
 from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkFarm
+from loscar_netem.proxy import LinkProxyGroup
 from loscar_proto.rpc.address import parse_address
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
 
@@ -20,9 +20,9 @@ def test_client_reaches_a_server_over_a_satellite_link(processes: Processes) -> 
     host, port = parse_address(processes.server().address, "server")
 
     async def phase() -> str:
-        farm = LinkFarm(host, port, (LinkSpec.parse("satellite"),))
+        farm = LinkProxyGroup(host, port, (LinkSpec.parse("satellite"),))
         [proxy_port] = await farm.start()
-        client = Client(f"127.0.0.1:{proxy_port}", ClientSecurity())
+        client = AdminClient(f"127.0.0.1:{proxy_port}", ClientSecurity())
         try:
             return (await client.status()).phase
         finally:

@@ -36,7 +36,7 @@ from loscar_core.errors import (
 )
 from loscar_proto.rpc import channel
 from loscar_proto.rpc.address import parse_server
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 
@@ -55,7 +55,7 @@ def get_status(join_url: str) -> Any:
     """Return the server's status, as `loscar status` does."""
 
     async def call() -> Any:
-        client = Client(parse_server(join_url, "--join"), ClientSecurity())
+        client = AdminClient(parse_server(join_url, "--join"), ClientSecurity())
         try:
             return await client.status()
         finally:

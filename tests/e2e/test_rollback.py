@@ -19,7 +19,7 @@ from torch import nn
 import loscar
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, ModelMismatchError
-from loscar_server.checkpoint import find_most_redundant, read_checkpoint
+from loscar_server.checkpoint import choose_checkpoint_to_prune, read_checkpoint
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -249,7 +249,7 @@ def test_retention_keeps_a_checkpoint_not_much_older_than_any_moment(num_written
     for newest in range(num_written):
         rounds.insert(0, newest)
         if len(rounds) > 10:
-            del rounds[find_most_redundant(rounds)]
+            del rounds[choose_checkpoint_to_prune(rounds)]
     ages = [rounds[0] - round_ for round_ in rounds]
     assert ages[:3] == [0, 1, 2]
     assert ages[-1] == num_written - 1

@@ -31,7 +31,7 @@ from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.run_dir.reader import load_run
 from loscar_core.errors import ConfigError
-from loscar_core.selection.selectors import SelectionKind, count_for_density, selection_size
+from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density, selection_size
 
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (
@@ -145,7 +145,7 @@ def test_payload_bytes_are_counted_exactly(run: Run) -> None:
     saved = load_file(run.directory / "model.safetensors")
     d = sum(v.size for n, v in saved.items() if "running" not in n and "num" not in n)
     buffer_bytes = 4 * (32 + 4)  # The batch counter takes four values.
-    sizes = [selection_size(SelectionKind.SWEEP, 3, r, d, count_for_density(0.2, d)) for r in range(1, 11)]
+    sizes = [selection_size(SelectionKind.SWEEP, 3, r, d, num_coordinates_for_density(0.2, d)) for r in range(1, 11)]
     possible_totals = {
         2 * (sum(sizes) + d) + buffer_bytes * rounds for rounds in range(5, 11)
     }  # A busy machine sends buffers in fewer rounds.

@@ -26,7 +26,7 @@ from loscar_cli.main import main
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, LoscarError
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc import auth
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
 from loscar_proto.rpc.channel import SERVICE_NAME
 from loscar_server.config import ServerOptions
@@ -63,7 +63,7 @@ def get_status(address: str, security: ClientSecurity) -> Any:
     """Return the server's status, as `loscar status` and `loscar doctor` do."""
 
     async def call() -> Any:
-        client = Client(address, security)
+        client = AdminClient(address, security)
         try:
             return await client.status()
         finally:

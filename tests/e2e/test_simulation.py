@@ -21,7 +21,7 @@ from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_lab.simulator.result import Churn
+from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 from loscar_netem.link_spec import parse_links
 
@@ -138,7 +138,7 @@ def test_straggler_rounds_are_excluded_from_evaluation(monkeypatch: pytest.Monke
 def test_training_converges_with_churn(selection: SelectionKind) -> None:
     schedule = {"rounds": 40, "local_steps": 8, "overlap_steps": None}
     plan = _plan(workers=6, link="rtt=50ms", selection=selection, **schedule)
-    plan = replace(plan, churn=Churn(0.3, interval_s=1.0, downtime_s=0.5))
+    plan = replace(plan, churn=WorkerChurn(0.3, interval_s=1.0, downtime_s=0.5))
     result = Simulation(plan).run()
     assert result.deaths > 3
     assert result.rounds == 41
@@ -160,7 +160,7 @@ def test_training_converges_with_churn(selection: SelectionKind) -> None:
 def test_batched_steps_match_separate_steps(workers: int, schedule: dict[str, object]) -> None:
     plan = _plan(workers, "rtt=100ms,jitter=30ms,rate=20mbit", eval_every=2, **schedule)
     step_s = tuple(0.01 * (1 + i % 4) for i in range(workers))
-    changes = {"step_s": step_s, "churn": Churn(0.2, interval_s=0.3, downtime_s=0.1)}
+    changes = {"step_s": step_s, "churn": WorkerChurn(0.2, interval_s=0.3, downtime_s=0.1)}
     separate, batched, again = (
         Simulation(replace(plan, **changes, separate_steps=separate_steps)).run()
         for separate_steps in (True, False, False)
@@ -214,7 +214,7 @@ def test_both_merges_and_every_selection_run() -> None:
 def test_invalid_plans_are_rejected() -> None:
     plan = _plan()
     with pytest.raises(ConfigError):
-        Churn(1.5)
+        WorkerChurn(1.5)
     for bad in ({"step_s": (0.0, 1.0, 1.0)}, {"links": parse_links("none", 2)}):
         with pytest.raises(ConfigError):
             replace(plan, **bad)

@@ -17,7 +17,7 @@ from processes import Processes, status_of, wait_until
 import loscar
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.selection.selectors import SelectionKind, select
-from loscar_core.server.aggregation.autotune import DTYPE_STEP_BUDGETS
+from loscar_core.server.aggregation.autotune import MAX_TRANSFER_STEPS_BY_DTYPE
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
 RUN = ["--run-name", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]
@@ -68,7 +68,7 @@ def test_selection_matches_the_core(kind: SelectionKind) -> None:
             assert np.array_equal(actual, select(kind, 42, round_, d, k)), (d, k, round_)
 
 
-@pytest.mark.parametrize("kind", [kind for kind, _ in DTYPE_STEP_BUDGETS])
+@pytest.mark.parametrize("kind", [kind for kind, _ in MAX_TRANSFER_STEPS_BY_DTYPE])
 def test_encoding_matches_the_core(kind: WireDtype) -> None:
     example = runpy.run_path(str(SCRIPT))
     for size in (1, 65, 512, 1301):

@@ -11,7 +11,7 @@ from chaos_run.audit import Audit, Ending, Evidence, audit
 from cluster import Cluster
 from sim_worker import SimWorker
 
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 
 
 @dataclass
@@ -21,7 +21,7 @@ class Records:
     evidence: Evidence
     seed: int
     start: np.ndarray
-    sizes: Sizes
+    sizes: TransferSizes
 
     @classmethod
     def of(cls, run: Cluster) -> Records:

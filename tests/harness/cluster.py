@@ -2,7 +2,7 @@
 
 Each message waits in a queue until the test or a seeded random schedule delivers it. Order is preserved only within
 a stream, so every interleaving of real streams is possible. Messages from the server pass through two queues, the
-outbox and the wire: the server gets `on_drained` when its outbox is empty, possibly long before the worker reads
+outbox and the wire: the server gets `on_outbox_empty` when its outbox is empty, possibly long before the worker reads
 anything. A worker notices a broken stream at once, whereas the server may first read more of what was in flight.
 
 Every replica, contribution log and local model is checked against an `Oracle` whenever it changes.
@@ -26,13 +26,13 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LoscarError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.messages import Goodbye, WorkerMessage
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_server.event_log import effect_to_event
 
 RUN = b"r" * 16
@@ -50,7 +50,7 @@ class Cluster(Audit):
         statistics: int = 0,
         seed: int = 0,
         limits: ServerLimits | None = None,
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         identical: bool = True,
         booked: bool = True,
     ) -> None:
@@ -82,17 +82,17 @@ class Cluster(Audit):
         self.streams: dict[int, Stream] = {}
         self.ghosts: list[Stream] = []
         self.checkpoints: list[SavedState] = []
-        self.zombies: list[ServerMachine] = []
-        self._idle: dict[ServerMachine, float] = {}
+        self.zombies: list[ServerStateMachine] = []
+        self._idle: dict[ServerStateMachine, float] = {}
         """Time until which each server has nothing to do unless an event reaches it."""
         self.workers: list[SimWorker] = []
         for i in range(workers):
             self.add_worker(f"w{i}", slot=i, seed=seed * 1000 + (0 if identical else i))
-        self.server: ServerMachine | None = None
+        self.server: ServerStateMachine | None = None
         self.start_server()
 
     @property
-    def machine(self) -> ServerMachine:
+    def machine(self) -> ServerStateMachine:
         assert self.server is not None
         return self.server
 
@@ -104,9 +104,9 @@ class Cluster(Audit):
         model = Vector(start, buffer_size)
         view = FlatModel(model, sizes=self.limits.sizes)
         secret = f"{name}-{len(self.workers)}".encode().ljust(16, b".")
-        engine = WorkerEngine(
+        engine = WorkerStateMachine(
             name,
-            make_incarnation(secret, secret),
+            make_incarnation_id(secret, secret),
             self.layout,
             view.read_parameters(),
             view.read_buffers(),
@@ -123,7 +123,7 @@ class Cluster(Audit):
         if self.book is not None:
             self.book.take(contribution)
 
-    def connect(self, worker: SimWorker, server: ServerMachine | None = None) -> Stream:
+    def connect(self, worker: SimWorker, server: ServerStateMachine | None = None) -> Stream:
         self._peers += 1
         stream = Stream(self._peers, worker, server or self.machine)
         worker.stream = stream
@@ -181,11 +181,11 @@ class Cluster(Audit):
             self.ghosts = [g for g in self.ghosts if g.server is not self.server]
         self.server = None
 
-    def start_server(self) -> ServerMachine:
+    def start_server(self) -> ServerStateMachine:
         self.server = self._new_server()
         return self.server
 
-    def add_standby(self) -> ServerMachine:
+    def add_standby(self) -> ServerStateMachine:
         """Start a standby server next to the active one."""
         server = self._new_server()
         self.zombies.append(server)
@@ -201,7 +201,7 @@ class Cluster(Audit):
             if self.book is not None:
                 self.book.saved(self.machine, saved)
 
-    def _new_server(self) -> ServerMachine:
+    def _new_server(self) -> ServerStateMachine:
         checkpoint = None
         if self.checkpoints:
             # The newest checkpoints may be unreadable. As in `CheckpointStore.load_newest`, the term is still the
@@ -209,22 +209,22 @@ class Cluster(Audit):
             readable = self.checkpoints[: self.random.randrange(len(self.checkpoints) + 1)]
             if readable:
                 checkpoint = replace(readable[-1], replica=readable[-1].replica.copy(), term=self.checkpoints[-1].term)
-        return ServerMachine(self.config, self.limits, self.run_id, self.now, checkpoint)
+        return ServerStateMachine(self.config, self.limits, self.run_id, self.now, checkpoint)
 
     # --- server effects -------------------------------------------------------------------------------------
 
-    def carry_out(self, server: ServerMachine, effects: list[fx.ServerEffect]) -> None:
+    def carry_out(self, server: ServerStateMachine, effects: list[fx.ServerEffect]) -> None:
         self._idle.pop(server, None)
         if self.book is not None:
             self.book.read(server, effects)
         for effect in effects:
             match effect:
-                case fx.Send(peers, message):
+                case fx.SendToPeers(peers, message):
                     for peer in peers:
                         stream = self.streams.get(peer)
                         if stream is not None and not stream.closing:
                             stream.outbox.append(message)
-                case fx.Close(peer, error, goodbye):
+                case fx.CloseStream(peer, error, goodbye):
                     self._close(peer, error, goodbye)
                 case _:
                     self.events.append(effect)
@@ -273,7 +273,7 @@ class Cluster(Audit):
         for _ in range(min(most, len(stream.outbox))):
             stream.wire.append(stream.outbox.popleft())
         if not stream.outbox and not stream.closing and (stream.server is self.server or stream.server in self.zombies):
-            self.carry_out(stream.server, stream.server.on_drained(stream.peer, self.now))
+            self.carry_out(stream.server, stream.server.on_outbox_empty(stream.peer, self.now))
 
     def deliver_down(self, worker: SimWorker) -> None:
         """Deliver the server's oldest queued message to the worker."""
@@ -393,7 +393,7 @@ class Cluster(Audit):
         if self.server is not None:
             s = self.server
             lines.append(
-                f"server {s.phase} term {s.term} round {s.open_round and (s.open_round.plan, s.open_round.slots)}"
+                f"server {s.phase} term {s.term} round {s.current_round and (s.current_round.plan, s.current_round.slots)}"
             )
             lines += [
                 f"  {m.name} slot {m.slot} {m.state} ready={m.is_ready} streaming={m.is_streaming} "
@@ -403,7 +403,9 @@ class Cluster(Audit):
         return "\n".join(lines)
 
 
-def cluster_of(n: int, *, seed: int = 0, schedule: int = 0, sizes: Sizes = Sizes(), **config: Any) -> Cluster:
+def cluster_of(
+    n: int, *, seed: int = 0, schedule: int = 0, sizes: TransferSizes = TransferSizes(), **config: Any
+) -> Cluster:
     """Return a connected cluster for a short run. `schedule` seeds the event order and `seed` everything else."""
     defaults = {"seed": 5, "rounds": 6, "local_steps": 2, "wire_dtype": WireDtype.FLOAT32}
     cluster = Cluster(n, RunConfig(**(defaults | config)), seed=seed, sizes=sizes)

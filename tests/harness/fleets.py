@@ -13,7 +13,7 @@ from benchmarks._fleet import Fleet, FleetSimulation
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import LoscarError, NonFiniteError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Leave, Reason
+from loscar_core.protocol.messages import Leave, LeaveReason
 
 STEP_S = 0.1
 LINK = "rtt=300ms,rate=20mbit"
@@ -89,7 +89,7 @@ class Run(FleetSimulation):
             super()._run_next_event()
         except NonFiniteError as error:
             worker = next(w for w in self._workers if w.alive and not np.isfinite(w.session.copy_local_values()).all())
-            self._network.send_to_server(worker, Leave(Reason.FAILED, str(error)))
+            self._network.send_to_server(worker, Leave(LeaveReason.FAILED, str(error)))
             self._on_error(worker, error)
 
     def _on_error(self, worker: Any, error: LoscarError) -> None:

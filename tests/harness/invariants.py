@@ -16,9 +16,9 @@ from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 
 
 @dataclass
@@ -47,7 +47,7 @@ class Audit:
         durable_states: States that must be ancestors of the final state.
     """
 
-    server: ServerMachine | None
+    server: ServerStateMachine | None
     workers: list[SimWorker]
     streams: dict[int, Stream]
     events: list[fx.ServerEffect]
@@ -61,15 +61,15 @@ class Audit:
     complete = False
 
     def __init__(self) -> None:
-        self._observations: dict[ServerMachine, Watch] = {}
+        self._observations: dict[ServerStateMachine, Watch] = {}
         self._terms: dict[bytes, int] = {}
         self._newest_term = 0
-        self._stale_commits: dict[ServerMachine, int] = {}
+        self._stale_commits: dict[ServerStateMachine, int] = {}
         self.kept: list[Node] = []
 
     @property
     def finished(self) -> bool:
-        return self.server is not None and self.server.phase is Phase.FINISHED
+        return self.server is not None and self.server.phase is ServerPhase.FINISHED
 
     def check_worker(self, worker: SimWorker) -> None:
         """Check the oracle's properties (b), (c) and (e) for one worker."""
@@ -123,7 +123,7 @@ class Audit:
         for worker in self.workers:
             self.check_worker(worker)
 
-    def check_server(self, server: ServerMachine) -> Node:
+    def check_server(self, server: ServerStateMachine) -> Node:
         assert self.book is not None
         assert server.replica is not None
         node = self.book.hold(server).node
@@ -154,7 +154,7 @@ class Audit:
             if worker.began and not all(worker.engine.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
             skipped = f"the final model lacks the last progress of worker {worker.name}: it has taken no steps"
-            if any(isinstance(event, fx.Notice) and event.text.startswith(skipped) for event in self.events):
+            if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
                 continue  # An idle worker has no weight, and the server logged that.
             if self.complete and worker.finished and included is not None:
                 lost, largest = (
@@ -172,7 +172,7 @@ class Audit:
 
     # --- waiting --------------------------------------------------------------------------------------------
 
-    def note(self, server: ServerMachine, effect: fx.ServerEffect) -> None:
+    def note(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
         """After a commit, check that the run has not split and that no connected member is starved."""
         if isinstance(effect, fx.RoundCommitted):
             self.check_one_run(server, effect.position.term)
@@ -186,17 +186,17 @@ class Audit:
                 self.left_out = max(self.left_out, missed[peer])
                 assert self.starving is None or missed[peer] <= self.starving, f"{member.name} starves"
 
-    def check_one_run(self, server: ServerMachine, term: int) -> None:
+    def check_one_run(self, server: ServerStateMachine, term: int) -> None:
         """Check that, with two addresses, a superseded server commits at most the round that it had open."""
         if term < self._newest_term and any(w.engine._route.has_other_servers for w in self.workers):
             self._stale_commits[server] = self._stale_commits.get(server, 0) + 1
             assert self._stale_commits[server] <= 1, f"the run is split: {server.replica and server.replica.position}"
         self._newest_term = max(self._newest_term, term)
 
-    def _observations_of(self, server: ServerMachine) -> Watch:
+    def _observations_of(self, server: ServerStateMachine) -> Watch:
         return self._observations.setdefault(server, Watch())
 
-    def check_waiting(self, server: ServerMachine) -> float:
+    def check_waiting(self, server: ServerStateMachine) -> float:
         """Check that the server does not wait longer than it should.
 
         No round waits for a member that cannot contribute, no timer is overdue, and no round stays open past its
@@ -211,19 +211,21 @@ class Audit:
             if not (m.is_ready and m.is_streaming and m.replication.transfer is None)
         ]
         assert not catching_up, f"rounds wait for {catching_up}, which are still catching up"
-        observed, current = self._observations_of(server), server.open_round
+        observed, current = self._observations_of(server), server.current_round
         if observed.open is not current:
             observed.open, observed.since = current, self.now
         due = server.next_wakeup()
         assert due is None or due > self.now, f"the server sleeps through {due}: it is {self.now}"
-        if current is None or server.phase is not Phase.RUNNING:
+        if current is None or server.phase is not ServerPhase.RUNNING:
             return math.inf
         assert server.aggregator is not None
         deadline = max(observed.since, server.aggregator.pause_end_s) + server.limits.round_timeout_s
         if self.now <= deadline:
             return deadline
         expected = [m for m in server.members.active() if current.slots.get(m.slot) == m.incarnation]
-        num_contributed = min((len(current.contributors(i)) for i in current.open_buckets()), default=len(expected))
+        num_contributed = min(
+            (len(current.contributors(i)) for i in current.unaggregated_buckets()), default=len(expected)
+        )
         assert not expected or 2 * num_contributed < len(expected), (
             f"round {current.plan.round} waits for more than a quorum"
         )

@@ -24,13 +24,13 @@ from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.inclusion import InclusionEntry, decode_bitmap
-from loscar_core.protocol.replica import Floats, Replica
+from loscar_core.protocol.replica import Floats, GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 Key = tuple[Position, int, frozenset[tuple[bytes, InclusionEntry]]]
 
@@ -42,7 +42,7 @@ class Taken(accounting.Taken):
     statistics: Floats = field(default_factory=lambda: np.empty(0, np.float32))
 
     @classmethod
-    def of(cls, engine: WorkerEngine, record: ContributionRecord) -> Taken:
+    def of(cls, engine: WorkerStateMachine, record: ContributionRecord) -> Taken:
         """Create the contribution from a record that the worker has just made."""
         buffers = np.full(engine.layout.buffer_size, np.nan, np.float32)
         for message in record.messages:
@@ -101,7 +101,7 @@ class Node:
 class Held:
     """A server's last committed state and its content, including the straggler updates applied since."""
 
-    state: Replica
+    state: GlobalModelReplica
     node: Node
     content: Content
     table: dict[bytes, InclusionEntry]
@@ -111,7 +111,7 @@ class Held:
 class Book:
     """Tracks the states that any server process of a run has committed. `seed` is the seed of the run."""
 
-    def __init__(self, seed: int, dimension: int, statistics: int = 0, sizes: Sizes = Sizes()) -> None:
+    def __init__(self, seed: int, dimension: int, statistics: int = 0, sizes: TransferSizes = TransferSizes()) -> None:
         self.nodes: dict[tuple[Position, int], Node] = {}
         self.taken: dict[bytes, list[Taken]] = {}
         self.adoptions = 0
@@ -124,12 +124,12 @@ class Book:
         self.taken.setdefault(taken.incarnation, []).append(taken)
         self._accountant.take(taken)
 
-    def node_of(self, state: Replica) -> Node | None:
+    def node_of(self, state: GlobalModelReplica) -> Node | None:
         return self.nodes.get((state.position, state.digest))
 
     # --- servers --------------------------------------------------------------------------------------------
 
-    def hold(self, machine: ServerMachine) -> Held:
+    def hold(self, machine: ServerStateMachine) -> Held:
         """Return the tracked state of a server. A new replica must be an initial or previously committed state."""
         state = machine.replica
         assert state is not None
@@ -138,7 +138,7 @@ class Book:
             tracked = self._tracked[id(machine)] = self._adopted(machine, state)
         return tracked
 
-    def _adopted(self, machine: ServerMachine, state: Replica) -> Held:
+    def _adopted(self, machine: ServerStateMachine, state: GlobalModelReplica) -> Held:
         node, table = self.node_of(state), state.inclusion.entries()
         if node is None:
             assert state.position.round == 0, f"a server took over {state.position}, which nobody committed"
@@ -158,12 +158,14 @@ class Book:
             self._accountant.lose_remainder(content)
         return Held(state, node, content, table, newly_included.copy())
 
-    def saved(self, machine: ServerMachine, state: SavedState) -> None:
+    def saved(self, machine: ServerStateMachine, state: SavedState) -> None:
         """Record that a server saved a checkpoint, which includes its residual."""
         tracked = self.hold(machine)
         self._saved[_key(state.replica)] = _copy_without_included(tracked.content), tracked.came_in.copy()
 
-    def _add_node(self, state: Replica, plan: RoundPlan | None, parent: Held | None, content: Content) -> Node:
+    def _add_node(
+        self, state: GlobalModelReplica, plan: RoundPlan | None, parent: Held | None, content: Content
+    ) -> Node:
         key, table = (state.position, state.digest), {} if parent is None else parent.table.copy()
         assert key not in self.nodes, f"{state.position} was committed twice"
         before = None if parent is None else parent.node
@@ -174,7 +176,7 @@ class Book:
         )
         return node
 
-    def read(self, machine: ServerMachine, effects: Sequence[fx.ServerEffect]) -> None:
+    def read(self, machine: ServerStateMachine, effects: Sequence[fx.ServerEffect]) -> None:
         """Process the effects of one server event, which may commit at most one round."""
         if machine.replica is None:
             return
@@ -192,7 +194,7 @@ class Book:
         if machine.residual is not None:
             assert machine.residual.tobytes() == tracked.content.remainder.tobytes(), f"e after {tracked.node.position}"
 
-    def _committed(self, machine: ServerMachine, tracked: Held, r: fx.RoundCommitted) -> None:
+    def _committed(self, machine: ServerStateMachine, tracked: Held, r: fx.RoundCommitted) -> None:
         state, content, parent = tracked.state, tracked.content, tracked.node
         assert state.position == r.position
         assert r.position.round == parent.position.round + 1
@@ -219,7 +221,7 @@ class Book:
 
     # --- checks ---------------------------------------------------------------------------------------------
 
-    def check_equal(self, state: Replica, node: Node, holder: str) -> None:
+    def check_equal(self, state: GlobalModelReplica, node: Node, holder: str) -> None:
         """Check property (c): the replica is bitwise equal to the state that it claims to hold."""
         assert state.vector.tobytes() == node.content.vector.tobytes(), f"{holder}: the vector at {state.position}"
         assert state.buffers.tobytes() == node.statistics.tobytes(), f"{holder}: the buffers at {state.position}"
@@ -229,7 +231,7 @@ class Book:
         assert state.term_history == node.lineage, f"{holder}: the term history at {state.position}"
 
 
-def is_newer(entry: InclusionEntry, state: Replica) -> bool:
+def is_newer(entry: InclusionEntry, state: GlobalModelReplica) -> bool:
     """Return whether `entry` is a straggler update that was applied after the last round of `state`."""
     return entry.async_round > 0 and entry.round == state.position.round
 
@@ -239,5 +241,5 @@ def _copy_without_included(content: Content) -> Content:
     return replace(content, inside={}).copy()
 
 
-def _key(state: Replica) -> Key:
+def _key(state: GlobalModelReplica) -> Key:
     return state.position, state.digest, frozenset(state.inclusion.entries().items())

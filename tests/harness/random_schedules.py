@@ -20,13 +20,13 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.round_plan import ends_with_async_round
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.worker.anchor import AnchorStatus
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 
 @dataclass
@@ -101,7 +101,7 @@ class Chaos:
     wire_dtype: WireDtype | None = WireDtype.FLOAT32
     final: FinalRound = FinalRound.DENSE
     limits: dict[str, float] = field(default_factory=dict)
-    sizes: Sizes = Sizes()
+    sizes: TransferSizes = TransferSizes()
     events: int = 60_000
 
     def run(self, seed: int, *, watchful: bool = True) -> Cluster:
@@ -169,14 +169,14 @@ class _Schedule:
                 worker.speed = pick([1.0, 1.0, 0.2, 0.05])
                 worker.link = pick([1.0, 1.0, 0.3, 0.1])
         if chaos.unready:
-            self.cluster.workers[-1].engine.withhold_ready()
+            self.cluster.workers[-1].engine.delay_ready_message()
         self.stop_requester: SimWorker | None = None
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
         self.stopping = False
         self.absent_until: dict[SimWorker, float] = {}
-        self.addresses: list[ServerMachine | None] = [self.cluster.server]
-        self.dead: ServerMachine | None = None
+        self.addresses: list[ServerStateMachine | None] = [self.cluster.server]
+        self.dead: ServerStateMachine | None = None
         self.reachable_at = 0.0
         """Time at which the unreachable address becomes reachable again."""
         self.attempts: dict[SimWorker, int] = {}
@@ -224,12 +224,12 @@ class _Schedule:
             self.joiners -= 1
             joiner = cluster.add_worker(f"j{self.joiners}", seed=self.joiners + 1)
             self._reconnect(joiner)
-        if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is Phase.RUNNING:
+        if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is ServerPhase.RUNNING:
             worker = self.random.choice(cluster.workers)
             if not worker.out and self._may_disconnect(worker, forever=True):
                 self.crashes += 1
                 self._reconnect(cluster.crash(worker, noticed=chance() < 0.5))
-        if chaos.restarts and chance() < chaos.restarts and cluster.machine.phase is Phase.RUNNING:
+        if chaos.restarts and chance() < chaos.restarts and cluster.machine.phase is ServerPhase.RUNNING:
             self._restart_majority()
         if chaos.saves and chance() < chaos.saves:  # Draw only if enabled, to keep other schedules stable.
             cluster.save()
@@ -309,13 +309,13 @@ class _Schedule:
         cluster = self.cluster
         # A partitioned server returns once the workers have resumed without it. If no round was committed they never
         # will, because a standby does not start a run.
-        resumed = cluster.machine.phase in (Phase.RUNNING, Phase.FINISHED)
+        resumed = cluster.machine.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED)
         may_return = self.dead is None or resumed or all(w.engine.anchor.position.round == 0 for w in cluster.workers)
         if None in self.addresses and cluster.now >= self.reachable_at and may_return:
             self._restart()
         for other in [s for s in self.addresses if s is not None and s is not cluster.server]:
             ours = cluster.machine
-            on, off = ((s.phase in (Phase.RUNNING, Phase.FINISHED), s.term) for s in (other, ours))
+            on, off = ((s.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED), s.term) for s in (other, ours))
             if on > off and on[0]:
                 cluster.zombies.remove(other)
                 cluster.zombies.append(ours)
@@ -370,7 +370,7 @@ class _Schedule:
             secret = self.random.choice([b"", attacker.engine.secret])
             size = cluster.layout.num_parameters, cluster.layout.buffer_size
             vectors = (np.zeros(n, np.float32) for n in size)
-            impostor = WorkerEngine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
+            impostor = WorkerStateMachine(victim.name, claimed, cluster.layout, *vectors, secret=secret)
             cluster.say(impostor.make_hello())
         # It may delay the first round, the round after its last contribution, and the final round.
         member = cluster.machine.members.by_peer.get(stream.peer)
@@ -394,7 +394,11 @@ class _Schedule:
         cluster = self.cluster
         if self.random.random() < 0.03:
             self._send_heartbeat(self.random.choice(cluster.workers))
-        if self.random.random() < self.chaos.jumps and cluster.machine.phase is Phase.RUNNING and self._can_recover():
+        if (
+            self.random.random() < self.chaos.jumps
+            and cluster.machine.phase is ServerPhase.RUNNING
+            and self._can_recover()
+        ):
             cluster.pass_time(self.random.choice([1.0, 20.0, 100.0]))
 
     def _send_heartbeat(self, worker: SimWorker) -> None:
@@ -432,7 +436,9 @@ class _Schedule:
             server = self.addresses[attempt % len(self.addresses)]
             worker.engine.set_addresses(has_other_servers=True, is_fallback_address=server is not self.addresses[0])
             other = self.addresses[(attempt + 1) % len(self.addresses)]
-            worker.engine.set_probed_position(None if other is None else other.running_position or Position())
+            worker.engine.set_position_of_other_servers(
+                None if other is None else other.committed_position or Position()
+            )
             if server is not None:
                 cluster.connect(worker, server)
             return
@@ -490,7 +496,7 @@ class _Schedule:
         rounds_held = [w.engine.anchor.position.round for w in cluster.workers if not w.out and not aside(w)]
         if self.chaos.barely and not 0 < 2 * rounds_held.count(self._round()) < len(rounds_held):
             return False
-        if cluster.machine.phase is Phase.FINISHED or cluster.book is None:
+        if cluster.machine.phase is ServerPhase.FINISHED or cluster.book is None:
             return False
         if (
             self.crashes

@@ -18,9 +18,17 @@ import numpy as np
 from processes import DEADLINE_S
 
 from loscar_core.protocol.layout import Layout, TensorSpec
-from loscar_core.protocol.messages import AggregateChunk, Commit, Heartbeat, Leave, Reason, ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import (
+    AggregateChunk,
+    Commit,
+    Heartbeat,
+    Leave,
+    LeaveReason,
+    ServerMessage,
+    WorkerMessage,
+)
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, SendMessage, WorkerEffect
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
 from loscar_proto.rpc.channel import TRAIN_METHOD
 
@@ -34,10 +42,10 @@ def layout_of(dimension: int) -> Layout:
     return Layout((TensorSpec("w", (dimension,), "float32"),))
 
 
-def engine_of(name: str, dimension: int, incarnation: bytes | None = None) -> WorkerEngine:
+def engine_of(name: str, dimension: int, incarnation: bytes | None = None) -> WorkerStateMachine:
     """Return a worker engine whose model is all zeros."""
     resolved_incarnation = name.encode()[:16].ljust(16, b".") if incarnation is None else incarnation
-    return WorkerEngine(
+    return WorkerStateMachine(
         name, resolved_incarnation, layout_of(dimension), np.zeros(dimension, np.float32), NO_STATISTICS
     )
 
@@ -202,7 +210,7 @@ class HandWorker:
         engine: Protocol state machine of the worker.
     """
 
-    def __init__(self, stream: RawStream, engine: WorkerEngine) -> None:
+    def __init__(self, stream: RawStream, engine: WorkerStateMachine) -> None:
         self.stream = stream
         self.engine = engine
         self.opened: RoundOpened | None = None
@@ -262,5 +270,5 @@ class HandWorker:
         threading.Thread(target=beat, daemon=True).start()
 
     def leave(self) -> None:
-        self.stream.send(Leave(Reason.LEFT))
+        self.stream.send(Leave(LeaveReason.LEFT))
         self.stream.half_close()

@@ -10,14 +10,14 @@ import pytest
 from random_schedules import DEFAULTS, Chaos
 from unstable_links import DEATHS, Links
 
-from loscar._sync.communicator import UpdateCompactor
+from loscar._sync.communicator import PendingUpdateCompactor
 from loscar._sync.mailbox import PreparedUpdate
 from loscar_core.protocol.history import TermHistory
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import as_indices
-from loscar_core.server.aggregation.autotune import AutoTuner, SpeedEstimator
+from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
 from loscar_core.server.membership import quorum as server_attendance
 from loscar_core.server.membership import table as server_members
 from loscar_core.server.membership.disconnected import DisconnectedWorkers
@@ -34,8 +34,8 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, RoundOpened, WorkerEffect
-from loscar_core.worker.machine import WorkerEngine
-from loscar_core.worker.sync_schedule import Action, SyncSchedule
+from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
 
 KILLS = Chaos(cut=0.004, kill=0.0012, kills=6)
 BARELY = Chaos(cut=0.004, kill=0.05, kills=6, barely=True)
@@ -47,9 +47,9 @@ CUTS = Chaos(cut=0.008, cuts=20)
 
 def commit_by_part(patch: pytest.MonkeyPatch) -> Chaos:
     """Apply each bucket as soon as its aggregate arrives instead of waiting for the commit."""
-    original = WorkerEngine.on_message
+    original = WorkerStateMachine.on_message
 
-    def eager(self: WorkerEngine, message: ServerMessage) -> list[WorkerEffect]:
+    def eager(self: WorkerStateMachine, message: ServerMessage) -> list[WorkerEffect]:
         effects, current = original(self, message), self.open_round
         if not isinstance(message, AggregateChunk) or current is None or self.snapshot_receiver.incoming is not None:
             return effects
@@ -62,7 +62,7 @@ def commit_by_part(patch: pytest.MonkeyPatch) -> Chaos:
         current.delta[bucket.start : bucket.stop] = 0
         return [*effects, CatchUpUpdate(indices, old, self.anchor.vector[indices].copy(), None, long_absence=False)]
 
-    patch.setattr(WorkerEngine, "on_message", eager)
+    patch.setattr(WorkerStateMachine, "on_message", eager)
     return KILLS
 
 
@@ -120,16 +120,16 @@ def no_majority(patch: pytest.MonkeyPatch) -> Chaos:
 
 def taken_again(patch: pytest.MonkeyPatch) -> Chaos:
     """Make a new contribution to the same round after a reconnect instead of resending the first."""
-    original = WorkerEngine._enter_round
+    original = WorkerStateMachine._enter_round
 
-    def forget(self: WorkerEngine) -> list[WorkerEffect]:
+    def forget(self: WorkerStateMachine) -> list[WorkerEffect]:
         record = None if self.open_round is None else self.contribution_log.in_flight_record(self.open_round.plan.round)
         if record is not None:
             self.contribution_log.record_outcome(record, 0)
             del self.contribution_log.records[record.plan.round]
         return original(self)
 
-    patch.setattr(WorkerEngine, "_enter_round", forget)
+    patch.setattr(WorkerStateMachine, "_enter_round", forget)
     return CUTS
 
 
@@ -142,14 +142,14 @@ def forgotten_at_once(patch: pytest.MonkeyPatch) -> Chaos:
 def own_slot(patch: pytest.MonkeyPatch) -> Chaos:
     """Identify the worker's contribution by its current slot instead of the roster at the start of the round."""
 
-    original = WorkerEngine.on_message
+    original = WorkerStateMachine.on_message
 
-    def present(self: WorkerEngine, message: ServerMessage) -> list[WorkerEffect]:
+    def present(self: WorkerStateMachine, message: ServerMessage) -> list[WorkerEffect]:
         if isinstance(message, Commit):
             self.anchor.local_slots = (self.slot,)
         return original(self, message)
 
-    patch.setattr(WorkerEngine, "on_message", present)
+    patch.setattr(WorkerStateMachine, "on_message", present)
     return Chaos(crash=0.004, crashes=8, rounds=20)
 
 
@@ -171,7 +171,7 @@ TRAITORS = Chaos(cut=0.003, joiners=3, traitors=2, jumps=1e-9, limits={"round_ti
 
 def names_for_all(patch: pytest.MonkeyPatch) -> Chaos:
     """Give a name and an incarnation to the latest process that claims them, without checking ownership."""
-    patch.setattr(server_members, "require_owner", lambda secret, incarnation: None)
+    patch.setattr(server_members, "verify_incarnation_secret", lambda secret, incarnation: None)
     patch.setattr(NameRegistry, "resolve", lambda self, hello, lease_s, now: hello.name)
     return TRAITORS
 
@@ -192,9 +192,9 @@ def final_answer_at_once(patch: pytest.MonkeyPatch) -> Chaos:
     """Delay the aggregate of the final round by the Q overlap steps, which are then lost."""
     original = SyncSchedule.next_action
 
-    def late(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
+    def late(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
         is_in_flight = isinstance(update, AggregateUpdate) and update.plan.round == self.in_flight_round
-        return Action.TRAIN if is_in_flight and self._too_early() else original(self, update, opened, now)
+        return TrainingAction.TRAIN if is_in_flight and self._too_early() else original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", late)
     return Chaos(paces=((1,), (4,)))
@@ -204,9 +204,9 @@ def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
     """Delay every aggregate by the Q overlap steps, even with no contribution in flight, which can deadlock."""
     original = SyncSchedule.next_action
 
-    def stuck(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> Action:
+    def stuck(self: SyncSchedule, update: ModelUpdate | None, opened: RoundOpened | None, now: float) -> TrainingAction:
         if isinstance(update, AggregateUpdate) and self.in_flight_round is None and self._too_early():
-            return Action.WAIT if self._snapshot_due(now) else Action.TRAIN
+            return TrainingAction.WAIT if self._snapshot_due(now) else TrainingAction.TRAIN
         return original(self, update, opened, now)
 
     patch.setattr(SyncSchedule, "next_action", stuck)
@@ -215,13 +215,13 @@ def only_what_is_in_flight_waits(patch: pytest.MonkeyPatch) -> Chaos:
 
 def a_wish_is_repeated(patch: pytest.MonkeyPatch) -> Chaos:
     """Send a stop request only to the current server instead of repeating it after a reconnect."""
-    hello = WorkerEngine.make_hello
+    hello = WorkerStateMachine.make_hello
 
-    def forget(self: WorkerEngine) -> Hello:
+    def forget(self: WorkerStateMachine) -> Hello:
         self._run.stop_request = None
         return hello(self)
 
-    patch.setattr(WorkerEngine, "make_hello", forget)
+    patch.setattr(WorkerStateMachine, "make_hello", forget)
     return Chaos(cut=0.01, kill=0.002, asks=True)
 
 
@@ -250,7 +250,7 @@ def the_remainder_is_gone(patch: pytest.MonkeyPatch) -> Links:
 
 def the_end_waits(patch: pytest.MonkeyPatch) -> Chaos:
     """Hold the final round without waiting for recently disconnected workers."""
-    patch.setattr(DisconnectedWorkers, "return_deadlines", lambda self, now: {})
+    patch.setattr(DisconnectedWorkers, "reconnect_deadlines", lambda self, now: {})
     return Chaos(cut=0.01, cuts=50, rounds=5)
 
 
@@ -289,14 +289,14 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], Chaos | Links]] = {
 
 def waiting_averages_are_joined(patch: pytest.MonkeyPatch) -> Chaos:
     """Keep only the later of two pending aggregates for the same coordinates instead of combining them."""
-    original = UpdateCompactor.compact
+    original = PendingUpdateCompactor.compact
 
-    def last(self: UpdateCompactor, new: PreparedUpdate) -> PreparedUpdate:
+    def last(self: PendingUpdateCompactor, new: PreparedUpdate) -> PreparedUpdate:
         values = [values.clone() for values in new.values]
         compacted = original(self, new)
         return compacted if compacted is new else replace(new, values=values)
 
-    patch.setattr(UpdateCompactor, "compact", last)
+    patch.setattr(PendingUpdateCompactor, "compact", last)
     return DEFAULTS
 
 
@@ -304,7 +304,7 @@ def pauses_have_a_reason(patch: pytest.MonkeyPatch) -> Chaos:
     """Increase the sync interval at every tuning step instead of deriving it from measured rounds."""
     original = AutoTuner.autotune
 
-    def slower(self: AutoTuner, speeds: Collection[SpeedEstimator], now: float) -> str | None:
+    def slower(self: AutoTuner, speeds: Collection[WorkerSpeedEstimator], now: float) -> str | None:
         notice = original(self, speeds, now)
         self.pause_s = 1000 * max(self.pause_s, 1.0)
         return notice

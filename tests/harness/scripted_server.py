@@ -23,11 +23,11 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.protocol.replica import state_checksum
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.server.membership.member import Member
 
 RUN = b"r" * 16
@@ -61,7 +61,7 @@ class Desk:
         statistics: int = 0,
         config: dict[str, Any] | None = None,
         limits: dict[str, Any] | None = None,
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
     ) -> None:
         config_fields: dict[str, Any] = {"selection": SelectionKind.ALL, "local_steps": 1} | (config or {})
         limit_fields: dict[str, Any] = {"worker_timeout_s": 1e6, "recovery_timeout_s": 60.0, "start_delay_s": 5.0} | (
@@ -69,12 +69,12 @@ class Desk:
         )
         limit_fields["sizes"] = sizes
         self.now = 0.0
-        self.machine = ServerMachine(RunConfig(**config_fields), ServerLimits(**limit_fields), RUN, self.now)
+        self.machine = ServerStateMachine(RunConfig(**config_fields), ServerLimits(**limit_fields), RUN, self.now)
         self.layout = layout(dimension, statistics)
         self.vector = np.arange(dimension, dtype=np.float32)
         self.statistics = np.zeros(statistics, np.float32)
         self.sent: dict[int, list[ServerMessage]] = {}
-        self.closed: dict[int, fx.Close] = {}
+        self.closed: dict[int, fx.CloseStream] = {}
         self.log: list[fx.ServerEffect] = []
 
     # --- events ---------------------------------------------------------------------------------------------
@@ -82,11 +82,11 @@ class Desk:
     def _carry(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
         for effect in effects:
             match effect:
-                case fx.Send(peers, message):
+                case fx.SendToPeers(peers, message):
                     for peer in peers:
                         if peer not in self.closed:
                             self.sent.setdefault(peer, []).append(message)
-                case fx.Close():
+                case fx.CloseStream():
                     self.closed.setdefault(effect.peer, effect)
                 case _:
                     self.log.append(effect)
@@ -99,7 +99,7 @@ class Desk:
         self._carry(self.machine.on_disconnect(peer, self.now))
 
     def drained(self, peer: int) -> None:
-        self._carry(self.machine.on_drained(peer, self.now))
+        self._carry(self.machine.on_outbox_empty(peer, self.now))
 
     def tick(self, now: float | None = None) -> None:
         self.now = self.now if now is None else now
@@ -147,7 +147,7 @@ class Desk:
 
     def contribution(self, value: float = 1.0, *, part: int = 0, **changes: Any) -> Contribution:
         """Return a contribution that fills one bucket of the open round with `value`."""
-        current = self.machine.open_round
+        current = self.machine.current_round
         assert current is not None
         selected = current.buckets[part]
         dtype = WireDtype.FLOAT32 if selected.is_buffer else current.plan.wire_dtype
@@ -156,7 +156,7 @@ class Desk:
         return replace(message, **changes)
 
     def contribute(self, peer: int, value: float = 1.0) -> None:
-        current = self.machine.open_round
+        current = self.machine.current_round
         assert current is not None
         for message in [self.contribution(value, part=p.index) for p in current.buckets]:
             self.send(peer, message)

@@ -20,10 +20,10 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.protocol.replica import Floats
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
 
@@ -33,7 +33,7 @@ class Stream:
 
     peer: int
     worker: SimWorker
-    server: ServerMachine
+    server: ServerStateMachine
     up: deque[WorkerMessage] = field(default_factory=deque)
     outbox: deque[ServerMessage] = field(default_factory=deque)
     wire: deque[ServerMessage] = field(default_factory=deque)
@@ -84,7 +84,7 @@ class SimWorker:
         self,
         model: Vector,
         view: FlatModel,
-        engine: WorkerEngine,
+        engine: WorkerStateMachine,
         rng: np.random.Generator,
         clock: Callable[[], float],
         record_contribution: Callable[[Taken], None],
@@ -93,7 +93,7 @@ class SimWorker:
         self.engine = engine
         self.rng = rng
         self.stream: Stream | None = None
-        self.followed: ServerMachine | None = None
+        self.followed: ServerStateMachine | None = None
         self.speed = self.link = 1.0
         self.crashed = self.turned = self.resumed = False
         self.error: LoscarError | None = None
@@ -248,7 +248,7 @@ class SimWorker:
 
     # --- as the session's observer --------------------------------------------------------------------------
 
-    def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
+    def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
         self._record_contribution(Taken.of(engine, record))
 
     def before_merge(self, update: we.ModelUpdate) -> None:

@@ -9,8 +9,8 @@ from cluster import Cluster, SimWorker
 
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState
 
@@ -41,7 +41,7 @@ class Road(Cluster):
         dimension: int = 40,
         identical: bool = True,
         seed: int = 0,
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         limits: dict[str, Any] | None = None,
         **config: object,
     ) -> None:
@@ -131,7 +131,7 @@ class Road(Cluster):
         return self.replica.vector.astype(float) + self.machine.residual
 
     @property
-    def replica(self) -> Replica:
+    def replica(self) -> GlobalModelReplica:
         assert self.machine.replica is not None
         return self.machine.replica
 

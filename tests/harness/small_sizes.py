@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 
-SMALL = Sizes(
+SMALL = TransferSizes(
     max_bucket_size=3,
     top_k_bucket_size=9,
     alignment=2,
@@ -22,8 +22,8 @@ final rounds into several rounds, and merges and copies into blocks with steps i
 """
 
 POLICY_SIZES = {
-    "standard": Sizes(),
-    "large": Sizes(memory=MemoryLimits(large_model_size=16)),
-    "very large": Sizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=17)),
+    "standard": TransferSizes(),
+    "large": TransferSizes(memory=MemoryLimits(large_model_size=16)),
+    "very large": TransferSizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=17)),
 }
 """Sizes that select each memory policy for a model of a few dozen parameters, by the policy's name."""

@@ -11,9 +11,9 @@ from slow_link import QUICK_S, Road
 
 from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.sizes import Sizes
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 
 
 class Weather(Road):
@@ -49,11 +49,11 @@ class Weather(Road):
             self.connect(worker)
             self.go(self.draw.choice([0.0, QUICK_S]))
 
-    def resume(self, checkpoints: list[SavedState]) -> ServerMachine:
+    def resume(self, checkpoints: list[SavedState]) -> ServerStateMachine:
         """Restart the server from the given checkpoints."""
         self.kill_server()
         self.checkpoints, self.random = checkpoints, random.Random(1)
-        while self.start_server().phase is Phase.WAITING and checkpoints:
+        while self.start_server().phase is ServerPhase.WAITING and checkpoints:
             pass
         return self.machine
 
@@ -72,7 +72,7 @@ class Links:
     """Specification of a schedule: the events to draw from, and the sizes of the run."""
 
     changes: tuple[str, ...] = CHANGES
-    sizes: Sizes = Sizes()
+    sizes: TransferSizes = TransferSizes()
 
     def play(self, seed: int) -> Weather:
         """Run one schedule with default settings. Raises AssertionError unless all workers end with the same model."""

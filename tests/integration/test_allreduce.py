@@ -28,8 +28,8 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.protocol.allreduce import AllReduceChunk
-from loscar_core.protocol.identity import make_incarnation
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.protocol.identity import make_incarnation_id
+from loscar_core.worker.machine import WorkerStateMachine
 
 pytestmark = pytest.mark.timeout(120)
 NAMES = ("w0", "w1", "w2")
@@ -271,7 +271,9 @@ def test_pending_call_fails_when_the_session_is_replaced(
     wait_until(has_pending_calls(server, 1), "the first tensor has arrived")
     old = group.sessions["w0"]._engine
     vectors = old.anchor.vector, old.anchor.buffers
-    successor = WorkerEngine("w0", make_incarnation(old.secret, bytes(16)), old.layout, *vectors, secret=old.secret)
+    successor = WorkerStateMachine(
+        "w0", make_incarnation_id(old.secret, bytes(16)), old.layout, *vectors, secret=old.secret
+    )
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(successor.make_hello())  # Imitate a process that resumes from the worker's checkpoint.
         with pytest.raises(LoscarError):
@@ -334,7 +336,7 @@ def test_invalid_chunks_end_the_stream_and_hold_no_memory(processes: Processes, 
             assert "must be a hello" in stream.status()[1]
         for number, (chunks, reason) in enumerate(cases):
             vectors = engine.anchor.vector, engine.anchor.buffers
-            other = WorkerEngine(f"bad{number}", bytes([number + 1]) * 16, engine.layout, *vectors)
+            other = WorkerStateMachine(f"bad{number}", bytes([number + 1]) * 16, engine.layout, *vectors)
             with RawStream(channel) as stream:
                 for message in (other.make_hello(), *chunks):
                     stream.send(message)

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import loscar
-from loscar._sync.model_sync import SyncOverrides, make_sync_schedule
+from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._torch.metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 from loscar_proto.system import memory
@@ -54,7 +54,10 @@ def test_invalid_argument_is_named_before_connecting(invalid: dict[str, Any]) ->
 
 
 def test_sync_interval_of_zero_overrides_the_servers() -> None:
-    assert make_sync_schedule(SyncOverrides(sync_interval_s=0, overlap_steps=2), None, 5.0, None, 0.0).interval_s == 0
+    assert (
+        make_sync_schedule(SyncScheduleOverrides(sync_interval_s=0, overlap_steps=2), None, 5.0, None, 0.0).interval_s
+        == 0
+    )
 
 
 def test_second_join_keeps_sessions_that_are_in_use(processes: Processes) -> None:

@@ -22,8 +22,8 @@ from loscar._torch.flat_model import FlatModel
 from loscar.tasks import load_task
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.result import Churn
+from loscar_core.worker.machine import WorkerStateMachine
+from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_netem.link_spec import parse_links
 
@@ -36,7 +36,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     """Two workers are fast and one is slow. Some of them die and are replaced."""
     config = RunConfig(local_steps=3, overlap_steps=2, density=0.3, **end)
     links, step_s = parse_links("rtt=20ms", 3), (0.2, 0.2, 0.5)
-    options: dict[str, Any] = {"churn": Churn(0.3, interval_s=15.0, downtime_s=2.0)}
+    options: dict[str, Any] = {"churn": WorkerChurn(0.3, interval_s=15.0, downtime_s=2.0)}
     seen: dict[object, list[float]] = defaultdict(list)
     spread: list[float] = []
 
@@ -65,10 +65,10 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
     assert max(seen[before[0]]) > 0.9 or before[0] is not simulation._workers[0].session
 
 
-def make_engine(**end: Any) -> WorkerEngine:
+def make_engine(**end: Any) -> WorkerStateMachine:
     """Create an engine 30 s after the start of its run."""
     view = FlatModel(nn.Linear(2, 2))
-    engine = WorkerEngine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
+    engine = WorkerStateMachine("w", b"0" * 16, view.layout, view.read_parameters(), view.read_buffers())
     engine._run.config, engine._progress.elapsed_s = RunConfig(**end), 30.0
     engine.plan = SimpleNamespace()  # type: ignore[assignment]
     return engine

@@ -24,8 +24,8 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
-from loscar_core.worker.machine import WorkerEngine
-from loscar_lab.simulator.result import Churn, SimulationPlan
+from loscar_core.worker.machine import WorkerStateMachine
+from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_netem.link_spec import LinkSpec
@@ -192,7 +192,7 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
     """The abandoned term never moved such a worker, so there is nothing to undo."""
     model = nn.Linear(3, 1, bias=False)
     view = FlatModel(model)
-    engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
+    engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     session = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     engine._run.config = RunConfig(method=text)
     [model_sync] = session.model_syncs
@@ -202,7 +202,7 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
         CorrectionUpdate(np.array([0, 2]), -correction[:2]),
         CatchUpUpdate(None, anchor, correction, None, long_absence=False),
     ):
-        session.communicator.deliver([update])
+        session.communicator.deliver_to_training_thread([update])
         model_sync.merge_pending()
         np.testing.assert_array_equal(view.read_parameters(), before)
 
@@ -229,7 +229,7 @@ def test_loss_with_restarted_workers_is_close_to_the_loss_without() -> None:
     results = []
     for churn in (0.0, 0.34):
         plan = SimulationPlan(
-            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=Churn(churn, interval_s=0.4, downtime_s=0.1)
+            task, config, 3, (LinkSpec(),) * 3, (0.01,) * 3, churn=WorkerChurn(churn, interval_s=0.4, downtime_s=0.1)
         )
         result = Simulation(plan).run()
         counts = result.contributions

@@ -31,7 +31,7 @@ from loscar._sync.background import JoinRequest
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.event_loop import get_shared_loop
-from loscar._sync.model_sync import SyncOverrides
+from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.participant import Participant
 from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.shards import ShardedClient
@@ -48,7 +48,7 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -131,7 +131,7 @@ def test_hello_reports_other_servers_after_set_address() -> None:
     """Otherwise a server that lost its state could resume with a few workers while the rest train elsewhere (R9)."""
     view, (first, second) = FlatModel(nn.Linear(2, 2)), (free_address(), free_address())
     options = ConnectionOptions((first,), connect_timeout_s=0.2)
-    client = ShardedClient(view, JoinRequest("w", b"", bytes(16)), [options], SyncOverrides(), SessionHooks())
+    client = ShardedClient(view, JoinRequest("w", b"", bytes(16)), [options], SyncScheduleOverrides(), SessionHooks())
     session = Session(view, Participant(client))
     engine = session._engine
     for servers, several in ((f"{first},{second}", True), (second, False)):
@@ -566,14 +566,14 @@ def test_a_dead_background_task_fails_the_next_step(processes: Processes, monkey
 
 def test_run_end_is_delivered_with_the_last_update(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     """However the threads are scheduled, the worker takes no step after the last round."""
-    deliver = Communicator.deliver
+    deliver = Communicator.deliver_to_training_thread
 
     def slow(self: Communicator, effects: Sequence[WorkerEffect]) -> None:
         if any(isinstance(effect, RunEnded) for effect in effects):
             time.sleep(0.1)
         deliver(self, effects)
 
-    monkeypatch.setattr(Communicator, "deliver", slow)
+    monkeypatch.setattr(Communicator, "deliver_to_training_thread", slow)
     schedule = ["--local-steps", "2", "--overlap-steps", "1"]
     server = processes.server(
         "--density", "0.5", *schedule, "--min-workers", "1", "--rounds", "4", "--final-round", "none"
@@ -594,16 +594,16 @@ def test_new_worker_starts_at_its_anchor(processes: Processes, monkeypatch: pyte
         load(self, values)
 
     sent: list[float] = []
-    snapshot = WorkerEngine.make_contribution
+    snapshot = WorkerStateMachine.make_contribution
 
-    def recording(self: WorkerEngine, opened: RoundOpened, *args: Any) -> Any:
+    def recording(self: WorkerStateMachine, opened: RoundOpened, *args: Any) -> Any:
         effects = snapshot(self, opened, *args)
         if self.name == "late" and effects:
             sent.append(float(np.abs(self.contribution_log.records[opened.plan.round].sent).max()))
         return effects
 
     monkeypatch.setattr(FlatModel, "load_parameters", slow)
-    monkeypatch.setattr(WorkerEngine, "make_contribution", recording)
+    monkeypatch.setattr(WorkerStateMachine, "make_contribution", recording)
     server = processes.server("--density", "1", "--local-steps", "2", "--min-workers", "1", "--final-round", "none")
     first, late = Trainer(0), Trainer(1)
     done = threading.Event()

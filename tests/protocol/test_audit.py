@@ -18,7 +18,7 @@ from small_sizes import SMALL
 from unstable_links import CHANGES, DEATHS, Links, Weather
 
 from loscar_core.protocol.config import FinalRound
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile
@@ -88,9 +88,9 @@ def test_audit_accepts_correct_schedules(run: Callable[[int], Cluster], seeds: S
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sizes", [Sizes(), SMALL], ids=["small", "large"])
+@pytest.mark.parametrize("sizes", [TransferSizes(), SMALL], ids=["small", "large"])
 @pytest.mark.parametrize("seed", range(100, 130))
-def test_audit_accepts_many_schedules_with_server_failures(seed: int, sizes: Sizes) -> None:
+def test_audit_accepts_many_schedules_with_server_failures(seed: int, sizes: TransferSizes) -> None:
     Links(DEATHS, sizes).run(seed)
 
 

@@ -27,9 +27,9 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.messages import Commit, Ready, Reason, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotChunk, SnapshotKind
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),
@@ -108,7 +108,7 @@ def test_rejected_contribution_closes_only_its_own_stream(case: str) -> None:
     assert str(server.error(3))
     assert server.machine.rejection_counts == {error.__name__: 1}
     assert set(server.closed) == {3}
-    assert server.machine.members.departures.recent[-1].reason is Reason.REJECTED
+    assert server.machine.members.departures.recent[-1].reason is LeaveReason.REJECTED
     server.contribute(2, 6.0)
     assert server.machine.replica is not None
     assert server.round == 1
@@ -136,7 +136,7 @@ def test_position_without_a_term_does_not_replace_an_unconfirmed_run() -> None:
     server = Desk().start(1, 2)
     server.hello(3, position=Position(0, 1))
     assert isinstance(server.error(3), MalformedMessageError)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
 
 
 def test_ready_without_a_position_is_rejected_before_the_first_round() -> None:
@@ -166,10 +166,10 @@ def test_invalid_initial_model_is_rejected_and_another_donor_is_used(bad: str) -
     }
     server.send(1, replace(good, **changes[bad]))
     assert isinstance(server.error(1), ProtocolError)
-    assert server.machine.phase is Phase.WAITING
+    assert server.machine.phase is ServerPhase.WAITING
     server.hello(3)
     server.give_model(2)
-    assert server.machine.phase is Phase.SYNCING
+    assert server.machine.phase is ServerPhase.SYNCING
 
 
 def test_identical_resent_chunks_are_ignored() -> None:

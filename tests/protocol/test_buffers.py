@@ -14,13 +14,13 @@ from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.buffers import average_buffers, diff_buffers
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 
 SPECIAL_VALUES = np.array([np.inf, -np.inf, np.nan, -0.0, 3.4e38, 1e-45, 0.1], np.float32)
 
 
-FIRST_BUCKET_SIZE = Sizes().min_buffer_bucket_size
+FIRST_BUCKET_SIZE = TransferSizes().min_buffer_bucket_size
 
 
 def floats(*values: float) -> np.ndarray:
@@ -58,7 +58,7 @@ def test_average_preserves_unchanged_values(workers: int) -> None:
 
 
 def test_buffer_buckets_grow_geometrically() -> None:
-    max_size = Sizes().max_bucket_size
+    max_size = TransferSizes().max_bucket_size
     buckets = make_buckets(10, 5 * max_size)[1:]
     assert [p.start for p in buckets] == [0, *(p.stop for p in buckets[:-1])]
     assert buckets[0].size == buckets[1].size == FIRST_BUCKET_SIZE

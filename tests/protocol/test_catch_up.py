@@ -15,19 +15,19 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, Contribution, SnapshotChunk
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import Notice
+from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.replication import catch_up as server_feeds
 from loscar_core.worker.effects import CatchUpUpdate, RoundOpened, SendMessage
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 
 @pytest.mark.parametrize("full", [False, True])
 def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None:
-    sizes = Sizes(max_partial_catch_up=0, snapshot_chunk_size=6) if full else Sizes()
+    sizes = TransferSizes(max_partial_catch_up=0, snapshot_chunk_size=6) if full else TransferSizes()
     run = cluster_of(2, sizes=sizes, density=0.1, selection=SelectionKind.RANDOM, local_steps=1, rounds=30, seed=3)
     regular, lagging = run.workers
     run.run(until=lambda: regular.merged_round >= 3)
@@ -50,7 +50,7 @@ def test_reconnected_worker_catches_up_while_rounds_continue(full: bool) -> None
 
 
 def test_rounds_committed_during_a_transfer_are_applied_to_the_snapshot() -> None:
-    config, sizes = RunConfig(density=0.4, local_steps=1), Sizes(snapshot_chunk_size=5)
+    config, sizes = RunConfig(density=0.4, local_steps=1), TransferSizes(snapshot_chunk_size=5)
     for commits in range(1, 9):
         run = Cluster(1, config, statistics=7, seed=commits, sizes=sizes)
         run.connect_all()
@@ -79,7 +79,7 @@ def test_joining_worker_gets_no_aggregates_for_coordinates_not_yet_transferred()
     """These aggregates would take bandwidth from the snapshot transfer."""
     config = {"selection": SelectionKind.RANGE, "density": 1 / 8}
     server = Desk(
-        dimension=1 << 12, config=config, sizes=Sizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)
+        dimension=1 << 12, config=config, sizes=TransferSizes(snapshot_chunk_size=1 << 6, max_snapshot_growth=1)
     ).start(1)
     server.contribute(1)
     server.hello(2)
@@ -101,16 +101,18 @@ def test_joining_worker_gets_no_aggregates_for_coordinates_not_yet_transferred()
 def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
     selection: SelectionKind, reads_per_turn: int
 ) -> None:
-    sizes = Sizes(max_bucket_size=16, min_bucket_size=16, alignment=16, snapshot_chunk_size=8, max_snapshot_growth=1)
+    sizes = TransferSizes(
+        max_bucket_size=16, min_bucket_size=16, alignment=16, snapshot_chunk_size=8, max_snapshot_growth=1
+    )
     config = {"selection": selection, "density": 1 / 4}
     server = Desk(dimension=256, statistics=3, config=config, sizes=sizes)
     regular, joiner = (
-        WorkerEngine(name, incarnation(name), server.layout, server.vector.copy(), server.statistics, sizes=sizes)
+        WorkerStateMachine(name, incarnation(name), server.layout, server.vector.copy(), server.statistics, sizes=sizes)
         for name in "ab"
     )
     waiting: list[Contribution] = []
 
-    def read(peer: int, engine: WorkerEngine) -> None:
+    def read(peer: int, engine: WorkerStateMachine) -> None:
         for message in server.sent.pop(peer, []):
             for effect in engine.on_message(message):
                 if isinstance(effect, SendMessage):
@@ -138,17 +140,19 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
             break
     read(2, joiner)
     assert joiner.initialized
-    assert not [notice for notice in server.logged(Notice) if "diverged" in notice.text]
+    assert not [notice for notice in server.logged(LogLine) if "diverged" in notice.text]
     assert server.machine.replica is not None
     np.testing.assert_array_equal(joiner.anchor.vector, server.machine.replica.vector)
     np.testing.assert_array_equal(joiner.anchor.buffers, server.machine.replica.buffers)
 
 
 def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
-    config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, Sizes(snapshot_chunk_size=5)
+    config, sizes = {"selection": SelectionKind.RANGE, "density": 1 / 2}, TransferSizes(snapshot_chunk_size=5)
     server = Desk(config=config, sizes=sizes).start(1)
     server.contribute(1)
-    engine = WorkerEngine("b", incarnation("b"), server.layout, server.vector.copy(), server.statistics, sizes=sizes)
+    engine = WorkerStateMachine(
+        "b", incarnation("b"), server.layout, server.vector.copy(), server.statistics, sizes=sizes
+    )
     server.send(2, engine.make_hello())
     server.contribute(1)
     *before, aggregate, commit, _ = server.sent[2]  # The last message is the roster.
@@ -196,7 +200,7 @@ def test_absence_longer_than_the_history_requires_a_full_snapshot(monkeypatch: p
 
 def test_repeatedly_interrupted_catch_up_completes() -> None:
     run = cluster_of(
-        2, sizes=Sizes(snapshot_chunk_size=5, max_partial_catch_up=0), density=0.3, local_steps=1, rounds=20
+        2, sizes=TransferSizes(snapshot_chunk_size=5, max_partial_catch_up=0), density=0.3, local_steps=1, rounds=20
     )
     lagging, regular = run.workers
     run.run(until=lambda: lagging.merged_round >= 2)
@@ -258,7 +262,7 @@ def test_abandoned_snapshot_transfer_is_restarted() -> None:
         1,
         RunConfig(density=0.1, local_steps=0, overlap_steps=1, rounds=40, selection=SelectionKind.SWEEP),
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, max_backlog_rounds=2),
-        sizes=Sizes(snapshot_chunk_size=5),
+        sizes=TransferSizes(snapshot_chunk_size=5),
     )
     run.connect_all()
     regular = run.workers[0]
@@ -330,7 +334,7 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
         dimension=40,
         statistics=buffer_size,
         limits=ServerLimits(min_workers=1, worker_timeout_s=1e6, round_timeout_s=1e6, start_delay_s=0.5),
-        sizes=Sizes(snapshot_chunk_size=5, max_snapshot_growth=1),
+        sizes=TransferSizes(snapshot_chunk_size=5, max_snapshot_growth=1),
     )
     regular, joiner = run.workers
     run.connect(regular)
@@ -377,7 +381,7 @@ def test_interrupted_snapshot_transfer_resumes_at_its_offset(chunks: int, buffer
 @pytest.mark.parametrize("kill", [0.0, 0.001])
 def test_snapshot_transfers_resume_in_random_schedules(kill: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transfers of many small chunks break or fall behind at any point, while rounds continue and servers die."""
-    sizes = Sizes(snapshot_chunk_size=4, min_snapshot_chunk_size=2)
+    sizes = TransferSizes(snapshot_chunk_size=4, min_snapshot_chunk_size=2)
     chaos = Chaos(cut=0.01, cuts=30, kill=kill, joiners=3, backlog=3, density=(0.05, 0.1), rounds=20, sizes=sizes)
     resumed = 0
     resume_transfer = server_feeds.resume_transfer
@@ -404,7 +408,7 @@ def server_with_loading_worker() -> Desk:
         dimension=1 << 14,
         config=config,
         limits={"worker_timeout_s": 15.0},
-        sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
+        sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1)
     server.contribute(1)
     server.hello(2)

@@ -24,8 +24,8 @@ from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SteppedDown
-from loscar_core.server.membership.terms import MAX_TERM_LEAD
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.membership.terms import MAX_PLAUSIBLE_TERM_JUMP
+from loscar_core.server.phases.handler import ServerPhase
 
 
 def forged_report(position: Position, members: int) -> dict[str, Any]:
@@ -64,15 +64,15 @@ def test_equally_many_conflicting_reports_replace_an_unconfirmed_run() -> None:
     server = server_after_rounds(9, 8, 9, value=2.0)
     server.hello(11, "w1", **report)
     assert isinstance(server.error(11), RejectedError)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     server.hello(12, "w2", **report)
-    assert server.machine.phase is Phase.RECOVERING
+    assert server.machine.phase is ServerPhase.RECOVERING
     for peer, name in ((21, "w1"), (23, "w3")):
         server.hello(peer, name, **report)
     assert any(server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (12, 21, 23))
 
 
-@pytest.mark.parametrize("term", [2, MAX_TERM_LEAD, 10**9, 1 << 62])
+@pytest.mark.parametrize("term", [2, MAX_PLAUSIBLE_TERM_JUMP, 10**9, 1 << 62])
 def test_single_higher_term_does_not_depose_a_server_with_disconnected_workers(term: int) -> None:
     server = server_after_rounds(3, 1, 2, 3, value=1.0)
     report = replica_report(server)
@@ -152,7 +152,7 @@ def test_snapshot_that_differs_from_the_report_is_rejected() -> None:
     assert isinstance(run.server.error(1), MalformedMessageError)
     run.server.hello(3, "w3", **run.report)
     run.send_snapshot(2, run.state.vector)
-    assert run.server.machine.phase is Phase.SYNCING
+    assert run.server.machine.phase is ServerPhase.SYNCING
 
 
 def with_last_plan(run: RecoveryScenario, **changes: Any) -> dict[str, Any]:
@@ -193,7 +193,7 @@ def test_recovery_takes_metadata_from_the_majority_and_not_from_the_donor(
     run.reconnect(1, **hello_changes if also_in_hello else {})
     run.reconnect(2, 3)
     run.send_snapshot(1, **changes)
-    assert server.machine.phase is Phase.SYNCING
+    assert server.machine.phase is ServerPhase.SYNCING
     server.ready(1, 2, 3)
     assert not server.closed
     state = server.machine.replica
@@ -224,7 +224,7 @@ def test_impossible_history_of_a_sole_worker_is_dropped() -> None:
     run.server.ready(2)
     run.server.tick(run.server.now + 10)
     assert not run.server.closed
-    assert run.server.machine.phase is Phase.RUNNING
+    assert run.server.machine.phase is ServerPhase.RUNNING
 
 
 def test_straggler_replica_does_not_count_towards_the_recovery_quorum() -> None:
@@ -244,7 +244,7 @@ def test_straggler_replica_does_not_count_towards_the_recovery_quorum() -> None:
     async_entry = replace(last, plan=replace(last.plan, kind=RoundKind.ASYNC), digest=99)
     run.reconnect(3, digest=99, recent_rounds=(async_entry,), vector_checksum=6)
     run.server.tick(run.server.now + 10)
-    assert run.server.machine.phase is Phase.RECOVERING
+    assert run.server.machine.phase is ServerPhase.RECOVERING
     run.reconnect(2)
     run.server.tick(run.server.now + 60)
     run.send_snapshot(2)
@@ -267,9 +267,9 @@ def test_new_workers_do_not_outvote_a_worker_with_a_later_replica() -> None:
     server.tick(server.now + 10)
     for peer in (8, 9):
         server.hello(peer)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     run.reconnect(2)
-    assert server.machine.phase is Phase.RECOVERING
+    assert server.machine.phase is ServerPhase.RECOVERING
 
 
 def test_run_with_only_empty_rounds_is_recovered() -> None:

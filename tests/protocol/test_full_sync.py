@@ -15,8 +15,8 @@ def commit_rounds(server: Desk, rounds: int) -> list[RoundKind]:
     """Commit `rounds` rounds with contributions from both workers, and return their kinds."""
     kinds = []
     for _ in range(rounds):
-        assert server.machine.open_round is not None
-        kinds.append(server.machine.open_round.plan.kind)
+        assert server.machine.current_round is not None
+        kinds.append(server.machine.current_round.plan.kind)
         for peer in (1, 2):
             server.contribute(peer)
         for peer in (1, 2):
@@ -80,8 +80,8 @@ def test_full_sync_deadline_scales_with_its_size() -> None:
         server.contribute(2)
         for peer in (1, 2):
             server.drained(peer)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.plan.kind is RoundKind.FULL_SYNC
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.plan.kind is RoundKind.FULL_SYNC
     opened, sparse_deadline_s = server.now, 4 * 5.0
     server.contribute(1)
     server.tick(opened + 4 * sparse_deadline_s - 0.1)

@@ -33,8 +33,8 @@ from loscar_core.protocol.messages import (
     Contribution,
     Heartbeat,
     Leave,
+    LeaveReason,
     Ready,
-    Reason,
     ResyncRequest,
     SnapshotChunk,
     SnapshotHeader,
@@ -154,7 +154,7 @@ def valid_messages(target: Target) -> dict[str, WorkerMessage]:
         "model": SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, DIMENSION, bytes(4 * DIMENSION)),
         "anchor": SnapshotChunk(SnapshotKind.ANCHOR, 0, DIMENSION, bytes(4 * DIMENSION)),
         "state": SnapshotHeader(position, 0, TermHistory(((1, 1),)), {}, (), 1, RunConfig(), 1.0),
-        "leave": Leave(Reason.LEFT),
+        "leave": Leave(LeaveReason.LEFT),
     }
 
 

@@ -32,12 +32,12 @@ from loscar_core.methods.loscar_sgd import LoscarSgd
 from loscar_core.methods.merge import MergeKind, merge
 from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.worker import machine
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
@@ -48,7 +48,7 @@ MAX_SEEDS = 12
 
 LINK = "rtt=200ms,rate=20mbit"
 
-SIZES = Sizes()
+SIZES = TransferSizes()
 """Sizes of all runs in this module. One test replaces them to select another memory policy."""
 
 
@@ -64,7 +64,7 @@ def make_plan(seed: int, workers: int, duration: str, slowdown: str, links: str)
     flags = ["--task", "tiny_task:Tiny", "--step-time", "100ms", "--seed", str(seed), "--duration", duration]
     flags += ["--workers", str(workers), "--slowdown", slowdown, "--link", links]
     plan = simulation_plan(build_parser().parse_args(["simulate", *flags]))
-    if Sizes() == SIZES:
+    if TransferSizes() == SIZES:
         return plan
     limits = ServerLimits(min_workers=workers, max_workers=workers, worker_timeout_s=60.0)  # the simulator's defaults
     return replace(plan, limits=replace(plan.limits or limits, sizes=SIZES))
@@ -183,7 +183,7 @@ def disable_prefetch(patch: Patch) -> None:
 
 def disable_stragglers(patch: Patch) -> None:
     """Keep slow workers in the synchronous rounds."""
-    patch.setattr(StragglerTable, "demote", lambda *_: False)
+    patch.setattr(StragglerTable, "demote_to_straggler", lambda *_: False)
 
 
 def disable_deadlines(patch: Patch) -> None:
@@ -193,8 +193,8 @@ def disable_deadlines(patch: Patch) -> None:
 
 def disable_recovery(patch: Patch) -> None:
     """Make workers hide their replicas from a restarted server."""
-    hello = WorkerEngine.make_hello
-    patch.setattr(WorkerEngine, "make_hello", lambda self: replace(hello(self), position=Position(), digest=0))
+    hello = WorkerStateMachine.make_hello
+    patch.setattr(WorkerStateMachine, "make_hello", lambda self: replace(hello(self), position=Position(), digest=0))
 
 
 def disable_final_round(patch: Patch) -> None:

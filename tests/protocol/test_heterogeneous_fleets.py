@@ -12,7 +12,7 @@ from fleets import LINK, STEP_S, THIN_LINK, Imitation, Run
 from benchmarks._fleet import Fleet
 from loscar_core.errors import DivergedError
 from loscar_core.protocol.config import Aggregation
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 
@@ -65,7 +65,7 @@ def test_batch_norm_statistics_reach_the_global_model_when_every_step_ends_with_
         task(batch_norm=True),
         [1, 0.1],
         link="rtt=60ms",
-        limits=ServerLimits(2, sizes=Sizes(memory=MemoryLimits(large_model_size=100))),
+        limits=ServerLimits(2, sizes=TransferSizes(memory=MemoryLimits(large_model_size=100))),
     )
     assert run.loss() <= 1.01 * loss_alone(batch_norm=True)
     assert run.final_model.state_dict()["1.num_batches_tracked"] > 90
@@ -194,7 +194,7 @@ HEALTHY: dict[str, tuple[list[float], dict[str, Any]]] = {
         [1, 0.1],
         {
             "lr_factor": lambda _, done: done + 1e-3,
-            "limits": ServerLimits(2, sizes=Sizes(memory=MemoryLimits(large_model_size=100))),
+            "limits": ServerLimits(2, sizes=TransferSizes(memory=MemoryLimits(large_model_size=100))),
         },
     ),
 }

@@ -13,7 +13,7 @@ from sim_worker import SimWorker
 from loscar_core.errors import ConfigError
 from loscar_core.protocol import inclusion as state_module
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
-from loscar_core.protocol.inclusion import EVICTED_INCARNATION, InclusionEntry, InclusionTable, encode_bitmap
+from loscar_core.protocol.inclusion import EVICTED_ENTRIES_KEY, InclusionEntry, InclusionTable, encode_bitmap
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 
@@ -39,7 +39,7 @@ def test_table_reports_an_evicted_outcome_as_unknown(rounds: list[list[int]]) ->
         for member, round_ in last.items():
             entry = table.entry_for(incarnation_of(member))
             assert entry.round == round_ or (
-                entry.round == 0 and not table.knows_outcome(incarnation_of(member), round_)
+                entry.round == 0 and not table.knows_if_included(incarnation_of(member), round_)
             )
         for member in rounds[-1]:
             assert table.entry_for(incarnation_of(member)).round == len(rounds), (
@@ -54,9 +54,9 @@ def test_table_size_is_bounded_under_churn() -> None:
     entries = table.entries()
     assert len(entries) <= state_module.MIN_INCLUSION_TABLE_CAPACITY
     assert entries[incarnation_of(10**6)].round == 5000
-    assert entries[EVICTED_INCARNATION].round == 5000 - (len(entries) - 2)
-    assert table.knows_outcome(incarnation_of(77), 4999)
-    assert not table.knows_outcome(incarnation_of(77), 77)
+    assert entries[EVICTED_ENTRIES_KEY].round == 5000 - (len(entries) - 2)
+    assert table.knows_if_included(incarnation_of(77), 4999)
+    assert not table.knows_if_included(incarnation_of(77), 77)
 
 
 def test_rounds_with_the_same_members_are_coalesced() -> None:
@@ -75,13 +75,13 @@ def test_rounds_with_the_same_members_are_coalesced() -> None:
 
 def test_table_without_evictions_knows_every_outcome() -> None:
     table = InclusionTable({incarnation_of(1): InclusionEntry(5, 1)})
-    assert table.knows_outcome(incarnation_of(1), 3)
-    assert table.knows_outcome(incarnation_of(2), 1)
+    assert table.knows_if_included(incarnation_of(1), 3)
+    assert table.knows_if_included(incarnation_of(2), 1)
 
 
 def test_hello_with_the_reserved_incarnation_is_rejected() -> None:
     server = Desk()
-    server.hello(1, incarnation=EVICTED_INCARNATION)
+    server.hello(1, incarnation=EVICTED_ENTRIES_KEY)
     assert isinstance(server.error(1), ConfigError)
 
 
@@ -115,7 +115,7 @@ def evict(cluster: Cluster, worker: SimWorker, last: int) -> None:
     assert state is not None
     entries = state.inclusion.entries()
     entries.pop(worker.engine.incarnation, None)
-    state.inclusion = InclusionTable({EVICTED_INCARNATION: InclusionEntry(last), **entries})
+    state.inclusion = InclusionTable({EVICTED_ENTRIES_KEY: InclusionEntry(last), **entries})
 
 
 def reconnect_and_catch_up(cluster: Cluster, worker: SimWorker) -> None:
@@ -138,7 +138,8 @@ def disconnect_after_contributing(cluster: Cluster, *, arrived: bool) -> tuple[S
         cluster.train(worker)
     if arrived:
         while not (
-            cluster.machine.open_round is not None and cluster.machine.open_round.has_all_buckets(worker.engine.slot)
+            cluster.machine.current_round is not None
+            and cluster.machine.current_round.has_received_all_buckets(worker.engine.slot)
         ):
             cluster.deliver_up(worker)
         assert current_round(cluster) < round_

@@ -14,10 +14,10 @@ from worker_checkpoints import accounted_progress, resume_worker, save_worker
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
-from loscar_core.protocol.messages import Leave, Reason
+from loscar_core.protocol.messages import Leave, LeaveReason
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import MemberLeft, Notice
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.effects import LogLine, MemberLeft
+from loscar_core.server.phases.handler import ServerPhase
 
 LIMITS = ServerLimits(
     min_workers=5, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5
@@ -50,27 +50,29 @@ def reconnect_minority(run: Cluster) -> None:
 
 def test_minority_without_other_servers_resumes_after_the_recovery_timeout() -> None:
     run = cluster_after_crash(other_servers=False)
-    assert run.machine.phase is Phase.RUNNING
+    assert run.machine.phase is ServerPhase.RUNNING
     assert run.machine.term == 2
-    before = run.machine.open_round
+    before = run.machine.current_round
     assert before is not None
     run.run(
-        until=lambda: run.machine.open_round is not None and run.machine.open_round.plan.round > before.plan.round + 2
+        until=lambda: (
+            run.machine.current_round is not None and run.machine.current_round.plan.round > before.plan.round + 2
+        )
     )
-    assert run.machine.open_round.members == 2
+    assert run.machine.current_round.members == 2
 
 
 def test_minority_with_other_servers_waits_for_a_majority() -> None:
     run = cluster_after_crash(other_servers=True)
-    assert run.machine.phase is Phase.RECOVERING
+    assert run.machine.phase is ServerPhase.RECOVERING
     departures = [e.departure for e in run.events if isinstance(e, MemberLeft)]
-    redirected = [d.name for d in departures if d.reason is Reason.NO_QUORUM]
+    redirected = [d.name for d in departures if d.reason is LeaveReason.NO_QUORUM]
     assert redirected == ["w0", "w1", "w0", "w1"], "both workers must probe other servers twice a minute"
     run_with_extra_worker(run, run.add_worker("new"))
-    assert run.machine.phase is Phase.RECOVERING, "a new worker must not count towards the quorum"
+    assert run.machine.phase is ServerPhase.RECOVERING, "a new worker must not count towards the quorum"
     run.workers[2].crashed = False
     run_with_extra_worker(run, run.workers[2])
-    assert run.machine.phase is Phase.RUNNING
+    assert run.machine.phase is ServerPhase.RUNNING
 
 
 def run_with_extra_worker(run: Cluster, extra_worker: SimWorker) -> None:
@@ -84,7 +86,7 @@ def run_with_extra_worker(run: Cluster, extra_worker: SimWorker) -> None:
 
 def test_minority_resumes_only_from_the_position_that_the_operator_names() -> None:
     run = cluster_after_crash(other_servers=True)
-    notice = next(e.text for e in run.events if isinstance(e, Notice) and "--without-majority" in e.text)
+    notice = next(e.text for e in run.events if isinstance(e, LogLine) and "--without-majority" in e.text)
     position = run.workers[0].engine.anchor.position
     assert f"--without-majority {position}" in notice
     for named in (Position(position.term, position.round + 1), position):
@@ -95,7 +97,7 @@ def test_minority_resumes_only_from_the_position_that_the_operator_names() -> No
             reconnect_minority(run)
             run.drain()
             run.tick(1.0)
-        assert (run.machine.phase is Phase.RUNNING) == (named == position)
+        assert (run.machine.phase is ServerPhase.RUNNING) == (named == position)
 
 
 HAS_OTHER_SERVERS = {"other_servers": True}
@@ -122,7 +124,7 @@ def test_server_without_a_quorum_commits_no_round(stopping: bool) -> None:
     assert server.round == 1
     server.tick(server.now + 60)
     assert server.closed[1].goodbye is not None
-    assert server.closed[1].goodbye.reason is Reason.NO_QUORUM
+    assert server.closed[1].goodbye.reason is LeaveReason.NO_QUORUM
     server.drop(1)
     report = replica_report(server) | HAS_OTHER_SERVERS
     for peer, name in ((4, "w1"), (5, "w2")):
@@ -138,7 +140,7 @@ def test_run_does_not_start_at_a_fallback_address() -> None:
         server.hello(peer, "w", other_servers=True, further_address=True)
         assert isinstance(server.error(peer), RejectedError)
     server.tick(server.now + 1000)
-    assert server.machine.phase is Phase.WAITING
+    assert server.machine.phase is ServerPhase.WAITING
 
 
 def test_first_worker_probes_other_servers_before_a_run_starts() -> None:
@@ -155,7 +157,7 @@ def test_workers_that_leave_gracefully_do_not_count_towards_the_quorum() -> None
     for peer in (1, 2, 3):
         server.contribute(peer)
     for peer in (2, 3):
-        server.send(peer, Leave(Reason.LEFT))
+        server.send(peer, Leave(LeaveReason.LEFT))
         server.drop(peer)
     server.contribute(1)
     server.contribute(1)
@@ -224,10 +226,10 @@ def test_majority_is_not_disconnected_while_recovery_completes(ready_at_once: bo
         server.ready(1, 2)
     server.tick(server.now + 60)
     assert not server.closed
-    assert not [notice for notice in server.logged(Notice) if "too few" in notice.text]
+    assert not [notice for notice in server.logged(LogLine) if "too few" in notice.text]
     server.ready(1, 2)
     server.tick(server.now + 40)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
 
 
 def test_stopped_run_finishes_after_redirecting_a_minority() -> None:
@@ -237,4 +239,4 @@ def test_stopped_run_finishes_after_redirecting_a_minority() -> None:
     run.server.tick(run.server.now + run.server.machine.limits.recovery_timeout_s)
     assert run.server.closed.keys() == {1}
     run.server.tick(run.server.now + run.server.machine.limits.recovery_timeout_s)  # The worker may still return.
-    assert run.server.machine.phase is Phase.FINISHED
+    assert run.server.machine.phase is ServerPhase.FINISHED

@@ -12,12 +12,12 @@ from scripted_server import Desk
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 
 
 def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> None:
-    run = cluster_of(2, sizes=Sizes(snapshot_chunk_size=20, max_snapshot_growth=1), density=0.2)
+    run = cluster_of(2, sizes=TransferSizes(snapshot_chunk_size=20, max_snapshot_growth=1), density=0.2)
     other = run.workers[1]
     other.live = other.live + 1
     other.engine.anchor = type(other.engine.anchor).initial(other.live.copy(), other.statistics)
@@ -63,5 +63,5 @@ def test_recovery_drops_history_that_would_prevent_the_run_from_ending(
     new.ready(1, 2, 3)
     new.tick(new.now + 10)
     assert not new.closed
-    assert new.machine.open_round is not None
-    assert new.machine.open_round.plan.kind is RoundKind.TRAIN
+    assert new.machine.current_round is not None
+    assert new.machine.current_round.plan.kind is RoundKind.TRAIN

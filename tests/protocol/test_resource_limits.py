@@ -11,11 +11,11 @@ from scripted_server import Desk, incarnation, layout
 from loscar_core.errors import ModelMismatchError, RejectedError
 from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.layout import require_same_layout
-from loscar_core.protocol.messages import CatchUp, Leave, Ready, Reason, ResyncRequest, Welcome
+from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, Ready, ResyncRequest, Welcome
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.table import SPARE_SLOTS
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.membership.table import SPARE_WORKER_SLOTS
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.server.recovery.election import ReplicaReport
 
 
@@ -24,13 +24,13 @@ def test_slots_of_departed_workers_are_reused() -> None:
     server = Desk().start(1, 2)
     for i in range(1000):
         server.hello(10 + i, f"passer-by {i}")
-        server.send(10 + i, Leave(Reason.LEFT))
+        server.send(10 + i, Leave(LeaveReason.LEFT))
     slots = [server.last(10 + i, Welcome).slot for i in range(1000)]  # type: ignore[union-attr]
-    assert max(slots) <= 2 + 3 + SPARE_SLOTS + 1
+    assert max(slots) <= 2 + 3 + SPARE_WORKER_SLOTS + 1
     server.hello(5000, "last")
     welcome = server.last(5000, Welcome)
     assert welcome is not None
-    assert len(welcome.roster) <= 2 + 3 + SPARE_SLOTS + 1
+    assert len(welcome.roster) <= 2 + 3 + SPARE_WORKER_SLOTS + 1
 
 
 def test_recovery_keeps_a_bounded_number_of_reports_from_departed_workers() -> None:
@@ -40,8 +40,8 @@ def test_recovery_keeps_a_bounded_number_of_reports_from_departed_workers() -> N
         server.hello(
             1 + i, f"passer-by {i}", position=Position(1, 5), digest=7, term_history=term_history, members=3, term=1
         )
-        server.send(1 + i, Leave(Reason.LEFT))
-    assert server.machine.phase is Phase.RECOVERING
+        server.send(1 + i, Leave(LeaveReason.LEFT))
+    assert server.machine.phase is ServerPhase.RECOVERING
     assert sum(type(o) is ReplicaReport and o.digest == 7 for o in gc.get_objects()) <= 20
 
 
@@ -66,7 +66,7 @@ def test_repeated_resync_requests_queue_one_snapshot() -> None:
         server.send(2, ResyncRequest(1))
         server.send(2, Ready(server.position))
     assert len(server.sent[2]) - before < 10
-    assert len(server.logged(fx.Notice)) < 10
+    assert len(server.logged(fx.LogLine)) < 10
     server.drained(2)
     [_, catch_up] = server.got(2, CatchUp)[-2:]
     assert catch_up.full
@@ -100,7 +100,7 @@ def test_rejection_events_name_their_peer() -> None:
     server = Desk(config={"selection": SelectionKind.ALL}).start(1, 2)
     server.send(2, server.contribution(values=np.full(8, np.inf, np.float32).tobytes()))
     server.hello(3, layout=layout(9))
-    assert [(r.peer, type(r.error).__name__) for r in server.logged(fx.Rejected)] == [
+    assert [(r.peer, type(r.error).__name__) for r in server.logged(fx.StreamRejected)] == [
         (2, "NonFiniteError"),
         (3, "ModelMismatchError"),
     ]

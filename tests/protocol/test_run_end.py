@@ -16,10 +16,10 @@ from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.membership.member import Caller
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.status import build_status
 
 
@@ -54,7 +54,7 @@ def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
 
 
 def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None:
-    sizes = Sizes(
+    sizes = TransferSizes(
         max_bucket_size=8,
         min_bucket_size=4,
         alignment=4,
@@ -105,12 +105,14 @@ def test_worker_that_misses_the_final_round_is_named_in_log_status_and_its_own_l
     text = (
         "the final model lacks the last progress of worker w2: its contribution did not arrive within --round-timeout"
     )
-    assert [notice.is_warning for notice in server.logged(fx.Notice) if notice.text.startswith(text)] == [True]
+    assert [notice.is_warning for notice in server.logged(fx.LogLine) if notice.text.startswith(text)] == [True]
     assert [message.text.startswith(text) for message in server.got(2, LogMessage)] == [True]
     assert not server.got(1, LogMessage)
     assert build_status(server.machine, server.now).lost_progress.keys() == {"w2"}
     *_, saved = server.machine.iter_saved_state()
-    assert ServerMachine(server.machine.config, server.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {"w2"}
+    assert ServerStateMachine(server.machine.config, server.machine.limits, RUN, 0.0, saved).lost_progress.keys() == {
+        "w2"
+    }
 
 
 @pytest.mark.parametrize(("absent_s", "reason"), [(0, "it was disconnected"), (100, "it returned after the end")])
@@ -153,7 +155,7 @@ def test_stop_without_workers_ends_a_resumed_run_with_its_checkpoint() -> None:
     server.stop("enough")
     *_, saved = server.machine.iter_saved_state()
     assert saved is not None
-    server.machine = ServerMachine(server.machine.config, server.machine.limits, RUN, server.now, saved)
+    server.machine = ServerStateMachine(server.machine.config, server.machine.limits, RUN, server.now, saved)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
     assert (server.machine.phase, server.machine.stop_reason, server.round) == ("finished", "enough", 1)
 
@@ -168,7 +170,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
     server.machine.terms.current += term
     for peer in range(3):
         named = replace(hello, name=f"w{peer}", incarnation=bytes([peer + 1] * 16))
-        server.machine.on_message(peer, named, server.now, Caller("192.0.2.1", "anna", may_stop=False))
+        server.machine.on_message(peer, named, server.now, CallerIdentity("192.0.2.1", "anna", may_stop=False))
     for peer in range(num_relaying):
         server.send(peer, StopRun("enough", relayed=True))
     assert (server.machine.stop_reason is not None) is stops
@@ -176,7 +178,7 @@ def test_relayed_stop_needs_an_earlier_server_and_half_of_the_workers(
 
 def test_long_pause_does_not_create_spurious_progress() -> None:
     """A bfloat16 sum would stop growing at 256 times its terms. The worker that keeps training is not an outlier."""
-    size, sizes = 64, Sizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=1))
+    size, sizes = 64, TransferSizes(memory=MemoryLimits(large_model_size=16, very_large_model_size=1))
     run = Cluster(2, RunConfig(density=0.5), dimension=size, sizes=sizes, booked=False)
     busy, paused = run.workers
     busy.rng, paused.rng = Steady(0.01), Steady(0.0)

@@ -32,7 +32,7 @@ from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.worker.checkpoint import export_worker, import_worker
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.formats.checkpoint import (
     FORMAT_VERSION,
@@ -162,9 +162,9 @@ def test_server_checkpoint_of_another_format_is_rejected(state: Arrays) -> None:
 # --- Worker checkpoints -------------------------------------------------------------------------------------
 
 
-def new_engine(worker: SimWorker, incarnation: bytes = b"another one.....") -> WorkerEngine:
+def new_engine(worker: SimWorker, incarnation: bytes = b"another one.....") -> WorkerStateMachine:
     size = worker.engine.layout.num_parameters
-    return WorkerEngine(
+    return WorkerStateMachine(
         "whoever", incarnation, worker.engine.layout, np.zeros(size, np.float32), np.zeros(0, np.float32)
     )
 
@@ -208,7 +208,7 @@ def test_worker_checkpoint_round_trips(worker: SimWorker) -> None:
     assert original.contribution_log.outstanding == restored.contribution_log.outstanding == 1
 
 
-def _hello_with_incarnation(engine: WorkerEngine, incarnation: bytes) -> Any:
+def _hello_with_incarnation(engine: WorkerStateMachine, incarnation: bytes) -> Any:
     original, engine._membership.incarnation = engine.incarnation, incarnation
     hello = engine.make_hello()
     engine._membership.incarnation = original
@@ -230,7 +230,7 @@ def test_corrupt_worker_checkpoint_raises_only_documented_errors(worker: SimWork
 def test_worker_checkpoint_of_another_model_or_format_is_rejected(worker: SimWorker) -> None:
     arrays = save_worker(worker)[0]
     layout = Layout((TensorSpec("w", (41,), "float32"),), ())
-    other = WorkerEngine("x", b"x" * 16, layout, np.zeros(41, np.float32), np.zeros(0, np.float32))
+    other = WorkerStateMachine("x", b"x" * 16, layout, np.zeros(41, np.float32), np.zeros(0, np.float32))
     with pytest.raises(ModelMismatchError):
         import_worker(other, decode_worker_state(arrays))
     with pytest.raises(MalformedMessageError, match="has no 'state' array"):
@@ -304,9 +304,11 @@ def test_resumed_worker_takes_part_in_the_final_round() -> None:
         cluster.hand_over(dead)
     saved, steps = save_worker(dead), dead.progress.copy()
     cluster.cut(dead)
-    cluster.run(until=lambda: reached_round(cluster, 8) and len(cluster.machine.open_round.complete_slots()) == 2)  # type: ignore[union-attr]
-    assert cluster.machine.open_round is not None
-    assert len(cluster.machine.open_round.slots) == 2
+    cluster.run(
+        until=lambda: reached_round(cluster, 8) and len(cluster.machine.current_round.fully_contributed_slots()) == 2
+    )  # type: ignore[union-attr]
+    assert cluster.machine.current_round is not None
+    assert len(cluster.machine.current_round.slots) == 2
     successor = resume_worker(cluster, dead, saved)
     cluster.run()
     included = cluster.check_server(cluster.machine).own
@@ -331,7 +333,7 @@ def test_worker_killed_after_its_checkpoint_counts_nothing_twice(seed: int, wire
     for _ in range(3):
         cluster.run(until=lambda: reached_round(cluster, cluster.workers[0].engine.anchor.position.round + 1))
         dead = incarnations[-1]
-        while not dead.session.has_joined or dead.posted or dead.engine.predecessor_may_be_active:
+        while not dead.session.has_joined or dead.posted or dead.engine.previous_process_may_be_running:
             cluster.step()
         saved = save_worker(dead)
         progress_at_save = dead.progress.copy()
@@ -364,11 +366,11 @@ def test_resumed_worker_skips_the_open_round_that_its_predecessor_contributed_to
     )
     saved = save_worker(dead)
     at_save, progress_at_save = accounted_progress(cluster, dead), dead.progress.copy()
-    while not (cluster.machine.open_round and cluster.machine.open_round.has_all_buckets(0)):
+    while not (cluster.machine.current_round and cluster.machine.current_round.has_received_all_buckets(0)):
         cluster.deliver_down(dead)
         cluster.train(dead)
         cluster.deliver_up(dead)
-    assert not cluster.machine.open_round.has_all_buckets(1)
+    assert not cluster.machine.current_round.has_received_all_buckets(1)
     assert dead.engine.contribution_log.outstanding == 1
     successor = resume_worker(cluster, dead, saved)
     cluster.drain(successor)

@@ -79,11 +79,11 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
             w.step()
         w.gather()
         run.hand_over(w)
-    assert run.machine.open_round is not None
-    assert len(run.machine.open_round.buckets) == num_buckets  # 8 coordinates, 3 per bucket.
+    assert run.machine.current_round is not None
+    assert len(run.machine.current_round.buckets) == num_buckets  # 8 coordinates, 3 per bucket.
     while first.stream is not None and first.stream.up:
         run.deliver_up(first)
-    while run.machine.open_round.contributors(1) == {0}:
+    while run.machine.current_round.contributors(1) == {0}:
         run.deliver_up(second)  # Deliver buckets 0 and 1 of the second worker, but not its last.
     run.tick(51.0)
     run.cut(second)

@@ -13,9 +13,9 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout, Shard, TensorSpec, concat_shard_layouts, parse_shard
 from loscar_core.protocol.messages import Welcome
-from loscar_core.protocol.replica import Replica
-from loscar_core.server.effects import Rejected
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.server.effects import StreamRejected
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_server_state, encode_server_state
 
 DIMENSIONS = st.integers(0, 7)
@@ -87,15 +87,15 @@ def test_only_shard_zero_may_have_an_end_condition() -> None:
 def test_server_rejects_a_worker_that_expects_another_shard() -> None:
     server = Desk(config={"shard": Shard(1, 2)})
     for peer, shard in enumerate((Shard(), Shard(0, 2), Shard(1, 3))):
-        rejections = [e for e in server.hello(peer, shard=shard) if isinstance(e, Rejected)]
+        rejections = [e for e in server.hello(peer, shard=shard) if isinstance(e, StreamRejected)]
         assert [type(e.error) for e in rejections] == [RunMismatchError]
         assert "this server is shard 1/2" in str(rejections[0].error)
-    assert not [e for e in server.hello(9, shard=Shard(1, 2)) if isinstance(e, Rejected)]
+    assert not [e for e in server.hello(9, shard=Shard(1, 2)) if isinstance(e, StreamRejected)]
 
 
 def test_worker_rejects_a_welcome_from_another_shard() -> None:
     vector, buffers = np.zeros(4, np.float32), np.zeros(3, np.float32)
-    engine = WorkerEngine("w", incarnation("w"), layout_of([(4,)]), vector, buffers, shard=Shard(1, 2))
+    engine = WorkerStateMachine("w", incarnation("w"), layout_of([(4,)]), vector, buffers, shard=Shard(1, 2))
     assert engine.make_hello().shard == Shard(1, 2)
     welcome = Welcome(b"r" * 16, 1, 0, RunConfig(), 1.0, 5.0, (), -1.0)
     with pytest.raises(RunMismatchError, match="the server is shard 0/1 of the run, not 1/2"):
@@ -104,7 +104,7 @@ def test_worker_rejects_a_welcome_from_another_shard() -> None:
 
 def test_checkpoint_preserves_the_shard() -> None:
     layout = Shard(1, 2).slice_layout(layout_of([(4, 4)]))
-    state = Replica.initial(np.zeros(8, np.float32), np.empty(0, np.float32))
+    state = GlobalModelReplica.initial(np.zeros(8, np.float32), np.empty(0, np.float32))
     saved = SavedState(b"r" * 16, 1, RunConfig(shard=Shard(1, 2)), layout, state, None, 0.0)
     restored = decode_server_state(encode_server_state(saved))
     assert restored.config == saved.config

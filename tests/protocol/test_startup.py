@@ -16,8 +16,8 @@ from loscar_core.protocol.messages import (
     Goodbye,
     Heartbeat,
     HeartbeatReply,
+    LeaveReason,
     OpenRound,
-    Reason,
     SnapshotChunk,
     SnapshotKind,
     SnapshotRequest,
@@ -26,11 +26,11 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import Notice
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.effects import LogLine
+from loscar_core.server.phases.handler import ServerPhase
 
 
 def pending_workers(server: Desk) -> int:
@@ -47,20 +47,20 @@ def test_barrier_waits_for_min_workers() -> None:
         server.hello(peer)
     assert [server.last(p, Welcome).pending_workers for p in (1, 2)] == [2, 1]  # type: ignore[union-attr]
     server.tick(1e5)
-    assert server.machine.phase is Phase.WAITING
+    assert server.machine.phase is ServerPhase.WAITING
     assert pending_workers(server) == 1
     server.hello(3)
-    assert server.machine.phase is Phase.TRANSFERRING
+    assert server.machine.phase is ServerPhase.TRANSFERRING
     assert server.got(1, SnapshotRequest) == [SnapshotRequest(SnapshotKind.INITIAL_MODEL)]
     server.give_model(1)
     server.ready(1)
     assert pending_workers(server) == 2
     server.ready(2)
-    assert server.machine.phase is Phase.SYNCING
+    assert server.machine.phase is ServerPhase.SYNCING
     server.ready(3)
-    assert server.machine.phase is Phase.RUNNING
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.members == 3
+    assert server.machine.phase is ServerPhase.RUNNING
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.members == 3
     assert server.machine.elapsed_s(1e5 + 3) == 3
 
 
@@ -70,12 +70,12 @@ def test_barrier_times_out_if_a_worker_left_before_the_others_joined() -> None:
     server.drop(1)
     server.hello(2)
     server.tick(59)
-    assert server.machine.phase is Phase.WAITING
+    assert server.machine.phase is ServerPhase.WAITING
     server.tick(60)
-    assert server.machine.phase is Phase.TRANSFERRING
+    assert server.machine.phase is ServerPhase.TRANSFERRING
     server.give_model(2)
     server.ready(2)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
 
 
 @pytest.mark.parametrize("rejoins", [False, True])
@@ -87,7 +87,7 @@ def test_barrier_times_out_if_a_worker_left_before_it_was_ready(*, rejoins: bool
     server.drop(2)
     server.hello(2)
     server.tick(1e4)
-    assert server.machine.phase is Phase.WAITING, "the third worker has never joined"
+    assert server.machine.phase is ServerPhase.WAITING, "the third worker has never joined"
     server.hello(3)
     server.give_model(1)
     server.ready(1, 2)
@@ -97,10 +97,10 @@ def test_barrier_times_out_if_a_worker_left_before_it_was_ready(*, rejoins: bool
         server.hello(10 + i, "w3")
         server.drop(10 + i)
     server.tick(1e4 + 59)
-    assert server.machine.phase is Phase.SYNCING
+    assert server.machine.phase is ServerPhase.SYNCING
     assert server.machine.next_wakeup() == 1e4 + 60
     server.tick(1e4 + 60)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     server.hello(30, "w3")
     server.ready(30)
     for peer in 1, 2:
@@ -127,18 +127,18 @@ def test_without_a_barrier_the_first_round_opens_after_the_last_join() -> None:
     server.tick(4.9)
     server.hello(2)
     server.tick(9.8)
-    assert server.machine.phase is Phase.WAITING
+    assert server.machine.phase is ServerPhase.WAITING
     assert server.machine.next_wakeup() == pytest.approx(9.9)
     server.tick(9.9)
-    assert server.machine.phase is Phase.TRANSFERRING
+    assert server.machine.phase is ServerPhase.TRANSFERRING
 
 
 @pytest.mark.parametrize(("density", "notice"), [(0.9, "density 0.5: selection sweep does not support 0.9"), (0.5, "")])
 def test_log_reports_the_density_that_a_sweep_uses_instead(density: float, notice: str) -> None:
     server = Desk(dimension=4813, config={"density": density, "selection": SelectionKind.SWEEP}).start(1)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.plan.count == 2407
-    notices = [event.text for event in server.logged(Notice) if "does not support" in event.text]
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.plan.count == 2407
+    notices = [event.text for event in server.logged(LogLine) if "does not support" in event.text]
     assert notices == ["using density 0.5: selection sweep does not support 0.9"] * (density == 0.9)
 
 
@@ -155,7 +155,7 @@ def test_worker_that_joins_during_the_initial_transfer_takes_part() -> None:
     run.connect_all()
     run.deliver_up(run.workers[0])
     run.tick(2.0)
-    assert run.machine.phase is Phase.TRANSFERRING
+    assert run.machine.phase is ServerPhase.TRANSFERRING
     late = run.add_worker("late", seed=9)
     run.connect(late)
     run.run()
@@ -169,11 +169,11 @@ def test_donor_that_leaves_during_the_transfer_is_replaced() -> None:
     server.hello(2)
     server.send(1, SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, 8, server.vector[:3].tobytes()))
     server.drop(1)
-    assert server.machine.phase is Phase.WAITING
+    assert server.machine.phase is ServerPhase.WAITING
     server.hello(3)
     assert server.last(2, SnapshotRequest) is not None
     server.give_model(2)
-    assert server.machine.phase is Phase.SYNCING
+    assert server.machine.phase is ServerPhase.SYNCING
 
 
 def test_layout_of_a_rejected_or_departed_worker_is_discarded() -> None:
@@ -188,8 +188,10 @@ def test_layout_of_a_rejected_or_departed_worker_is_discarded() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("until", [Phase.WAITING, Phase.TRANSFERRING, Phase.SYNCING, Phase.RUNNING])
-def test_workers_waiting_for_round_1_join_the_run_of_a_restarted_server(workers: int, until: Phase) -> None:
+@pytest.mark.parametrize(
+    "until", [ServerPhase.WAITING, ServerPhase.TRANSFERRING, ServerPhase.SYNCING, ServerPhase.RUNNING]
+)
+def test_workers_waiting_for_round_1_join_the_run_of_a_restarted_server(workers: int, until: ServerPhase) -> None:
     """The new run has another ID. Workers that have already trained keep their progress."""
     run = Cluster(workers, RunConfig(rounds=6, seed=5, density=0.5), seed=3, identical=False)
     run.connect_all()
@@ -245,8 +247,8 @@ def test_stop_before_the_start_notifies_all_workers() -> None:
     server = Desk(limits={"min_workers": 2})
     server.hello(1)
     server.stop()
-    assert server.machine.phase is Phase.FINISHED
-    assert server.closed[1].goodbye == Goodbye(Reason.FINISHED, "enough")
+    assert server.machine.phase is ServerPhase.FINISHED
+    assert server.closed[1].goodbye == Goodbye(LeaveReason.FINISHED, "enough")
     server.hello(2)
     assert server.closed[2].goodbye is not None
     syncing = Desk(limits={"min_workers": 1})
@@ -262,7 +264,7 @@ def test_stop_before_the_start_notifies_all_workers() -> None:
 def test_donor_that_stalls_is_replaced(kind: SnapshotKind) -> None:
     """A donor has one worker timeout per chunk. After it reconnects, the other workers are asked first."""
     report = replica_report(server_after_rounds(3, 1, 2, 3, value=1.0)) if kind is SnapshotKind.ANCHOR else {}
-    server = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=Sizes(snapshot_chunk_size=2))
+    server = Desk(limits={"worker_timeout_s": 15.0, "start_delay_s": 1.0}, sizes=TransferSizes(snapshot_chunk_size=2))
 
     def pass_time(seconds: int) -> None:
         for _ in range(seconds):
@@ -301,17 +303,17 @@ def test_worker_that_is_never_ready_does_not_block_the_start() -> None:
     server.now = 50.0
     server.drained(3)
     server.tick(109.0)
-    assert server.machine.phase is Phase.SYNCING
+    assert server.machine.phase is ServerPhase.SYNCING
     server.drop(3)
     server.hello(4, "w3", vector_checksum=3)
     assert server.machine.next_wakeup() == 110.0
     server.tick(110.0)
-    assert server.machine.phase is Phase.RUNNING
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.members == 2
+    assert server.machine.phase is ServerPhase.RUNNING
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.members == 2
     server.drained(4)
     server.drained(4)
     server.ready(4)
     for peer in 1, 2:
         server.contribute(peer)
-    assert server.machine.open_round.members == 3
+    assert server.machine.current_round.members == 3

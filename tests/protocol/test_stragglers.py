@@ -16,13 +16,13 @@ from small_sizes import SMALL
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.identity import worker_id_of
-from loscar_core.protocol.messages import CatchUp, Leave, Reason, WorkerReport
+from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.effects import AsyncUpdateApplied, Notice
+from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_proto.system.memory import allocate_file_backed
 
 
@@ -141,7 +141,7 @@ def test_server_recovers_from_the_synchronous_workers_and_not_the_straggler() ->
     for worker in run.quick:
         run.connect(worker)
     run.go(5 * SLOW_S)
-    assert run.machine.phase is Phase.RUNNING, run.describe()
+    assert run.machine.phase is ServerPhase.RUNNING, run.describe()
     assert run.replica.position.round >= before.round
     run.until_aside()
     run.end_with_one_model()
@@ -169,7 +169,7 @@ def test_server_detects_that_a_straggler_has_the_final_state(final: FinalRound) 
     run.stop()
     for _ in range(400):
         run.go(QUICK_S)
-        if run.machine.phase is Phase.FINISHED and run.machine.all_workers_synced:
+        if run.machine.phase is ServerPhase.FINISHED and run.machine.all_workers_synced:
             break
     assert run.machine.all_workers_synced
     if final is FinalRound.DENSE:
@@ -184,7 +184,7 @@ def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:
         run.go(QUICK_S)
     run.save()
     run.kill_server()
-    while run.start_server().phase is Phase.WAITING:
+    while run.start_server().phase is ServerPhase.WAITING:
         pass
     run.connect_all()
     run.drain()
@@ -195,7 +195,7 @@ def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:
     run.start_server()
     run.connect_all()
     run.drain()
-    assert run.machine.phase is Phase.RUNNING, run.describe()
+    assert run.machine.phase is ServerPhase.RUNNING, run.describe()
     assert (log.included, log.deferred) == (counts["included"] - 1, counts["deferred"] + 1)
 
 
@@ -212,7 +212,7 @@ def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -
     run.connect(fresh)
     run.connect(run.thin)
     run.go(10 * SLOW_S)
-    assert run.machine.phase is Phase.RUNNING, run.describe()
+    assert run.machine.phase is ServerPhase.RUNNING, run.describe()
     current = run.replica.vector
     assert np.linalg.norm(current - last) < np.linalg.norm(last - initial) / 2
 
@@ -239,7 +239,7 @@ def test_restarted_server_does_not_count_async_updates_twice(later_s: float) -> 
     run.connect_all()
     run.quick, run.heard = run.workers, np.inf
     run.go(30)
-    assert run.machine.phase is Phase.RUNNING
+    assert run.machine.phase is ServerPhase.RUNNING
     assert (run.replica.vector < learned + 0.01).all()
 
 
@@ -302,7 +302,7 @@ def test_straggler_replica_is_freed_when_its_slot_expires_or_it_leaves() -> None
     run.connect(run.thin)
     run.go(5)
     run.until_aside()
-    run.thin.send([Leave(Reason.LEFT)])
+    run.thin.send([Leave(LeaveReason.LEFT)])
     while run.thin.stream is not None and run.thin.stream.up:
         run.deliver_up(run.thin)
     assert worker not in stragglers
@@ -367,7 +367,7 @@ def test_a_slow_link_does_not_stall_rounds_of_a_fixed_size(config: dict[str, obj
 
 def test_straggler_replica_is_file_backed_if_the_model_is_too_large(tmp_path: Path) -> None:
     run = Road(
-        sizes=Sizes(memory=MemoryLimits(straggler_memory_size=39)),
+        sizes=TransferSizes(memory=MemoryLimits(straggler_memory_size=39)),
         limits={"file_allocator": lambda size: allocate_file_backed(size, tmp_path)},
     )
     run.until_aside()
@@ -382,21 +382,21 @@ def test_straggler_replica_is_file_backed_if_the_model_is_too_large(tmp_path: Pa
     [
         ({"selection": SelectionKind.TOPK}, "top-k"),
         ({"overlap_steps": 1}, "fixed local or overlap steps"),
-        ({"sizes": Sizes(memory=MemoryLimits(straggler_memory_size=39))}, "no disk space"),
+        ({"sizes": TransferSizes(memory=MemoryLimits(straggler_memory_size=39))}, "no disk space"),
     ],
 )
 def test_log_explains_once_why_a_slow_worker_cannot_be_demoted(settings: dict[str, Any], reason: str) -> None:
     run = Road(**settings)
     run.go(30 * SLOW_S)
     assert run.member(run.thin).state is MemberState.ACTIVE
-    [line] = [e.text for e in run.events if isinstance(e, Notice) and "delays every round" in e.text]
+    [line] = [e.text for e in run.events if isinstance(e, LogLine) and "delays every round" in e.text]
     assert line.startswith("worker w2 ")
     assert reason in line
 
 
 def test_joining_worker_that_cannot_follow_the_rounds_gets_the_model_as_a_straggler() -> None:
     """The aggregates of the synchronous rounds alone would saturate its link."""
-    run = Road(dimension=10_000, sizes=Sizes(snapshot_chunk_size=1000, min_snapshot_chunk_size=1000))
+    run = Road(dimension=10_000, sizes=TransferSizes(snapshot_chunk_size=1000, min_snapshot_chunk_size=1000))
     run.until_aside()
     late = run.add_worker("late")
     run.connect(late)
@@ -415,10 +415,10 @@ def test_open_round_includes_an_async_update() -> None:
     run = Road(wire_dtype=WireDtype.FLOAT32)
     while run.machine.residual is None:
         run.go(QUICK_S)
-    current, residual = run.machine.open_round, run.machine.residual
+    current, residual = run.machine.current_round, run.machine.residual
     assert current is not None
     assert residual.any()
-    while run.machine.open_round is current:
+    while run.machine.current_round is current:
         run.go(QUICK_S)
     assert not residual[current.indexer].any()
 
@@ -503,7 +503,7 @@ def test_worker_with_slow_first_steps_is_not_demoted() -> None:
         dimension=64,
         config=automatic,
         limits={"min_workers": 2},
-        sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
+        sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1, 2)
     for late_s in (3.0, 3.0, None, None, None, None, None, None, None, None, 0.0, 0.0, 0.0):
         server.now += 0.4
@@ -522,7 +522,7 @@ def test_very_large_model_needs_many_slow_rounds_for_a_demotion(slow_rounds: int
         dimension=64,
         config=automatic,
         limits={"min_workers": 2},
-        sizes=Sizes(memory=MemoryLimits(very_large_model_size=1)),
+        sizes=TransferSizes(memory=MemoryLimits(very_large_model_size=1)),
     ).start(1, 2)
     for late_s in [0.0] * 16 + [5.0] * slow_rounds:
         if server.member(2).state is MemberState.ACTIVE:

@@ -19,19 +19,19 @@ from loscar_core.protocol.messages import (
     Heartbeat,
     HeartbeatReply,
     Leave,
+    LeaveReason,
     OpenRound,
-    Reason,
     SnapshotRequest,
     StopRun,
     WorkerReport,
 )
 from loscar_core.protocol.round_plan import RoundKind, plan_round
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_final_rounds_cover_the_entire_model(
 ) -> None:
     run = cluster_of(
         3,
-        sizes=Sizes(memory=MemoryLimits(large_model_size=large_model_size)),
+        sizes=TransferSizes(memory=MemoryLimits(large_model_size=large_model_size)),
         density=0.1,
         wire_dtype=wire_dtype,
         aggregation=Aggregation.MEAN,
@@ -67,7 +67,7 @@ def test_final_rounds_cover_the_entire_model(
 def test_final_round_of_an_int2_run_uses_int4_after_many_sweeps() -> None:
     def final_dtype(wire_dtype: WireDtype, averages: int) -> WireDtype:
         config = RunConfig(wire_dtype=wire_dtype, rounds=10 * averages)
-        return plan_round(config, 400, Sizes(), 10 * averages + 1, 40, wire_dtype, stopping=False).wire_dtype
+        return plan_round(config, 400, TransferSizes(), 10 * averages + 1, 40, wire_dtype, stopping=False).wire_dtype
 
     assert [final_dtype(WireDtype.INT2, 8), final_dtype(WireDtype.INT2, 9), final_dtype(WireDtype.INT8, 9)] == [
         WireDtype.INT8,
@@ -92,7 +92,7 @@ def test_run_ends_after_its_duration() -> None:
     server.contribute(1)
     server.now = t0 + 101
     server.contribute(1)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
     assert server.last(1, Commit).plan.kind is RoundKind.END  # type: ignore[union-attr]
     assert server.machine.elapsed_s(t0 + 500) == 101
     assert server.logged(fx.RunFinished)[-1].reason == "the duration is over"
@@ -111,7 +111,7 @@ def test_run_ends_on_a_stop_request(by: str) -> None:
     assert plan.kind is RoundKind.FINAL
     for peer in 1, 2:
         server.contribute(peer)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
     assert server.logged(fx.RunFinished)[-1].reason == "max steps"
 
 
@@ -138,7 +138,7 @@ def test_briefly_false_step_count_does_not_advance_the_run(num_false_reports: in
 def test_worker_with_a_conflicting_final_replica_is_not_counted_as_synced() -> None:
     """A worker returns after the end with a different model at the last position."""
     server = Desk(config={"rounds": 2}).start(1, 2)
-    while server.machine.phase is not Phase.FINISHED:
+    while server.machine.phase is not ServerPhase.FINISHED:
         for peer in 1, 2:
             server.contribute(peer)
     last = server.machine.replica
@@ -186,14 +186,14 @@ def test_run_ends_when_all_workers_have_finished_training() -> None:
     assert server.machine.stop_reason == "all workers have finished training"
     for peer in 1, 2, 3:
         server.contribute(peer)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.plan.kind is RoundKind.FINAL
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.plan.kind is RoundKind.FINAL
     assert report_done(server, 1) == 3
     server.contribute(2)
     assert report_done(server, 1) == 2
     server.contribute(1)
     server.contribute(3)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
 
 
 def test_run_does_not_end_while_a_disconnected_worker_may_return() -> None:
@@ -249,7 +249,7 @@ def stopping_cluster(n: int, **limits: float) -> Cluster:
 
 
 def is_in_final_round(run: Cluster) -> bool:
-    return run.machine.open_round is not None and run.machine.open_round.plan.kind is RoundKind.FINAL
+    return run.machine.current_round is not None and run.machine.current_round.plan.kind is RoundKind.FINAL
 
 
 def assert_no_progress_lost(run: Cluster) -> None:
@@ -271,7 +271,7 @@ def test_final_round_waits_for_recently_disconnected_workers(lost: int, when: st
         run.cut(worker)
     until = run.now + 5
     run.run(until=lambda: run.now >= until)
-    assert run.machine.phase is Phase.RUNNING
+    assert run.machine.phase is ServerPhase.RUNNING
     for worker in run.workers[:lost]:
         run.connect(worker)
     run.run()
@@ -310,16 +310,16 @@ def test_final_round_waits_longer_for_a_slow_worker_than_training_rounds() -> No
     for peer in 1, 2, 3, 1, 2:
         server.contribute(peer)
     server.tick(server.now + 99)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     server.contribute(3)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
     assert server.logged(fx.RoundCommitted)[-1].included == (0, 1, 2)
 
 
 def run_until_finished(server: Desk, *peers: int, timeout_s: float) -> float:
     """Advance time, with heartbeats from `peers`, until the run finishes. Return the elapsed seconds."""
     start_s = server.now
-    while server.machine.phase is not Phase.FINISHED:
+    while server.machine.phase is not ServerPhase.FINISHED:
         assert server.now < start_s + timeout_s, "the run does not end"
         due = server.machine.next_wakeup()
         server.now = min(server.now + 5.0, max(server.now + 0.01, due or math.inf))
@@ -360,8 +360,8 @@ def test_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> None:
     server = Desk(dimension=6, sizes=SMALL, config={"rounds": 1}, limits={"round_timeout_s": 100.0}).start(1, 2)
     for peer in 1, 2:
         server.contribute(peer)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.plan.kind is RoundKind.FINAL
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.plan.kind is RoundKind.FINAL
     before, state = server.machine.replica.vector.copy(), server.machine.replica  # type: ignore[union-attr]
     for peer in 1, 2:
         server.send(peer, server.contribution(1.0))
@@ -371,29 +371,29 @@ def test_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> None:
     else:
         server.contribute(2)
     server.tick(server.now + 10.0)
-    assert server.machine.phase is Phase.RUNNING, "the progress of the first worker would be lost"
+    assert server.machine.phase is ServerPhase.RUNNING, "the progress of the first worker would be lost"
     assert state is not None
     for peer, name in [(3, "w1"), (4, "w2")][: 1 + both]:
         server.hello(peer, name, term=1, position=state.position, digest=state.digest, term_history=state.term_history)
         server.ready(peer)
     for peer in (3, 4)[: 1 + both]:
         server.contribute(peer)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
     np.testing.assert_array_equal(state.vector, before + 1)
 
 
 def test_ready_worker_that_never_contributes_delays_the_end_only_once() -> None:
     """A large model ends with many final rounds."""
     server = Desk(
-        dimension=32, limits={"round_timeout_s": 100.0}, sizes=Sizes(memory=MemoryLimits(large_model_size=2))
+        dimension=32, limits={"round_timeout_s": 100.0}, sizes=TransferSizes(memory=MemoryLimits(large_model_size=2))
     ).start(1, 2, 3)
     server.stop()
     start_s = server.now
-    while server.machine.phase is not Phase.FINISHED:
+    while server.machine.phase is not ServerPhase.FINISHED:
         for peer in 1, 2:
             server.drained(peer)
             server.contribute(peer)
-        if server.machine.open_round is not None:
+        if server.machine.current_round is not None:
             server.ready(3)
             server.tick(server.now + 5.0)
         assert server.now < start_s + 400, f"round {server.round} waits for the worker again"
@@ -423,7 +423,7 @@ def test_final_round_reopens_once_for_all_returning_workers() -> None:
     server.ready(13, 14, 15)
     for peer in 1, 2, 13, 14, 15:
         server.contribute(peer)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
     assert len(server.got(1, OpenRound)) <= opened + 1
     assert server.logged(fx.RoundCommitted)[-1].included == (0, 1, 2, 3, 4)
 
@@ -441,11 +441,11 @@ def test_final_round_waits_for_a_worker_that_is_catching_up() -> None:
     for _ in range(2):
         for peer in 1, 2:
             server.contribute(peer)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     server.ready(4)
     for peer in 1, 2, 4:
         server.contribute(peer)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
     assert server.logged(fx.RoundCommitted)[-1].included == (0, 1, 2)
 
 
@@ -481,18 +481,18 @@ def test_final_round_work_is_linear_in_the_number_of_disconnected_workers(
     monkeypatch.setattr(Member, "worker_id", property(counted))
     for peer in range(1, count // 2):
         server.contribute(peer)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     assert num_lookups < 20 * count
 
 
 def test_final_round_does_not_wait_for_a_worker_that_left() -> None:
     server = Desk().start(1, 2, 3)
     server.stop()
-    server.send(3, Leave(Reason.LEFT))
+    server.send(3, Leave(LeaveReason.LEFT))
     for _ in range(2):
         server.contribute(1)
         server.contribute(2)
-    assert server.machine.phase is Phase.FINISHED
+    assert server.machine.phase is ServerPhase.FINISHED
 
 
 def test_progress_made_during_an_outage_keeps_the_original_divisor() -> None:
@@ -516,9 +516,9 @@ def test_progress_made_during_an_outage_keeps_the_original_divisor() -> None:
 
 def test_stop_request_survives_a_server_crash() -> None:
     run = stopping_cluster(3)
-    assert not run.machine.stop_is_replicated
+    assert not run.machine.is_stop_request_replicated
     run.drain()
-    assert run.machine.stop_is_replicated
+    assert run.machine.is_stop_request_replicated
     run.kill_server()
     run.start_server()
     run.connect_all()
@@ -536,6 +536,6 @@ def test_shutdown_commits_nothing_and_sends_goodbyes() -> None:
     for peer in 1, 2, 3:
         goodbye = server.closed[peer].goodbye
         assert goodbye is not None
-        assert goodbye.reason is Reason.SERVER_STOPPED
+        assert goodbye.reason is LeaveReason.SERVER_STOPPED
     server.hello(4)
     assert isinstance(server.error(4), RoundMismatchError)

@@ -41,7 +41,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.replica import state_checksum
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, missed_coordinates, plan_round
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.protocol.topk_chunks import SparseBucket
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
@@ -52,16 +52,16 @@ from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_s
 
 D, K = 40, 7
 TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "coordinates": K}
-SIZES = Sizes(top_k_bucket_size=16)
+SIZES = TransferSizes(top_k_bucket_size=16)
 
 
-def start_server(*peers: int, sizes: Sizes = SIZES, **config: Any) -> Desk:
+def start_server(*peers: int, sizes: TransferSizes = SIZES, **config: Any) -> Desk:
     return Desk(dimension=D, config=TOPK | config, limits={"round_timeout_s": 50.0}, sizes=sizes).start(*peers)
 
 
 def contribution_messages(server: Desk, delta: np.ndarray, message_bytes: int = 1 << 18) -> list[Contribution]:
     """Return the messages that a worker with progress `delta` sends for the open round."""
-    current = server.machine.open_round
+    current = server.machine.current_round
     assert current is not None
     worker = make_worker_round(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
     no_buffers = np.empty(0, np.float32)
@@ -133,8 +133,8 @@ def test_empty_bucket_is_sent_as_an_empty_message() -> None:
     assert [(m.bucket, m.total) for m in messages] == [(0, 0), (1, 0), (2, 7)]
     for message in messages[:2]:
         server.send(1, message)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.complete_slots() == set()
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.fully_contributed_slots() == set()
     server.send(1, messages[2])
     assert server.round == 1
     aggregates = server.got(1, AggregateChunk)
@@ -229,12 +229,12 @@ def test_invalid_contribution_is_rejected_and_changes_nothing(case: str) -> None
             at = first_multi_value_index(good)
             for message in good[:at]:
                 server.send(2, message)
-            before = server.machine.open_round.bitmaps() if server.machine.open_round else None
+            before = server.machine.current_round.contributor_bitmaps() if server.machine.current_round else None
             server.send(2, corrupt(good[at]))
             assert type(server.error(2)) is error
             assert text in str(server.error(2))
-            assert server.machine.open_round is not None
-            assert server.machine.open_round.bitmaps() == before
+            assert server.machine.current_round is not None
+            assert server.machine.current_round.contributor_bitmaps() == before
         else:
             for message in good[: first_multi_value_index(good)]:
                 server.send(2, message)
@@ -253,7 +253,7 @@ def test_contribution_must_have_exactly_k_values() -> None:
     delta[:7] = np.arange(7, 0, -1)
     for k, last_bucket in ((6, 2), (8, 0)):
         server = start_server(1)
-        plan = server.machine.open_round.plan if server.machine.open_round else None
+        plan = server.machine.current_round.plan if server.machine.current_round else None
         assert plan is not None
         other = make_worker_round(replace(plan, count=k), 0, D, 0, SIZES)
         good = contribution_messages(server, delta)
@@ -417,7 +417,7 @@ def test_merge_covers_the_union_of_all_selections(kind: MergeKind) -> None:
     assert first.stream is not None
     effects = [effect for message in first.stream.down for effect in first.engine.on_message(message)]
     [update] = [replace(e, new_anchor=e.new_anchor.copy()) for e in effects if isinstance(e, AggregateUpdate)]
-    first.session.communicator.deliver(effects)
+    first.session.communicator.deliver_to_training_thread(effects)
     union = np.union1d(records[0].indices, records[1].indices)
     assert update.indices is not None
     assert update.indices.tolist() == union.tolist()
@@ -527,11 +527,11 @@ def test_worker_checkpoint_preserves_the_selected_indices() -> None:
 
 def test_top_k_accumulator_is_empty_until_the_first_chunk() -> None:
     server = start_server(1)
-    assert isinstance(server.machine.open_round, TopKAccumulator)
-    assert server.machine.open_round.is_empty
+    assert isinstance(server.machine.current_round, TopKAccumulator)
+    assert server.machine.current_round.is_empty
     good = contribution_messages(server, DELTA)
     server.send(1, good[0])
-    assert not server.machine.open_round.is_empty
+    assert not server.machine.current_round.is_empty
 
 
 @pytest.mark.parametrize("corrupt", [lambda m: m[:-1], lambda m: [*m, m[0]], lambda m: []])

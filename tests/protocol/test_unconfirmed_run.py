@@ -9,10 +9,10 @@ from scripted_server import Desk
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Goodbye, Reason, SnapshotKind, SnapshotRequest
+from loscar_core.protocol.messages import Goodbye, LeaveReason, SnapshotKind, SnapshotRequest
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import MemberLeft
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.phases.handler import ServerPhase
 
 
 @pytest.mark.parametrize("rounds", [3, 40])
@@ -23,9 +23,9 @@ def test_original_run_replaces_the_unconfirmed_run(rounds: int, first_to_return:
     server = server_after_rounds(60, 9, value=2.0)
     fresh_report = replica_report(server)
     server.hello(first_to_return, **report)
-    assert server.machine.phase is Phase.RECOVERING
+    assert server.machine.phase is ServerPhase.RECOVERING
     assert server.closed[9].goodbye == Goodbye(
-        Reason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
+        LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting replica of this run"
     )
     server.hello(19, "w9", **fresh_report)
     server.hello(3 - first_to_return, **report)
@@ -70,10 +70,10 @@ def test_workers_lost_from_the_unconfirmed_run_do_not_count_against_the_quorum()
                 run.connect(worker)
         run.drain()
         run.tick(1.0)
-    assert run.machine.phase is Phase.RUNNING
+    assert run.machine.phase is ServerPhase.RUNNING
     assert [m.name for m in run.machine.members.active()] == ["w0", "w1", "w2"]
     run.run(until=lambda: run.machine.replica is not None and run.machine.replica.position.round >= 10)
-    assert Reason.NO_QUORUM not in [e.departure.reason for e in run.events if isinstance(e, MemberLeft)]
+    assert LeaveReason.NO_QUORUM not in [e.departure.reason for e in run.events if isinstance(e, MemberLeft)]
 
 
 def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
@@ -95,6 +95,6 @@ def test_recovery_waits_for_a_missing_member_of_the_last_round() -> None:
     restarted = Desk()
     for peer, round_ in (5, 1), (4, 4), (1, 5), (2, 5):
         restarted.hello(peer, **report[round_])
-        assert restarted.machine.phase is Phase.RECOVERING
+        assert restarted.machine.phase is ServerPhase.RECOVERING
     restarted.hello(3, **report[5])
     assert any(restarted.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.ANCHOR) for peer in (1, 2, 3))

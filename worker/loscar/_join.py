@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 from loscar._sync.background import JoinRequest
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.log_handler import install_default_handler
-from loscar._sync.model_sync import SyncOverrides, make_sync_schedule
-from loscar._sync.observer import Observer
+from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
+from loscar._sync.observer import SyncObserver
 from loscar._sync.participant import Participant
 from loscar._sync.ranks import RankBroadcast, resolve_process_group
 from loscar._sync.round_reporter import SessionHooks
@@ -33,7 +33,7 @@ from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.inclusion import MAX_SLOTS
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
@@ -119,7 +119,7 @@ def join(
     project: Callable[[], object] | None = None,
     metadata: Mapping[str, Any] | None = None,
     tune_allocator: bool = False,
-    _observer: Observer | None = None,
+    _observer: SyncObserver | None = None,
     _seen_end_marker: bytes = b"",
 ) -> Session:
     """Join a run as a worker, and block until the run has started.
@@ -215,7 +215,7 @@ def join(
         check_client_security(address, security)
     if optimizer is not None:
         _check_optimizer(optimizer, model)
-    overrides = SyncOverrides(local_steps, sync_interval_s, overlap_steps)
+    overrides = SyncScheduleOverrides(local_steps, sync_interval_s, overlap_steps)
     make_sync_schedule(overrides, 1, 1.0, None, 0.0)  # Validates the overrides before connecting.
 
     def join_run(flat_model: FlatModel) -> Session:
@@ -226,7 +226,7 @@ def join(
                 on_evaluation(local_session, round_number)
 
         secret = os.urandom(16)
-        incarnation = make_incarnation(secret, os.urandom(16))
+        incarnation = make_incarnation_id(secret, os.urandom(16))
         request = JoinRequest(worker_name, secret, incarnation, slot, run_id, _seen_end_marker)
         options = [ConnectionOptions(group, security, connect_timeout_s, server_timeout_s) for group in addresses]
         client = ShardedClient(flat_model, request, options, overrides, SessionHooks(on_round, evaluate, _observer))

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from loscar._sync.shards import ShardedClient
-from loscar_core.data.ranges import UNBOUNDED_STOP, DataAssignment, SampleRange, sample_indices
+from loscar_core.data.ranges import UNBOUNDED_RANGE_END, DataAssignment, SampleRange, sample_indices
 from loscar_core.errors import ConfigError
 from loscar_core.selection.permutation import MAX_DOMAIN
 
 __all__ = ["AssignedBatchSampler"]
 
-ASSIGNMENT_TIMEOUT_S = 5.0
+MAX_WAIT_FOR_SAMPLES_S = 5.0
 """How long the sampler waits for an assignment from the server before it picks samples by itself."""
 
 POLL_INTERVAL_S = 0.1
@@ -50,7 +50,7 @@ class AssignedBatchSampler:
         self.batch_size = batch_size
         self._client = client
         cursors = client.primary_runner.connection.data_cursors
-        self._cursor = cursors.get_cursor(spec, batch_size)
+        self._cursor = cursors.cursor_for_dataset(spec, batch_size)
         self._condition = cursors.condition
 
     @property
@@ -74,7 +74,7 @@ class AssignedBatchSampler:
         """
         yield from self._iter_batches(num_batches, across_epochs=True, external_batches=num_unassigned)
         with self._condition:
-            self._cursor.end_pass()
+            self._cursor.end_loader_pass()
 
     def iter_items(self) -> Iterator[int]:
         """Yield single indices for one epoch. An item counts as trained when the next one is requested."""
@@ -83,11 +83,11 @@ class AssignedBatchSampler:
             with self._condition:
                 self._cursor.mark_trained(1)
 
-    def _iter_batches(self, max_batches: int = UNBOUNDED_STOP, **pass_options: Any) -> Iterator[list[int]]:
+    def _iter_batches(self, max_batches: int = UNBOUNDED_RANGE_END, **pass_options: Any) -> Iterator[list[int]]:
         cursor = self._cursor
         spec = cursor.spec
         with self._condition:
-            pass_number = cursor.begin_pass(batch_size=self.batch_size, **pass_options)
+            pass_number = cursor.begin_loader_pass(batch_size=self.batch_size, **pass_options)
         for num_yielded in range(max_batches):
             if num_yielded and self._client.finished:
                 return
@@ -110,12 +110,12 @@ class AssignedBatchSampler:
             client.primary.mailbox.raise_if_failed()
             with self._condition:
                 ranges = self._cursor.next_batch()
-                if self._cursor.should_request_more():
+                if self._cursor.should_request_samples():
                     runner.send_heartbeat()
                 if ranges is None:
-                    timed_out = time.monotonic() >= started_s + ASSIGNMENT_TIMEOUT_S
+                    timed_out = time.monotonic() >= started_s + MAX_WAIT_FOR_SAMPLES_S
                     if timed_out or client.finished or not runner.connection.connected:
-                        self._cursor.assign_offline()
+                        self._cursor.choose_samples_without_server()
                     else:
                         has_waited = True
                         self._condition.wait(POLL_INTERVAL_S)

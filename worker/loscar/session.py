@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from loscar._sync.participant import Participant
 from loscar._sync.ranks import RankBroadcast, multi_rank_split_error
-from loscar._sync.session_copy import DetachedSession
+from loscar._sync.session_copy import PickledSessionStub
 from loscar._sync.shards import ShardedClient, read_model_values
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import post_step_hook
@@ -30,7 +30,7 @@ from loscar_core.errors import SessionFailedError
 from loscar_core.methods import Method
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Layout
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.replica import Floats
 
 T = TypeVar("T")
@@ -468,7 +468,7 @@ class Session:
         """
         return self.finished or self._call("finish", lambda participant: participant.finish(timeout_s))
 
-    def close(self, reason: Reason | None = None, detail: str = "") -> None:
+    def close(self, reason: LeaveReason | None = None, detail: str = "") -> None:
         """Leave the run immediately. Calling it again has no effect.
 
         The model keeps its current values, which are the global model only if the run has finished. Its parameters
@@ -496,7 +496,7 @@ class Session:
         if error is None or isinstance(error, KeyboardInterrupt):
             self.close()
         else:
-            self.close(Reason.FAILED, f"{type(error).__name__}: {error}"[:MAX_ERROR_DETAIL_LENGTH])
+            self.close(LeaveReason.FAILED, f"{type(error).__name__}: {error}"[:MAX_ERROR_DETAIL_LENGTH])
 
     def _hand_over(self) -> Participant:
         """Return the participant for use by a session with several ranks, which becomes responsible for closing it."""
@@ -534,8 +534,8 @@ class Session:
         finally:
             self._close_after(error)
 
-    def __reduce__(self) -> tuple[type[DetachedSession], tuple[Any, ...]]:
-        return DetachedSession, tuple(getattr(self, field.name) for field in fields(DetachedSession))
+    def __reduce__(self) -> tuple[type[PickledSessionStub], tuple[Any, ...]]:
+        return PickledSessionStub, tuple(getattr(self, field.name) for field in fields(PickledSessionStub))
 
     # --- Properties -----------------------------------------------------------------------------------------
 

@@ -176,10 +176,10 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
     import asyncio
 
     from loscar_proto.rpc.address import parse_server
-    from loscar_proto.rpc.admin_client import Client
+    from loscar_proto.rpc.admin_client import AdminClient
 
     async def query_status() -> str:
-        client = Client(address, security)
+        client = AdminClient(address, security)
         try:
             started = time.monotonic()
             reply = await client.status()

@@ -18,10 +18,10 @@ def run(args: Namespace) -> int:
     import uvloop
 
     from loscar_proto.rpc.address import parse_server
-    from loscar_proto.rpc.admin_client import Client
+    from loscar_proto.rpc.admin_client import AdminClient
 
     async def stop() -> None:
-        client = Client(server, options.read_client_security(args))
+        client = AdminClient(server, options.read_client_security(args))
         try:
             await client.stop("loscar stop")
         finally:

@@ -14,7 +14,7 @@ from loscar_core.protocol.layout import Shard, concat_shard_layouts
 from loscar_core.server.status import RunStatus
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.rpc.address import parse_servers
-from loscar_proto.rpc.admin_client import Client, FetchedModel
+from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 from loscar_proto.rpc.auth import ClientSecurity
 
 
@@ -75,7 +75,7 @@ async def _fetch_shard(
 ) -> tuple[RunStatus, FetchedModel]:
     """Return the status and the model of one shard, from the first of its addresses that can provide them."""
     for attempt, address in enumerate(addresses, start=1):
-        client = Client(address, security)
+        client = AdminClient(address, security)
         try:
             status = await client.status()
             if (actual := status.config.get("shard")) != str(shard):

@@ -32,13 +32,13 @@ from loscar_core.errors import (
     all_errors,
 )
 from loscar_core.protocol.config import RunConfig
-from loscar_core.server.lost_progress import describe_lost_progress
+from loscar_core.server.lost_progress import describe_missing_final_update
 from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkFarm
+from loscar_netem.proxy import LinkProxyGroup
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.address import parse_address
-from loscar_proto.rpc.admin_client import Client, FetchedModel
+from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_proto.system.signals import ShutdownSignalHandler
@@ -172,7 +172,7 @@ class LocalRun:
         self._workers: list[ChildProcess] = []
         self._evaluator: ChildProcess | None = None
         self._reported_exits: set[str] = set()
-        self._link_farm: LinkFarm | None = None
+        self._link_farm: LinkProxyGroup | None = None
         self._last_status: RunStatus | None = None
 
     async def run(self) -> dict[str, Any]:
@@ -231,8 +231,8 @@ class LocalRun:
         """Return the number of final rounds, which the progress table counts but `summary["rounds"]` does not."""
         return 0 if self._last_status is None else max(0, self._last_status.round - int(summary["rounds"]))
 
-    def _make_client(self, address: str) -> Client:
-        return Client(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
+    def _make_client(self, address: str) -> AdminClient:
+        return AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None))
 
     # --- Startup ---
 
@@ -260,7 +260,7 @@ class LocalRun:
         if self._plan.links is None:
             return [address] * len(self._plan.workers)
         host, port = parse_address(address, "server")
-        self._link_farm = LinkFarm(host, port, self._plan.links, seed=self._plan.config.seed)
+        self._link_farm = LinkProxyGroup(host, port, self._plan.links, seed=self._plan.config.seed)
         return [f"127.0.0.1:{p}" for p in await self._link_farm.start()]
 
     async def _start_workers(self, targets: list[str]) -> None:
@@ -291,7 +291,7 @@ class LocalRun:
 
     # --- Monitoring ---
 
-    async def _watch(self, client: Client) -> None:
+    async def _watch(self, client: AdminClient) -> None:
         """Poll the server and the child processes until the run has finished, and request a stop when one is due."""
         recorded_s = -METRICS_EVERY_S
         stop_sent = False
@@ -459,7 +459,7 @@ def _print_result(plan: RunPlan, run_dir: RunDirectory, summary: dict[str, Any],
         f"after {summary['rounds']}{final_rounds} rounds in {summary['wall_seconds']:.1f} s; "
         f"no worker waited more than {max_idle:.1%} of that time",
     ]
-    lines += [describe_lost_progress(name, reason) for name, reason in summary["lost_progress"].items()]
+    lines += [describe_missing_final_update(name, reason) for name, reason in summary["lost_progress"].items()]
     if plan.target_loss is not None and summary["seconds_to_target"] is None:
         lines.append(f"target loss {plan.target_loss:g} NOT reached")
     lines.append(f"the run directory is {run_dir.path}")

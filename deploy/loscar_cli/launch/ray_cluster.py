@@ -32,7 +32,7 @@ from loscar_cli.ray_options import RayOptions, parse_resources, worker_resources
 from loscar_core.errors import ConfigError, ConnectError, InterruptedRunError, LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.address import format_address, parse_address
-from loscar_proto.rpc.admin_client import Client, FetchedModel
+from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
 from loscar_proto.system.atomic_files import BestEffortWrites, write_atomic
 from loscar_server.config import ServerOptions
@@ -84,7 +84,7 @@ class ServerActor(Actor):
                 self._addresses["dashboard"] = web_dashboard.url
             token = options.security.token
             assert isinstance(token, str)  # The driver passes the token to the workers, so join URLs are not used.
-            self._client = Client(server.address, ClientSecurity(token, insecure=True))
+            self._client = AdminClient(server.address, ClientSecurity(token, insecure=True))
             self._listening.set()
             await server.wait_finished()
             await asyncio.Event().wait()
@@ -229,7 +229,7 @@ def first_line(error: BaseException) -> str:
     return next((line.strip() for line in str(error).splitlines() if line.strip()), type(error).__name__)
 
 
-class RayClient(Client):
+class RayClient(AdminClient):
     """An admin client that reaches the server through its Ray actor.
 
     While the server is restarting, `status` returns the last known status, and Ray queues all other calls.
@@ -353,7 +353,7 @@ class RayRun(LocalRun):
                 raise InterruptedRunError("interrupted before the run started")
             await asyncio.wait({task}, timeout=SIGNAL_POLL_S)
 
-    def _make_client(self, address: str) -> Client:
+    def _make_client(self, address: str) -> AdminClient:
         return RayClient(self._actors.by_name["server"])
 
     async def _start_workers(self, targets: list[str]) -> None:

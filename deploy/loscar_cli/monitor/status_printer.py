@@ -15,12 +15,12 @@ from loscar_cli.monitor.terminal import WatchDisplay
 from loscar_cli.monitor.trackers import Trackers, open_trackers
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_core.errors import ConnectError
-from loscar_core.server.lost_progress import describe_lost_progress
+from loscar_core.server.lost_progress import describe_missing_final_update
 from loscar_core.server.status import RunStatus
 from loscar_core.units import span
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.address import parse_server
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
 REFRESH_S = 1.0
@@ -45,7 +45,7 @@ async def show_status(
         tracker_names: Experiment trackers that also receive the statuses while watching.
         output: Directory for the trackers' files. Defaults to runs/RUN_ID.
     """
-    client = Client(parse_server(target, "--server"), security)
+    client = AdminClient(parse_server(target, "--server"), security)
     try:
         status = await client.status()
         if watch:
@@ -67,7 +67,7 @@ async def show_status(
         await client.close()
 
 
-async def _watch(client: Client, status: RunStatus, as_json: bool, trackers: Trackers) -> None:
+async def _watch(client: AdminClient, status: RunStatus, as_json: bool, trackers: Trackers) -> None:
     with WatchDisplay(quiet=as_json) as display:
         while True:
             finished = status.phase == "finished"
@@ -89,7 +89,7 @@ async def _watch(client: Client, status: RunStatus, as_json: bool, trackers: Tra
 def _print_details(console: Console, status: RunStatus) -> None:
     """Print lost progress, pending all-reduces, departed members and rejected requests."""
     for name, reason in status.lost_progress.items():
-        console.print(describe_lost_progress(name, reason), highlight=False, markup=False)
+        console.print(describe_missing_final_update(name, reason), highlight=False, markup=False)
     for all_reduce in status.all_reduces:
         text = f"all-reduce {all_reduce.label}: {all_reduce.offered} tensors, waiting for {all_reduce.missing} more"
         console.print(text, highlight=False, markup=False)

@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import fields
 from typing import Any
 
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import MemberStatus, RunStatus, is_fraction
 from loscar_core.units import size, span
 
@@ -15,17 +15,17 @@ SILENT_HEARTBEATS = 3
 """Number of missing heartbeats after which a member is shown as silent."""
 
 DEPARTURE_REASONS: dict[str, str] = {
-    Reason.FINISHED: "the run has finished",
-    Reason.LEFT: "it left",
-    Reason.SUPERSEDED: "a newer process resumed from its checkpoint",
-    Reason.LEASE_EXPIRED: "it sent no message within the worker timeout",
-    Reason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
-    Reason.REJECTED: "it violated the protocol",
-    Reason.DIVERGED: "its replica differed from the server's twice in a row",
-    Reason.FAILED: "it reported an error",
-    Reason.SERVER_STOPPED: "the server is shutting down",
-    Reason.STEPPED_DOWN: "the run continues on another server: this server stepped down",
-    Reason.NO_QUORUM: "most other workers were lost, so it was told to try its other server addresses",
+    LeaveReason.FINISHED: "the run has finished",
+    LeaveReason.LEFT: "it left",
+    LeaveReason.SUPERSEDED: "a newer process resumed from its checkpoint",
+    LeaveReason.LEASE_EXPIRED: "it sent no message within the worker timeout",
+    LeaveReason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
+    LeaveReason.REJECTED: "it violated the protocol",
+    LeaveReason.DIVERGED: "its replica differed from the server's twice in a row",
+    LeaveReason.FAILED: "it reported an error",
+    LeaveReason.SERVER_STOPPED: "the server is shutting down",
+    LeaveReason.STEPPED_DOWN: "the run continues on another server: this server stepped down",
+    LeaveReason.NO_QUORUM: "most other workers were lost, so it was told to try its other server addresses",
 }
 """Explanation of each reason for a member's departure."""
 

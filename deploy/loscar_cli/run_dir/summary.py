@@ -15,11 +15,11 @@ from loscar_cli.run_dir.writer import (
 )
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import num_final_rounds
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.status import MemberStatus, RunStatus
 
 if TYPE_CHECKING:
-    from loscar_netem.proxy import LinkFarm
+    from loscar_netem.proxy import LinkProxyGroup
 
 CONTRIBUTION_COUNTS = ("sent", "included", "deferred", "outstanding")
 
@@ -37,7 +37,7 @@ def build_summary(
     run_dir: RunDirectory,
     *,
     task: str | None = None,
-    farm: LinkFarm | None = None,
+    farm: LinkProxyGroup | None = None,
     target_loss: float | None = None,
     seconds_to_target: float | None = None,
 ) -> dict[str, Any]:
@@ -56,7 +56,7 @@ def build_summary(
     workers = [_worker_result(run_dir, name, last_status) for name in names]
     rounds = 0
     if last_status.num_parameters:
-        rounds = max(0, last_status.round - num_final_rounds(config, last_status.num_parameters, Sizes()))
+        rounds = max(0, last_status.round - num_final_rounds(config, last_status.num_parameters, TransferSizes()))
     return {
         "task": task,
         **summarize_settings(config, len(workers)),

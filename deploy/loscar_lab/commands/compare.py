@@ -21,7 +21,7 @@ from loscar_lab.commands.simulate import simulation_plan
 from loscar_proto.system.atomic_files import write_json
 
 if TYPE_CHECKING:
-    from loscar_lab.compare.comparison import Case, Row
+    from loscar_lab.compare.comparison import ComparisonCase, ComparisonRow
 
 _COMPARE_ONLY_OPTIONS = ("densities", "links", "variants", "repeat", "simulate", "blocking_steps", "past_target")
 """Options of `compare` that single runs do not have."""
@@ -70,7 +70,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from loscar_cli.monitor.progress_table import make_console
     from loscar_lab.compare import comparison
-    from loscar_lab.compare.table import Progress, print_tables
+    from loscar_lab.compare.table import ComparisonProgress, print_tables
 
     require_package("torch", "lab")
     require_package("matplotlib", "lab")
@@ -94,8 +94,8 @@ def run(args: Namespace) -> int:
     execute = _simulated_executor(cases) if args.simulate else _real_executor(args, cases)
     comparison.create_output_dir(output_dir)
 
-    rows: list[Row] = []
-    with Progress(cases, sys.stderr if args.json else sys.stdout) as progress:
+    rows: list[ComparisonRow] = []
+    with ComparisonProgress(cases, sys.stderr if args.json else sys.stdout) as progress:
         clock = "under a virtual clock" if args.simulate else "of real processes, one after the other"
         progress.print_line(
             f"{len(cases)} runs {clock}; blocking runs with {blocking_steps} local steps; results in {output_dir}"
@@ -185,7 +185,7 @@ def _blocking_steps(args: Namespace) -> int:
     return max(1, round(interval_s / step_s))
 
 
-def _real_executor(args: Namespace, cases: Sequence[Case]) -> Callable[[Case], dict[str, Any]]:
+def _real_executor(args: Namespace, cases: Sequence[ComparisonCase]) -> Callable[[ComparisonCase], dict[str, Any]]:
     """Validate the options of all cases, and return a function that runs one case with real processes."""
     from loscar_cli.launch.local import execute_run
 
@@ -196,7 +196,7 @@ def _real_executor(args: Namespace, cases: Sequence[Case]) -> Callable[[Case], d
     return lambda case: execute_run(plans[case.name], quiet=True)
 
 
-def _simulated_executor(cases: Sequence[Case]) -> Callable[[Case], dict[str, Any]]:
+def _simulated_executor(cases: Sequence[ComparisonCase]) -> Callable[[ComparisonCase], dict[str, Any]]:
     """Validate the options of all cases, and return a function that simulates one case."""
     from loscar_lab.simulator.simulator import execute
 

@@ -64,15 +64,15 @@ def run(args: Namespace) -> int:
 def _measure_landscape(args: Namespace, path: Path, task: str, data_dir: Path | None) -> dict[str, Any]:
     """Write the plot for --surface if requested, and return the metrics for --sharpness if requested."""
     from loscar.tasks import load_task
-    from loscar_lab.sharpness import Landscape, plot_surface, valley_to_json
+    from loscar_lab.sharpness import LossLandscape, plot_surface, valley_to_json
 
     if not args.model.is_dir():
         raise ConfigError("--sharpness and --surface need a run directory, which contains the workers' local models")
     models = sorted((path.parent / "workers").glob("*.safetensors"))
-    landscape = Landscape.load(load_task(task, data_dir), path, models)
+    landscape = LossLandscape.load(load_task(task, data_dir), path, models)
     if args.surface is not None:
         try:
-            plot_surface(landscape.surface(0, 1), args.surface)
+            plot_surface(landscape.compute_loss_surface(0, 1), args.compute_loss_surface)
         except (OSError, ValueError) as error:
             raise ConfigError(f"--surface {args.surface} cannot be written: {error}") from None
-    return valley_to_json(landscape.valley()) if args.sharpness else {}
+    return valley_to_json(landscape.measure_valley_width()) if args.sharpness else {}

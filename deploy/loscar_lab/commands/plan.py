@@ -12,7 +12,7 @@ from loscar_cli.extras import require_package
 from loscar_cli.strict_json import print_json
 
 if TYPE_CHECKING:
-    from loscar_lab.plan.planner import Scenario
+    from loscar_lab.plan.planner import ClusterScenario
 
 CONFIG_OPTIONS = ("method", "density", "selection", "wire_dtype", "local_steps", "sync_interval", "overlap_steps")
 
@@ -39,21 +39,21 @@ def add_arguments(parser: ArgumentParser) -> None:
     command_group.add_argument("--task", default="package.module:factory", help="task that the workers will train")
 
 
-def read_scenario(args: Namespace) -> Scenario:
+def read_scenario(args: Namespace) -> ClusterScenario:
     """Build the scenario from the parsed options. Raises ConfigError for invalid or conflicting values."""
-    from loscar_lab.plan.planner import Scenario, WorkerGroup, share_server_link
+    from loscar_lab.plan.planner import ClusterScenario, WorkerGroup, divide_server_bandwidth
     from loscar_netem.link_spec import LinkSpec, parse_links
 
     count = options.parse_int("--workers", args.workers, 1, 1 << 16)
     step_s = options.parse_seconds("--step-time", args.step_time, positive=True)
     server_link = None if args.server_link is None else LinkSpec.parse(args.server_link)
     links = [
-        link if server_link is None else share_server_link(link, server_link, count)
+        link if server_link is None else divide_server_bandwidth(link, server_link, count)
         for link in parse_links(args.link, count)
     ]
     workers = zip(options.parse_slowdowns(args.slowdown, count), links, strict=True)
     groups = [WorkerGroup(step_s * factor, link, len(list(members))) for (factor, link), members in groupby(workers)]
-    return Scenario(
+    return ClusterScenario(
         options.parse_int("--params", args.params, 1, 1 << 40),
         tuple(groups),
         options.read_run_config(args),
@@ -64,13 +64,13 @@ def read_scenario(args: Namespace) -> Scenario:
 def run(args: Namespace) -> int:
     require_package("torch", "lab")
     from loscar_cli.monitor.progress_table import make_console
-    from loscar_lab.plan.planner import make_plan
+    from loscar_lab.plan.planner import estimate_run
     from loscar_lab.plan.report import CommandOptions, plan_to_json, print_plan
     from loscar_proto.rpc.address import parse_address
 
     parse_address(args.server, "--server")
     command_options = CommandOptions(args.server, args.task, args.step_time, args.link, args.slowdown)
-    plan = make_plan(read_scenario(args))
+    plan = estimate_run(read_scenario(args))
     if args.json:
         print_json(plan_to_json(plan, command_options))
     else:

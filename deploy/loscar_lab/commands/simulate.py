@@ -76,7 +76,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
     import torch
 
     from loscar.tasks import load_task
-    from loscar_lab.simulator.result import Churn, SimulationPlan
+    from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 
     torch.set_num_threads(1)
     batch_sizes = machines.batch_sizes
@@ -97,7 +97,7 @@ def simulation_plan(args: Namespace, task: Task | None = None) -> SimulationPlan
         tuple(worker_options["step_time_s"] * factor for factor in machines.slowdown),
         partition=args.partition,
         target_loss=target_loss,
-        churn=Churn(
+        churn=WorkerChurn(
             options.parse_float("--churn", args.churn),
             interval_s=options.parse_seconds("--churn-every", args.churn_every, positive=True),
             downtime_s=options.parse_seconds("--downtime", args.downtime),

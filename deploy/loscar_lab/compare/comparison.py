@@ -27,8 +27,8 @@ from loscar_lab.speedup import measured_speedup
 from loscar_proto.system.atomic_files import write_atomic
 from loscar_proto.system.plugins import load_method
 
-ALONE = "alone"
-VARIANTS = ("overlapped", "overwrite", "blocking", ALONE)
+SINGLE_MACHINE_VARIANT = "alone"
+VARIANTS = ("overlapped", "overwrite", "blocking", SINGLE_MACHINE_VARIANT)
 """Three variants of LOSCAR-SGD, and the fastest machine training alone. Any other variant is a `--method` value."""
 
 _UNSAFE_NAME_CHARS = re.compile(r"[^=.\w]+")
@@ -43,7 +43,7 @@ TARGET_REACHED = "the target loss is reached"
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class ComparisonCase:
     """One run of a comparison.
 
     Attributes:
@@ -93,7 +93,7 @@ class RunMetrics:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class ComparisonRow:
     """The outcome of one `Case`, which becomes one line of compare.csv.
 
     Attributes:
@@ -125,7 +125,7 @@ COLUMNS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class MetricSummary:
     """Summary statistics of one metric over the repetitions.
 
     Attributes:
@@ -141,11 +141,11 @@ class Spread:
     values: list[float | None]
 
 
-def compute_spread(values: Sequence[float | None]) -> Spread:
+def summarize_metric(values: Sequence[float | None]) -> MetricSummary:
     known = [v for v in values if v is not None]
     if not known:
-        return Spread(None, None, None, None, list(values))
-    return Spread(fmean(known), stdev(known) if len(known) > 1 else 0.0, min(known), max(known), list(values))
+        return MetricSummary(None, None, None, None, list(values))
+    return MetricSummary(fmean(known), stdev(known) if len(known) > 1 else 0.0, min(known), max(known), list(values))
 
 
 def make_cases(
@@ -157,7 +157,7 @@ def make_cases(
     blocking_steps: int,
     output_dir: Path,
     own_density: bool = False,
-) -> list[Case]:
+) -> list[ComparisonCase]:
     """Return all runs in the order of execution. Each repetition starts with a different variant.
 
     Args:
@@ -180,8 +180,14 @@ def make_cases(
                         "seed": str(seed),
                         "output": output_dir / "runs" / name,
                     }
-                    overrides |= _fastest_machine_options(common, link) if variant == ALONE else settings[variant]
-                    cases.append(Case(variant, density, link, seed, name, Namespace(**{**vars(common), **overrides})))
+                    overrides |= (
+                        _fastest_machine_options(common, link)
+                        if variant == SINGLE_MACHINE_VARIANT
+                        else settings[variant]
+                    )
+                    cases.append(
+                        ComparisonCase(variant, density, link, seed, name, Namespace(**{**vars(common), **overrides}))
+                    )
     return cases
 
 
@@ -217,8 +223,8 @@ def _variant_options(variant: str, blocking_steps: int, own_density: bool) -> di
 
 
 def run_all(
-    cases: Sequence[Case], execute: Callable[[Case], dict[str, Any]], target_loss: float | None
-) -> Iterator[Row]:
+    cases: Sequence[ComparisonCase], execute: Callable[[ComparisonCase], dict[str, Any]], target_loss: float | None
+) -> Iterator[ComparisonRow]:
     """Run the cases in order and yield a row for each, including runs that diverge.
 
     Args:
@@ -239,10 +245,10 @@ def run_all(
             raise type(error)(f"{case.name}: {error}") from None
         if stopped == "interrupted":
             raise InterruptedRunError(f"interrupted in {case.name}; the runs before it are complete")
-        yield make_row(case, load_run(case.args.output, case.variant), target_loss, stopped)
+        yield make_comparison_row(case, load_run(case.args.output, case.variant), target_loss, stopped)
 
 
-def make_row(case: Case, run: RunData, target_loss: float | None, stopped: str) -> Row:
+def make_comparison_row(case: ComparisonCase, run: RunData, target_loss: float | None, stopped: str) -> ComparisonRow:
     """Return the row of a finished run, computed from its run directory."""
     summary = run.summary or {}
     workers = run.workers()
@@ -266,7 +272,7 @@ def make_row(case: Case, run: RunData, target_loss: float | None, stopped: str) 
         idle_mean=fmean(idle) if idle else None,
     )
     lost = 0 if stopped == DIVERGED else sum(not w.finished for w in workers)
-    return Row(case.variant, case.density, case.link, case.seed, metrics, lost, stopped, str(run.path))
+    return ComparisonRow(case.variant, case.density, case.link, case.seed, metrics, lost, stopped, str(run.path))
 
 
 def final_metrics(run: RunData) -> tuple[float | None, float | None]:
@@ -287,7 +293,7 @@ def final_metrics(run: RunData) -> tuple[float | None, float | None]:
     return median(losses), median(accuracies) if accuracies else None
 
 
-def paired_ratios(rows: Sequence[Row], baseline_rows: Sequence[Row], metric: str) -> Spread:
+def paired_ratios(rows: Sequence[ComparisonRow], baseline_rows: Sequence[ComparisonRow], metric: str) -> MetricSummary:
     """Divide the metric of each row by the metric of the baseline row with the same seed."""
     baselines = {row.seed: getattr(row.metrics, metric) for row in baseline_rows}
     ratios: list[float | None] = []
@@ -295,10 +301,12 @@ def paired_ratios(rows: Sequence[Row], baseline_rows: Sequence[Row], metric: str
         value = getattr(row.metrics, metric)
         baseline = baselines.get(row.seed)
         ratios.append(value / baseline if value is not None and baseline else None)
-    return compute_spread(ratios)
+    return summarize_metric(ratios)
 
 
-def paired_speedups(rows: Sequence[Row], alone: Sequence[Row], target_loss: float | None) -> Spread:
+def paired_speedups(
+    rows: Sequence[ComparisonRow], alone: Sequence[ComparisonRow], target_loss: float | None
+) -> MetricSummary:
     """Return a variant's speedup over the fastest machine alone, seed by seed."""
     baselines = {row.seed: load_run(Path(row.directory)) for row in alone}
     values: list[float | None] = []
@@ -306,17 +314,17 @@ def paired_speedups(rows: Sequence[Row], alone: Sequence[Row], target_loss: floa
         comparable = row.seed in baselines and row.stopped != DIVERGED
         run = load_run(Path(row.directory))
         values.append(measured_speedup(run, baselines[row.seed], target_loss) if comparable else None)
-    return compute_spread(values)
+    return summarize_metric(values)
 
 
-def aggregate_rows(rows: Sequence[Row], target_loss: float | None) -> list[dict[str, Any]]:
-    """Return one entry for each link, density and variant, with the `Spread` of every metric over the seeds.
+def aggregate_rows(rows: Sequence[ComparisonRow], target_loss: float | None) -> list[dict[str, Any]]:
+    """Return one entry for each link, density and variant, with the `MetricSummary` of every metric over the seeds.
 
     Three further metrics come from pairs of runs with equal seeds: `time_ratio` is the time to the target relative to
     the blocking variant, `loss_ratio` is the loss relative to the overlapped variant, and `speedup` is relative to the
     fastest machine alone. Without a target loss, the metrics that depend on it are None.
     """
-    groups: dict[tuple[str, str, str], list[Row]] = {}
+    groups: dict[tuple[str, str, str], list[ComparisonRow]] = {}
     for row in rows:
         groups.setdefault((row.link, row.density, row.variant), []).append(row)
     settings = list(dict.fromkeys((row.link, row.density) for row in rows))
@@ -334,17 +342,19 @@ def aggregate_rows(rows: Sequence[Row], target_loss: float | None) -> list[dict[
             entry["workers_lost"] = sum(r.lost for r in runs)
             for metric in ("seconds_to_target", "steps_to_target", "bytes_to_target"):
                 entry[metric] = (
-                    None if target_loss is None else asdict(compute_spread([getattr(r.metrics, metric) for r in runs]))
+                    None
+                    if target_loss is None
+                    else asdict(summarize_metric([getattr(r.metrics, metric) for r in runs]))
                 )
             for metric in ("seconds", "steps", "loss", "accuracy", "bytes_up", "bytes_down", "idle_max", "idle_mean"):
-                entry[metric] = asdict(compute_spread([getattr(r.metrics, metric) for r in runs]))
-            entry["bytes"] = asdict(compute_spread([r.metrics.bytes_up + r.metrics.bytes_down for r in runs]))
+                entry[metric] = asdict(summarize_metric([getattr(r.metrics, metric) for r in runs]))
+            entry["bytes"] = asdict(summarize_metric([r.metrics.bytes_up + r.metrics.bytes_down for r in runs]))
             blocking = groups.get((link, density, "blocking"), [])
             overlapped = groups.get((link, density, "overlapped"), [])
             timed = target_loss is not None and bool(blocking)
             entry["time_ratio"] = asdict(paired_ratios(runs, blocking, "seconds_to_target")) if timed else None
             entry["loss_ratio"] = asdict(paired_ratios(runs, overlapped, "loss")) if overlapped else None
-            alone = groups.get((link, density, ALONE), [])
+            alone = groups.get((link, density, SINGLE_MACHINE_VARIANT), [])
             entry["speedup"] = asdict(paired_speedups(runs, alone, target_loss)) if alone else None
             entries.append(entry)
     return entries
@@ -366,7 +376,7 @@ def create_output_dir(path: Path) -> None:
         raise ConfigError(f"--output {path} cannot be written: {error.strerror or error}") from None
 
 
-def write_csv(path: Path, rows: Sequence[Row]) -> None:
+def write_csv(path: Path, rows: Sequence[ComparisonRow]) -> None:
     """Write one line per run; unknown values are empty."""
     text = StringIO(newline="")
     writer = csv.writer(text)
@@ -376,7 +386,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
 
 
 def write_plots(
-    output_dir: Path, rows: Sequence[Row], results: Sequence[dict[str, Any]], target_loss: float | None
+    output_dir: Path, rows: Sequence[ComparisonRow], results: Sequence[dict[str, Any]], target_loss: float | None
 ) -> None:
     """Write the plots, and a timeline of the first seed's runs."""
     from loscar_lab.report.plots import Series, loss_figure, metric_by_density_figure, save

@@ -12,7 +12,7 @@ from rich.status import Status
 from rich.table import Table
 
 from loscar_cli.monitor.progress_table import make_console
-from loscar_lab.compare.comparison import DIVERGED, Case, Row
+from loscar_lab.compare.comparison import DIVERGED, ComparisonCase, ComparisonRow
 from loscar_lab.speedup import MIN_USEFUL_SPEEDUP
 
 NOT_REACHED = "not reached"
@@ -27,7 +27,7 @@ loss, accuracy: on the test data, median over the last tenth of each run.
 idle: largest fraction of the run time that any worker spent waiting."""
 
 
-class Progress:
+class ComparisonProgress:
     """Prints the outcome of each run. On a terminal, it also shows a spinner for the current run.
 
     Args:
@@ -35,7 +35,7 @@ class Progress:
         stream: The stream to print to.
     """
 
-    def __init__(self, cases: Sequence[Case], stream: IO[str]) -> None:
+    def __init__(self, cases: Sequence[ComparisonCase], stream: IO[str]) -> None:
         self._cases = cases
         self._console = make_console(stream)
         self._status: Status | None = None
@@ -53,7 +53,7 @@ class Progress:
         if self._status is not None:
             self._status.stop()
 
-    def report_run(self, row: Row, target_loss: float | None) -> None:
+    def report_run(self, row: ComparisonRow, target_loss: float | None) -> None:
         self._num_done += 1
         self.print_line(f"{self._num_done:>3}/{len(self._cases)}  {describe(row, target_loss)}")
         if self._status is not None and self._num_done < len(self._cases):
@@ -67,7 +67,7 @@ class Progress:
         return f"run {self._num_done + 1} of {len(self._cases)}: {case.name}"
 
 
-def describe(row: Row, target_loss: float | None) -> str:
+def describe(row: ComparisonRow, target_loss: float | None) -> str:
     """Return a one-line summary of a run."""
     phrases = [f"{row.variant:<10}  density {row.density}  link {row.link}  seed {row.seed}:"]
     if target_loss is not None:

@@ -9,12 +9,12 @@ import uvloop
 
 from loscar_cli.launch.processes import init_child_process
 from loscar_netem.link_spec import LinkSpec
-from loscar_netem.proxy import LinkFarm
+from loscar_netem.proxy import LinkProxyGroup
 
 
 async def _serve(host: str, port: int, link: str, workers: int) -> None:
     """Print the ports of the links as JSON, and forward traffic until the process is terminated."""
-    async with LinkFarm(host, port, [LinkSpec.parse(link)] * workers) as farm:
+    async with LinkProxyGroup(host, port, [LinkSpec.parse(link)] * workers) as farm:
         print(json.dumps([proxy.address[1] for proxy in farm.links]), flush=True)
         await asyncio.Event().wait()
 

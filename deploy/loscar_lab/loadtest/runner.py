@@ -31,14 +31,14 @@ from loscar_core.compression.dtypes import encode_view
 from loscar_core.errors import ConfigError, WorkerFailedError
 from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.layout import Layout, TensorSpec
-from loscar_core.protocol.messages import Reason, WorkerReport
+from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.replica import state_checksum
 from loscar_core.worker.anchor import Anchor
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.loadtest.echo_baseline import measure_echo
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.window import Counters, MeasurementWindow
+from loscar_lab.loadtest.window import LoadTestCounters, MeasurementWindow
 from loscar_netem.link_spec import LinkSpec
 from loscar_proto.rpc.address import format_address, parse_address, parse_server
 from loscar_proto.rpc.auth import ClientSecurity
@@ -88,7 +88,7 @@ class SyntheticWorker:
         self._test = test
         layout = Layout((TensorSpec("w", (options.num_parameters,), "float32"),), ())
         name = f"load-{os.getpid()}-{index}"
-        self._engine = WorkerEngine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
+        self._engine = WorkerStateMachine(name, os.urandom(16), layout, np.zeros(1, np.float32), NO_BUFFERS)
         self._engine.set_anchor(Anchor(test.zeros, NO_BUFFERS, digest=test.digest))
         self._open_round = (0, 0.0)
         self._connection: Connection | None = None
@@ -103,7 +103,7 @@ class SyntheticWorker:
         try:
             await asyncio.wait({running, done_event}, return_when=asyncio.FIRST_COMPLETED)
             if not running.done():
-                self._connection.leave(Reason.FINISHED)
+                self._connection.leave(LeaveReason.FINISHED)
             await running
         finally:
             for task in (running, done_event):
@@ -188,8 +188,8 @@ class LoadTest:
         if self.window.end is not None:
             self.done_event.set()
 
-    def _read_counters(self) -> Counters:
-        return Counters(time.perf_counter(), self.contributions, self._server_cpu_s(), time.process_time())
+    def _read_counters(self) -> LoadTestCounters:
+        return LoadTestCounters(time.perf_counter(), self.contributions, self._server_cpu_s(), time.process_time())
 
     def _server_cpu_s(self) -> float:
         if self._server is None:

@@ -14,7 +14,7 @@ EARLY_STOP_FACTOR = 2.0
 MIN_MEASURED_ROUNDS = 10
 
 
-class Counters(NamedTuple):
+class LoadTestCounters(NamedTuple):
     """Cumulative wall time, contributions sent, and CPU time of the server and of the synthetic workers."""
 
     seconds: float
@@ -37,11 +37,11 @@ class MeasurementWindow:
         start, end: The counters when the window opened and closed. None until then.
     """
 
-    def __init__(self, target_rounds: int, limit_s: float, read_counters: Callable[[], Counters]) -> None:
+    def __init__(self, target_rounds: int, limit_s: float, read_counters: Callable[[], LoadTestCounters]) -> None:
         self.rounds = 0
         self.last_round = 0
-        self.start: Counters | None = None
-        self.end: Counters | None = None
+        self.start: LoadTestCounters | None = None
+        self.end: LoadTestCounters | None = None
         self._target_rounds = target_rounds
         self._limit_s = limit_s
         self._read_counters = read_counters
@@ -70,8 +70,8 @@ class MeasurementWindow:
         return self._last_warmup_round is not None and round_ > self._last_warmup_round
 
     @property
-    def totals(self) -> Counters:
+    def totals(self) -> LoadTestCounters:
         """The increase of each counter over the window, which must have closed."""
         assert self.start is not None
         assert self.end is not None
-        return Counters._make(end - start for start, end in zip(self.start, self.end, strict=True))
+        return LoadTestCounters._make(end - start for start, end in zip(self.start, self.end, strict=True))

@@ -14,21 +14,21 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
-from loscar._sync.communicator import MAX_PENDING_FRACTION
+from loscar._sync.communicator import MAX_UNMERGED_MODEL_FRACTION
 from loscar.round_record import RoundRecord
 from loscar.tasks.base import ArrayDataset, Batch, Task
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.memory_policy import MemoryPolicy
-from loscar_core.protocol.round_plan import RoundKind, resolve_count
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.round_plan import RoundKind, resolve_num_coordinates
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.result import SimulationPlan, SimulationResult
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.speedup import expected_speedup
-from loscar_netem.link_spec import DirectionSpec, LinkSpec
+from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
 
 DAY_S = 86_400.0
 
@@ -41,7 +41,7 @@ TUNING_ROUNDS = 300
 MEASURED_ROUNDS = 50
 """Rounds that are simulated after tuning. The second half of them is averaged."""
 
-MAX_PROXY_SIZE = 1 << 13
+MAX_STAND_IN_MODEL_SIZE = 1 << 13
 """Maximum number of parameters of the proxy model."""
 
 _MIN_PROXY_BUCKET_SIZE = 64
@@ -57,7 +57,7 @@ class WorkerGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class Scenario:
+class ClusterScenario:
     """The input of the planner.
 
     Attributes:
@@ -81,10 +81,10 @@ class Scenario:
         return sum(group.count for group in self.groups)
 
 
-def share_server_link(link: LinkSpec, server: LinkSpec, workers: int) -> LinkSpec:
+def divide_server_bandwidth(link: LinkSpec, server: LinkSpec, workers: int) -> LinkSpec:
     """Return a worker's effective link when `workers` workers use the server's link at the same time."""
 
-    def combine(worker_side: DirectionSpec, server_side: DirectionSpec) -> DirectionSpec:
+    def combine(worker_side: OneWayLinkSpec, server_side: OneWayLinkSpec) -> OneWayLinkSpec:
         server_rate = math.inf if server_side.rate_bytes_per_s is None else server_side.rate_bytes_per_s / workers
         rate = min(server_rate, worker_side.rate_bytes_per_s or math.inf)
         delay_s, jitter_s = worker_side.delay_s + server_side.delay_s, worker_side.jitter_s + server_side.jitter_s
@@ -127,7 +127,7 @@ class RoundProfile:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RunEstimate:
     """The predicted settings and timing of a run's synchronous rounds.
 
     Attributes:
@@ -141,7 +141,7 @@ class Plan:
         final_s: Total seconds of the final rounds.
     """
 
-    scenario: Scenario
+    scenario: ClusterScenario
     coordinates: int
     wire_dtype: WireDtype
     sync_interval_s: float
@@ -217,7 +217,7 @@ class Plan:
         selection_bytes = 19 * k if self.scenario.config.selection is SelectionKind.RANDOM else 0
         pending_values = min(d, k * max(group.step_s for group in self.scenario.groups) / self.round_s)
         if policy.spills_to_disk:  # Pending values take two bytes each, and the excess goes to disk.
-            pending_values = min(pending_values, MAX_PENDING_FRACTION * d) / 2
+            pending_values = min(pending_values, MAX_UNMERGED_MODEL_FRACTION * d) / 2
         worker = (
             (8 if policy.keeps_unconfirmed_sum else 4) * d
             + 36 * k
@@ -264,13 +264,13 @@ def _simulate(
     groups: tuple[WorkerGroup, ...], config: RunConfig, size: int, *, identical_models: bool
 ) -> tuple[SimulationResult, Merges]:
     """Simulate a run for a model of `size` parameters, using a proxy model with about as many buckets."""
-    proxy_size = min(size, MAX_PROXY_SIZE)
+    proxy_size = min(size, MAX_STAND_IN_MODEL_SIZE)
 
-    def without_jitter(direction: DirectionSpec) -> DirectionSpec:
+    def without_jitter(direction: OneWayLinkSpec) -> OneWayLinkSpec:
         """Add the jitter to the delay: chunks arrive in order, so the slowest chunk determines the latency."""
         return replace(direction, delay_s=direction.delay_s + direction.jitter_s, jitter_s=0.0)
 
-    defaults = Sizes()
+    defaults = TransferSizes()
     bucket_size = max(_MIN_PROXY_BUCKET_SIZE, defaults.max_bucket_size * proxy_size // size)
     large_model_size = max(1, defaults.memory.large_model_size * proxy_size // size)
     sizes = replace(
@@ -296,15 +296,17 @@ def _simulate(
     return Simulation(plan, on_merge=lambda worker, *merge: merges[worker].append(merge)).run(), merges
 
 
-def make_plan(scenario: Scenario) -> Plan:
+def estimate_run(scenario: ClusterScenario) -> RunEstimate:
     """Simulate the scenario and return the plan. Raises ConfigError if its settings are invalid."""
     num_parameters, groups = scenario.num_parameters, scenario.groups
-    rounds = MEASURED_ROUNDS if scenario.config.has_fixed_schedule else TUNING_ROUNDS + MEASURED_ROUNDS
+    rounds = MEASURED_ROUNDS if scenario.config.has_fixed_sync_schedule else TUNING_ROUNDS + MEASURED_ROUNDS
     config = replace(scenario.config, rounds=rounds, final_round=FinalRound.NONE)
     result, merges = _simulate(groups, config, num_parameters, identical_models=True)
     tuner = result.tuner
     assert tuner is not None
-    count = resolve_count(scenario.config, num_parameters, Sizes()) or math.ceil(num_parameters / tuner.sweep_length)
+    count = resolve_num_coordinates(scenario.config, num_parameters, TransferSizes()) or math.ceil(
+        num_parameters / tuner.sweep_length
+    )
     profiles, flights_s = [], []
     for group, merged in zip(groups, merges, strict=True):
         profile = _measure_profile(group, merged)
@@ -314,9 +316,9 @@ def make_plan(scenario: Scenario) -> Plan:
             since_snapshot_s = fmean(record.received_s - (record.snapshot_s or 0.0) for record in records)
             # With an automatic schedule, a snapshot is taken early and then waits for its round to open.
             flights_s.append(
-                min(since_snapshot_s, profile.round_s - (0.0 if config.has_fixed_schedule else tuner.pause_s))
+                min(since_snapshot_s, profile.round_s - (0.0 if config.has_fixed_sync_schedule else tuner.pause_s))
             )
-    return Plan(
+    return RunEstimate(
         scenario,
         count,
         tuner.wire_dtype,
@@ -354,11 +356,11 @@ def _measure_profile(group: WorkerGroup, merges: list[tuple[RoundRecord, int, in
     )
 
 
-def _transfer_seconds(size: float, direction: DirectionSpec) -> float:
+def _transfer_seconds(size: float, direction: OneWayLinkSpec) -> float:
     return 0.0 if direction.rate_bytes_per_s is None else size / direction.rate_bytes_per_s
 
 
-def _start_and_final_seconds(scenario: Scenario) -> tuple[float, float]:
+def _start_and_final_seconds(scenario: ClusterScenario) -> tuple[float, float]:
     """Return the seconds until all workers have the initial model, and the total seconds of the final rounds."""
     groups = scenario.groups if len(scenario.groups) > 1 else scenario.groups * 2
     wire_dtype = scenario.config.wire_dtype or WireDtype.INT8

@@ -15,10 +15,10 @@ from rich.table import Table
 
 from loscar_cli.options import to_arguments, to_settings
 from loscar_core.protocol.round_plan import num_final_rounds, resolve_selection
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.units import size, span, speed
-from loscar_lab.plan.planner import DAY_S, Plan
+from loscar_lab.plan.planner import DAY_S, RunEstimate
 from loscar_lab.speedup import describe_expected
 
 JOIN_URL_PLACEHOLDER = "JOIN_URL"
@@ -43,14 +43,14 @@ class CommandOptions:
     slowdown: str | None
 
 
-def round_timeout_s(plan: Plan) -> float | None:
+def round_timeout_s(plan: RunEstimate) -> float | None:
     """Return a value for --round-timeout, or None if the server's default is long enough."""
-    final_rounds = max(1, num_final_rounds(plan.scenario.config, plan.scenario.num_parameters, Sizes()))
+    final_rounds = max(1, num_final_rounds(plan.scenario.config, plan.scenario.num_parameters, TransferSizes()))
     max_round_s = max(plan.final_s / final_rounds, plan.round_s)
     return None if 1.5 * max_round_s <= ServerLimits().round_timeout_s else math.ceil(2 * max_round_s)
 
 
-def build_commands(plan: Plan, command_options: CommandOptions) -> dict[str, Any]:
+def build_commands(plan: RunEstimate, command_options: CommandOptions) -> dict[str, Any]:
     """Return the commands that start the planned run.
 
     The keys are `server`, `workers` (a list with one command per worker), `try` (an emulation on one machine) and
@@ -79,7 +79,7 @@ def build_commands(plan: Plan, command_options: CommandOptions) -> dict[str, Any
     }
 
 
-def plan_to_json(plan: Plan, command_options: CommandOptions) -> dict[str, Any]:
+def plan_to_json(plan: RunEstimate, command_options: CommandOptions) -> dict[str, Any]:
     """Return the plan as a dictionary. Times are in seconds, sizes in bytes, and lists are indexed by slot."""
     scenario = plan.scenario
     profiles = plan.profiles_by_slot
@@ -123,7 +123,7 @@ def plan_to_json(plan: Plan, command_options: CommandOptions) -> dict[str, Any]:
     }
 
 
-def print_plan(plan: Plan, command_options: CommandOptions, console: Console) -> None:
+def print_plan(plan: RunEstimate, command_options: CommandOptions, console: Console) -> None:
     """Print the plan as a table and commands."""
     console.print(_table(plan))
 
@@ -162,7 +162,7 @@ def _wrap_command(line: str, width: int) -> str:
     return textwrap.indent(" \\\n".join([*lines, current]), "    ")
 
 
-def _table(plan: Plan) -> Table:
+def _table(plan: RunEstimate) -> Table:
     config, n = plan.scenario.config, plan.scenario.workers
     server_in, server_out = plan.server_bytes_per_day
     table = Table(show_header=False, box=None, pad_edge=False)
@@ -172,7 +172,7 @@ def _table(plan: Plan) -> Table:
 
     row("expected speedup", describe_expected(*plan.speedup))
     density = plan.coordinates / plan.scenario.num_parameters
-    selection = resolve_selection(config, plan.scenario.num_parameters, Sizes())
+    selection = resolve_selection(config, plan.scenario.num_parameters, TransferSizes())
     row("density", f"{density:.4g} by {selection.value}: {plan.coordinates:,} coordinates per round")
     row("wire dtype", f"{plan.wire_dtype.value}: {size(plan.payload)} per round in each direction")
     row("round", f"every {span(plan.round_s)}, {span(plan.flight_s)} of it in flight")
@@ -204,7 +204,7 @@ def _table(plan: Plan) -> Table:
     return table
 
 
-def _worker_traffic(plan: Plan) -> list[str]:
+def _worker_traffic(plan: RunEstimate) -> list[str]:
     """Return the daily traffic of each group of equal workers, or one line if it is the same for all."""
     texts = ["up {}, down {}".format(*map(size, profile.bytes_per_day)) for profile in plan.profiles]
     if len(set(texts)) == 1:

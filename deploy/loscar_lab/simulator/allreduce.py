@@ -12,7 +12,7 @@ from torch import Tensor
 from loscar.optim.mixvr import ALL_REDUCE_TIMEOUT_S
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.server.allreduce import AllReducer
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.simulator.worker_state import SimulatedWorker
@@ -27,7 +27,9 @@ class SimulatedAllReduce:
         on_done: Called with a worker when its all-reduce has ended, successfully or not.
     """
 
-    def __init__(self, events: EventQueue, server: ServerMachine, on_done: Callable[[SimulatedWorker], None]) -> None:
+    def __init__(
+        self, events: EventQueue, server: ServerStateMachine, on_done: Callable[[SimulatedWorker], None]
+    ) -> None:
         self._events = events
         self._server = server
         self._on_done = on_done

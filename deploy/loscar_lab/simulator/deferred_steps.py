@@ -47,7 +47,7 @@ class DeferredStepRunner:
         if not worker.deferred.unscheduled:
             self._events.call_at(end_s, partial(self._on_step_end, worker))
 
-    def schedule_boundary_if_needed(self, worker: SimulatedWorker) -> None:
+    def schedule_step_end_if_needed(self, worker: SimulatedWorker) -> None:
         """Schedule an event for the end of the worker's current step if its session is no longer idle."""
         deferred = worker.deferred
         if deferred.first is None or not deferred.unscheduled or _is_idle(worker):

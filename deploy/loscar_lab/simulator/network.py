@@ -9,7 +9,7 @@ from functools import partial
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
@@ -35,7 +35,7 @@ class SimulatedNetwork:
     def __init__(
         self,
         events: EventQueue,
-        server: ServerMachine,
+        server: ServerStateMachine,
         payload_scale: float,
         on_effects: Callable[[Sequence[fx.ServerEffect]], None],
         on_delivery: Callable[[SimulatedWorker], None],
@@ -76,12 +76,12 @@ class SimulatedNetwork:
         """Send the messages and close the streams that the server asks for, then update its timer."""
         for effect in effects:
             match effect:
-                case fx.Send(peers, message):
+                case fx.SendToPeers(peers, message):
                     size = self._wire_size(message, encode_server_message(message))
                     for peer in peers:
                         if peer in self._streams:
                             self._send_to_worker(self._streams[peer], peer, message, size)
-                case fx.Close(peer, error, _):
+                case fx.CloseStream(peer, error, _):
                     worker = self._streams.pop(peer, None)
                     if worker is not None and worker.peer == peer:
                         if error is not None:
@@ -124,7 +124,7 @@ class SimulatedNetwork:
         if not isinstance(message, HeartbeatReply):
             worker.messages_in_flight -= 1
             if worker.messages_in_flight == 0 and peer in self._streams:
-                self.apply_effects(self._server.on_drained(peer, self._events.now))
+                self.apply_effects(self._server.on_outbox_empty(peer, self._events.now))
         self._on_delivery(worker)
 
     def _on_closed(self, worker: SimulatedWorker, peer: int) -> None:

@@ -13,7 +13,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.layout import Layout
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import num_final_rounds
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
 from loscar_lab.simulator.evaluator import Evaluator
@@ -24,7 +24,7 @@ MIN_WORKERS_FOR_BATCHING = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Churn:
+class WorkerChurn:
     """Periodic crashes of simulated workers.
 
     Attributes:
@@ -74,7 +74,7 @@ class SimulationPlan:
     step_s: tuple[float, ...]
     partition: str = "iid"
     target_loss: float | None = None
-    churn: Churn = Churn()
+    churn: WorkerChurn = WorkerChurn()
     limits: ServerLimits | None = None
     max_virtual_s: float = 1e6
     batch_sizes: tuple[int, ...] | None = None
@@ -83,9 +83,9 @@ class SimulationPlan:
     separate_steps: bool | None = None
 
     @property
-    def sizes(self) -> Sizes:
+    def sizes(self) -> TransferSizes:
         """The size limits by which the server and the workers split the model into buckets and chunks."""
-        return Sizes() if self.limits is None else self.limits.sizes
+        return TransferSizes() if self.limits is None else self.limits.sizes
 
     @property
     def server_limits(self) -> ServerLimits:

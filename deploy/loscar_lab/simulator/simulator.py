@@ -29,10 +29,10 @@ from loscar.tasks.partition import BatchIterator, split_indices
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.server import effects as fx
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.server.status import RunStatus, build_status
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.allreduce import SimulatedAllReduce
 from loscar_lab.simulator.batched_steps import BatchedSgd
 from loscar_lab.simulator.deferred_steps import DeferredStepRunner
@@ -50,7 +50,7 @@ from loscar_lab.simulator.result import (
 )
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_lab.simulator.worker_state import OrderedChannel, SimulatedWorker
-from loscar_netem.link_model import DirectionModel
+from loscar_netem.link_model import OneWayLinkModel
 from loscar_proto.system.plugins import load_method
 
 log = logging.getLogger("loscar")
@@ -85,7 +85,7 @@ class Simulation:
         self._on_merge = on_merge
         self._result = SimulationResult()
         self._events = EventQueue()
-        self._server = ServerMachine(plan.config, plan.server_limits, RUN_ID, 0.0)
+        self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, 0.0)
         self._network = SimulatedNetwork(
             self._events, self._server, plan.payload_scale, self._on_server_effects, self._on_delivery, self._on_error
         )
@@ -111,7 +111,7 @@ class Simulation:
             self._events.call_at(0.0, partial(self._record_status, self._recorder))
         self._network.schedule_tick()
         with _infrequent_gc():
-            while self._server.phase is not Phase.FINISHED:
+            while self._server.phase is not ServerPhase.FINISHED:
                 self._run_next_event()
             for worker in self._workers:  # Dead workers are no longer replaced, so the list does not change.
                 while worker.is_running:
@@ -138,7 +138,7 @@ class Simulation:
         if plan.devices is not None:
             model = model.to(choose_device(plan.devices[index]))
         flat_model = FlatModel(model, sizes=plan.sizes)
-        engine = WorkerEngine(
+        engine = WorkerStateMachine(
             f"w{index}",
             f"{index}-{incarnation}".encode().ljust(16, b"."),
             flat_model.layout,
@@ -162,8 +162,8 @@ class Simulation:
             link = plan.links[index]
             rng = random.Random(f"{plan.config.seed} {index}")
             outages = [(start_s, start_s + duration_s) for start_s, duration_s in link.outages]
-            uplink = OrderedChannel(DirectionModel(link.up, outages, rng))
-            downlink = OrderedChannel(DirectionModel(link.down, outages, rng))
+            uplink = OrderedChannel(OneWayLinkModel(link.up, outages, rng))
+            downlink = OrderedChannel(OneWayLinkModel(link.down, outages, rng))
         else:
             uplink = OrderedChannel(predecessor.uplink.model, predecessor.uplink.bytes_sent)
             downlink = OrderedChannel(predecessor.downlink.model, predecessor.downlink.bytes_sent)
@@ -222,7 +222,7 @@ class Simulation:
         if worker.waiting_since_s is not None:
             self._on_step_boundary(worker)
         if self._deferred_steps is not None:
-            self._deferred_steps.schedule_boundary_if_needed(worker)
+            self._deferred_steps.schedule_step_end_if_needed(worker)
 
     def _on_error(self, worker: SimulatedWorker, error: LoscarError) -> None:
         """Fail the simulation if the server rejected a worker with an error that would end a real worker."""
@@ -233,7 +233,7 @@ class Simulation:
         def on_timer() -> None:
             callback()
             if self._deferred_steps is not None:
-                self._deferred_steps.schedule_boundary_if_needed(self._workers[index])
+                self._deferred_steps.schedule_step_end_if_needed(self._workers[index])
 
         self._events.call_later(delay_s, on_timer)
 
@@ -304,7 +304,7 @@ class Simulation:
         self._events.call_later(churn.interval_s, partial(self._kill_workers, rng))
 
     def _replace_worker(self, dead: SimulatedWorker) -> None:
-        if self._server.phase is not Phase.FINISHED:
+        if self._server.phase is not ServerPhase.FINISHED:
             self._workers[dead.index] = self._make_worker(dead.index, dead)
             self._start_worker(self._workers[dead.index])
 
@@ -320,7 +320,7 @@ class Simulation:
             self._on_merge(index, record, worker.uplink.bytes_sent, worker.downlink.bytes_sent)
 
     def _record_status(self, recorder: Recorder) -> None:
-        if self._server.phase is not Phase.FINISHED:
+        if self._server.phase is not ServerPhase.FINISHED:
             if self._server.elapsed_s(self._events.now) >= 0:
                 recorder.record_status(self._build_status())
             self._events.call_later(recorder.status_interval_s, partial(self._record_status, recorder))

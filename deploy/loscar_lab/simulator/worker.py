@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.model_sync import SyncOverrides
+from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.shards import ShardedSync
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.worker.effects import SendMessage, WorkerEffect
-from loscar_core.worker.machine import WorkerEngine
-from loscar_core.worker.sync_schedule import Action
+from loscar_core.worker.machine import WorkerStateMachine
+from loscar_core.worker.sync_schedule import TrainingAction
 
 
 class SimulatedSync(ShardedSync):
@@ -37,9 +37,9 @@ class SimulatedSync(ShardedSync):
     def __init__(
         self,
         flat_model: FlatModel,
-        engine: WorkerEngine,
+        engine: WorkerStateMachine,
         send: Callable[[WorkerMessage], None],
-        overrides: SyncOverrides = SyncOverrides(),
+        overrides: SyncScheduleOverrides = SyncScheduleOverrides(),
         *,
         clock: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], None] = lambda _, callback: callback(),
@@ -65,7 +65,7 @@ class SimulatedSync(ShardedSync):
         for effect in effects:
             if isinstance(effect, SendMessage):
                 self._send(effect.message)
-        self.communicator.deliver(effects)
+        self.communicator.deliver_to_training_thread(effects)
         return effects
 
     def on_disconnect(self) -> None:
@@ -88,4 +88,4 @@ class SimulatedSync(ShardedSync):
     def advance_until_trainable(self) -> bool:
         """Do the merges and snapshots that are due, and return whether the worker may take its next step."""
         action, _ = self.advance()
-        return action is Action.TRAIN and not self.finished
+        return action is TrainingAction.TRAIN and not self.finished

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from loscar._runner.trainer import Trainer
 from loscar._torch.flat_model import FlatModel
 from loscar_lab.simulator.worker import SimulatedSync
-from loscar_netem.link_model import DirectionModel
+from loscar_netem.link_model import OneWayLinkModel
 
 
 @dataclass(eq=False)
@@ -21,14 +21,14 @@ class OrderedChannel:
         last_arrival_s: Virtual time at which the latest message arrives.
     """
 
-    model: DirectionModel
+    model: OneWayLinkModel
     bytes_sent: int = 0
     last_arrival_s: float = 0.0
 
     def send(self, now: float, num_bytes: int) -> float:
         """Account for a message of `num_bytes` that is sent at `now`, and return its arrival time."""
         self.bytes_sent += num_bytes
-        self.last_arrival_s = max(self.last_arrival_s, self.model.transit(now, num_bytes))
+        self.last_arrival_s = max(self.last_arrival_s, self.model.compute_arrival_time(now, num_bytes))
         return self.last_arrival_s
 
 

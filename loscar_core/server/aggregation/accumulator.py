@@ -21,7 +21,7 @@ from loscar_core.protocol.buffers import MAX_MAGNITUDE, average_buffers, from_by
 from loscar_core.protocol.inclusion import encode_bitmap
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import AggregateChunk, Contribution
-from loscar_core.protocol.replica import Floats, Replica, slice_indexer
+from loscar_core.protocol.replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate, block_norms
@@ -30,7 +30,7 @@ from loscar_core.server.config import ServerLimits
 WeightFn = Callable[[Bucket, Mapping[int, float]], BucketWeights]
 """Returns the weights of a bucket's contributions, given their root mean squares by slot, in slot order."""
 
-EMPTY_BUCKET_CRC = -1
+ALL_ZERO_BUCKET_CRC = -1
 """Stands in for the CRC of a bucket that was sent without values, because the worker had no changes in it."""
 
 
@@ -55,7 +55,7 @@ class BucketSum:
         incoming: Contributions whose chunks are still arriving.
         decoded: Complete contributions that are stored as float32.
         encoded: Complete contributions that are stored as (payload, number of values) chunks.
-        received: CRC of each complete contribution, or `EMPTY_BUCKET_CRC`.
+        received: CRC of each complete contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each complete contribution that has parameter values.
         weights: Weights of the contributions; None while the bucket is open.
         aggregate_chunks: The encoded aggregate; None while the bucket is open.
@@ -81,7 +81,7 @@ class BucketSum:
                 f"bucket {bucket.index}: expected a chunk at offset {filled}, got {message.offset}"
             )
         if not message.values and filled == 0:
-            self.store(slot, EMPTY_BUCKET_CRC, np.broadcast_to(np.float32(0), bucket.size))  # Allocates no memory.
+            self.store(slot, ALL_ZERO_BUCKET_CRC, np.broadcast_to(np.float32(0), bucket.size))  # Allocates no memory.
             return True
         crc = crc32(message.values, upload.crc if upload else 0)
         count = _count_values(message.values, self.wire_dtype, bucket.size - filled)
@@ -116,13 +116,13 @@ class BucketSum:
         """Keep a member's complete contribution until the bucket is closed."""
         self.received[slot] = crc
         self.decoded[slot] = values
-        if crc != EMPTY_BUCKET_CRC and not self.bucket.is_buffer:
+        if crc != ALL_ZERO_BUCKET_CRC and not self.bucket.is_buffer:
             self.norms[slot] = block_norms(values)
 
     def check_resent_chunk(self, slot: int, message: Contribution) -> None:
         """Check that a resent contribution has the original bytes (R6). The CRCs are compared after its last chunk."""
-        if self.received[slot] == EMPTY_BUCKET_CRC or not message.values:
-            if message.values or message.offset or self.received[slot] != EMPTY_BUCKET_CRC:
+        if self.received[slot] == ALL_ZERO_BUCKET_CRC or not message.values:
+            if message.values or message.offset or self.received[slot] != ALL_ZERO_BUCKET_CRC:
                 raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
             return
         resent = self.incoming.get(slot)
@@ -135,7 +135,7 @@ class BucketSum:
             if resent.crc != self.received[slot]:
                 raise MalformedMessageError(f"bucket {self.bucket.index} was resent with different bytes")
 
-    def rms_by_slot(self) -> dict[int, float]:
+    def update_rms_by_worker_slot(self) -> dict[int, float]:
         """Return the root mean square of each complete contribution, in slot order; 0 if it has no parameter values."""
         root_size = math.sqrt(self.bucket.size)
         return {
@@ -204,7 +204,7 @@ class RoundAccumulator:
         self,
         plan: RoundPlan,
         seed: int,
-        replica: Replica,
+        replica: GlobalModelReplica,
         residual: Floats | None,
         slots: dict[int, bytes],
         limits: ServerLimits,
@@ -235,7 +235,7 @@ class RoundAccumulator:
         self._residual = residual
         self._weight_fn = weight_fn
 
-    def attach_residual(self, residual: Floats) -> None:
+    def attach_error_feedback_residual(self, residual: Floats) -> None:
         """Use a residual that was created after the round opened. No bucket may be closed yet."""
         self._residual = residual
         self.new_residual = np.empty_like(self.new_values)
@@ -261,7 +261,7 @@ class RoundAccumulator:
         return self._num_open == 0
 
     @property
-    def has_closed_buckets(self) -> bool:
+    def has_aggregated_buckets(self) -> bool:
         """Whether at least one bucket is closed."""
         return self._num_open < len(self._sums)
 
@@ -275,24 +275,24 @@ class RoundAccumulator:
         """Number of members that have not completed the bucket with the fewest contributions."""
         return len(self.slots) - min(len(state.received) for state in self._sums)
 
-    def has_all_buckets(self, slot: int) -> bool:
+    def has_received_all_buckets(self, slot: int) -> bool:
         """Return whether the member in `slot` has completed its contribution to every bucket."""
         return all(slot in state.received for state in self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
         """Return whether a member's complete contribution has values in more than half of the parameter buckets."""
         crcs = [state.received[slot] for state in self._sums if not state.bucket.is_buffer]
-        return 2 * crcs.count(EMPTY_BUCKET_CRC) < len(crcs)
+        return 2 * crcs.count(ALL_ZERO_BUCKET_CRC) < len(crcs)
 
-    def complete_slots(self) -> set[int]:
+    def fully_contributed_slots(self) -> set[int]:
         """Return the slots of the members that have completed their contributions to every bucket."""
         return set.intersection(*(set(state.received) for state in self._sums))
 
-    def open_buckets(self) -> list[int]:
+    def unaggregated_buckets(self) -> list[int]:
         """Return the indices of the buckets that are not closed yet."""
         return [index for index, state in enumerate(self._sums) if state.aggregate_chunks is None]
 
-    def has_bucket(self, slot: int, bucket: int) -> bool:
+    def has_received_bucket(self, slot: int, bucket: int) -> bool:
         """Return whether the member in `slot` has completed its contribution to the bucket with this index."""
         return slot in self._sums[bucket].received
 
@@ -300,7 +300,7 @@ class RoundAccumulator:
         """Return the slots of the members that have completed their contributions to the bucket with this index."""
         return set(self._sums[bucket].received)
 
-    def bitmaps(self) -> list[bytes]:
+    def contributor_bitmaps(self) -> list[bytes]:
         """Return, for each bucket, a bitmap of the slots that contributed to it, for the inclusion table (R2)."""
         num_slots = max(self.slots, default=0) + 1
         return [encode_bitmap(state.received, num_slots) for state in self._sums]
@@ -309,11 +309,11 @@ class RoundAccumulator:
         """Return the weights of the closed buckets."""
         return [state.weights for state in self._sums if state.weights is not None]
 
-    def closed_chunks(self) -> list[AggregateChunk]:
+    def aggregated_chunks(self) -> list[AggregateChunk]:
         """Return the aggregate chunks of all closed buckets, for a member that has missed them."""
         return [chunk for state in self._sums for chunk in state.aggregate_chunks or ()]
 
-    def drop_incomplete(self, slot: int) -> None:
+    def drop_partial_contribution(self, slot: int) -> None:
         """Discard a member's partly received buckets after its stream broke. The member will resend them."""
         for state in self._sums:
             state.incoming.pop(slot, None)
@@ -360,7 +360,7 @@ class RoundAccumulator:
             return False  # The first chunks were dropped when the round was reopened. The worker resends the bucket.
         return state.add_chunk(slot, message, len(self.slots))
 
-    def close_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
+    def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
         """Aggregate the complete contributions to a bucket, and return the encoded aggregate.
 
         Args:
@@ -368,7 +368,7 @@ class RoundAccumulator:
             message_bytes: Approximate size of each returned chunk. The chunks are encoded once for all members.
         """
         state = self._sums[index]
-        state.weights = self._weight_fn(state.bucket, state.rms_by_slot())
+        state.weights = self._weight_fn(state.bucket, state.update_rms_by_worker_slot())
         included = encode_bitmap(state.received, max(self.slots, default=0) + 1)
         close = self._close_buffers if state.bucket.is_buffer else self._close_parameters
         chunks = close(state, message_bytes, included)
@@ -387,7 +387,9 @@ class RoundAccumulator:
         digest = replica.next_digest(self.plan, self.indexer, values, buffers)
         if replica.mutable_buffer_size is not None:
             replica.mutable_buffer_size = max(replica.mutable_buffer_size, self._buffer_update.changed_size)
-        replica.commit(term, self.plan, self.indexer, values, buffers, digest, self.bitmaps(), roster, self.members)
+        replica.commit(
+            term, self.plan, self.indexer, values, buffers, digest, self.contributor_bitmaps(), roster, self.members
+        )
 
     def _aggregate(self, state: BucketSum) -> Floats:
         """Combine the contributions to a bucket into the update of the global model, as a new array."""
@@ -433,7 +435,7 @@ class RoundAccumulator:
         """Return the new values of a bucket of buffers, or None if no member has changed the `current` values."""
         assert state.weights is not None
         weights = dict(zip(sorted(state.received), state.weights.buffer_weights, strict=True))
-        changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != EMPTY_BUCKET_CRC]
+        changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]
         if not changed:
             return None
         changes = [state.decoded[slot] for slot in changed]

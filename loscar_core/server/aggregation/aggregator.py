@@ -6,8 +6,8 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
-from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.round_plan import RoundPlan, make_end_plan
+from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.config import ServerLimits
@@ -31,7 +31,7 @@ class Aggregator:
             incarnation.
     """
 
-    def __init__(self, replica: Replica, config: RunConfig, limits: ServerLimits) -> None:
+    def __init__(self, replica: GlobalModelReplica, config: RunConfig, limits: ServerLimits) -> None:
         self.replica = replica
         self.config = config
         self.limits = limits
@@ -80,10 +80,10 @@ class Aggregator:
             replica.position.round, replica.members, replica.digest, plan, elapsed_ms, self.pause_ms, async_applied
         )
 
-    def open_round_messages(self, elapsed_s: float) -> list[ServerMessage]:
+    def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the open round's plan and its aggregates so far, for a member that joins in the middle of it."""
         if self.ended:
-            return [OpenRound(make_end_plan(self.replica.position.round + 1), elapsed_s)]
+            return [OpenRound(make_end_of_run_plan(self.replica.position.round + 1), elapsed_s)]
         if self.open_round is None:
             return []
-        return [OpenRound(self.open_round.plan, elapsed_s, self.pause_ms), *self.open_round.closed_chunks()]
+        return [OpenRound(self.open_round.plan, elapsed_s, self.pause_ms), *self.open_round.aggregated_chunks()]

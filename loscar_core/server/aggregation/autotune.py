@@ -2,7 +2,7 @@
 
 A round of b bytes takes f + s·b seconds, where f is a fixed latency (mostly the round trip) and s is the time per byte.
 Sending the whole model of B bytes takes T = s·B. If a sweep spreads the model over L rounds, it takes L·f + T, and each
-round is in flight for f + T/L. Both delays let the workers drift apart. With w = `IN_FLIGHT_COST_WEIGHT` as the
+round is in flight for f + T/L. Both delays let the workers drift apart. With w = `TRANSFER_TIME_COST_WEIGHT` as the
 relative cost of time in flight, the best sweep length is L = √(w·T/f).
 
 The tuner estimates f from the members' round-trip times, and from the round times before and after a change of size.
@@ -19,12 +19,12 @@ from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_count
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_num_coordinates
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
 
-IN_FLIGHT_COST_WEIGHT = 4.0
+TRANSFER_TIME_COST_WEIGHT = 4.0
 """Cost of one second in flight, relative to one second of a sweep's duration.
 
 It was measured with 4 workers, steps of 200 ms, f = 50 ms and T = 200 ms, where four rounds per sweep trained best.
@@ -36,7 +36,7 @@ MAX_SWEEP_LENGTH = 1024
 MAX_SWEEP_STEPS = 20.0
 """Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
 
-DTYPE_STEP_BUDGETS = (
+MAX_TRANSFER_STEPS_BY_DTYPE = (
     (WireDtype.INT2, math.inf),
     (WireDtype.INT4, 2.0),
     (WireDtype.INT8, 1.0),
@@ -81,7 +81,7 @@ SLOW_TUNING_INTERVAL_S, SLOW_TUNING_INTERVAL_ROUNDS = 10.0, 3
 HYSTERESIS_FACTOR = 1.6
 """A setting is not changed while it is within this factor of its optimum."""
 
-MAX_ROUND_GROWTH = 4
+MAX_PAYLOAD_GROWTH_FACTOR = 4
 """Maximum factor by which one decision enlarges rounds, because a round that is too large delays all members."""
 
 STEP_TIME_WINDOW_STEPS = 8
@@ -92,7 +92,7 @@ STEP_CONFIRMATION_INTERVAL_S = 1.0
 """Minimum time between the two reports that confirm a worker's step count."""
 
 
-class SpeedEstimator:
+class WorkerSpeedEstimator:
     """Estimates a worker's speed from the reports in its heartbeats.
 
     Attributes:
@@ -222,19 +222,19 @@ class AutoTuner:
     """
 
     def __init__(
-        self, config: RunConfig, num_parameters: int, sizes: Sizes, last_plan: RoundPlan | None = None
+        self, config: RunConfig, num_parameters: int, sizes: TransferSizes, last_plan: RoundPlan | None = None
     ) -> None:
         is_dense = config.selection is SelectionKind.ALL
-        fixed_count = num_parameters if is_dense else resolve_count(config, num_parameters, sizes)
+        fixed_count = num_parameters if is_dense else resolve_num_coordinates(config, num_parameters, sizes)
         self._num_parameters = num_parameters
         self._policy = MemoryPolicy.for_model(num_parameters, sizes)
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
-        self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_schedule
+        self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
         self._timer = _RoundTimer()
         self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
-        self.pause_s = 0.0 if config.has_fixed_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
+        self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
@@ -271,7 +271,7 @@ class AutoTuner:
         """Return whether enough rounds were measured to call `autotune`. The server checks for stragglers as often."""
         return self._timer.is_due(now)
 
-    def autotune(self, speeds: Collection[SpeedEstimator], now: float) -> str | None:
+    def autotune(self, speeds: Collection[WorkerSpeedEstimator], now: float) -> str | None:
         """Adapt the settings to the measured round times.
 
         Args:
@@ -309,7 +309,7 @@ class AutoTuner:
         self._has_reported = True
         return self._describe(measured_s, fixed_s, step_s)
 
-    def _min_interval_s(self, speeds: Collection[SpeedEstimator], step_s: float) -> float:
+    def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""
         for_overhead_s = statistics.median([speed.overhead_s for speed in speeds] or [0.0]) / MAX_OVERHEAD_FRACTION
         for_longest_sweep_s = MAX_SWEEP_STEPS * step_s * self.count / self._num_parameters
@@ -318,13 +318,13 @@ class AutoTuner:
     def _tune_density(self, per_byte_s: float, fixed_s: float, rtt_s: float, min_sweep_s: float) -> None:
         """Move the sweep length towards the optimum that the module's docstring derives."""
         model_s = per_byte_s * payload_size(self.wire_dtype, self._num_parameters)
-        length = math.sqrt(IN_FLIGHT_COST_WEIGHT * model_s / fixed_s)
+        length = math.sqrt(TRANSFER_TIME_COST_WEIGHT * model_s / fixed_s)
         if self._policy.prefers_small_rounds and self._tunes_pause:
             affordable = (min_sweep_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR
             length = max(length, min(MEMORY_SAVING_SWEEP_LENGTH, affordable))
         length = min(MAX_SWEEP_LENGTH, max(self._policy.min_sweep_length, length))
         if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):
-            self._set_sweep_length(max(_nearest_power_of_two(length), self.sweep_length / MAX_ROUND_GROWTH))
+            self._set_sweep_length(max(_nearest_power_of_two(length), self.sweep_length / MAX_PAYLOAD_GROWTH_FACTOR))
 
     def _tune_pause(self, interval_s: float, round_s: float) -> None:
         """Set the pause so that rounds that take `round_s` open every `interval_s`, unless the change is small."""
@@ -334,12 +334,12 @@ class AutoTuner:
             self.pause_s = pause_s
 
     def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
-        """Return the current wire dtype, or the next narrower or wider one if `DTYPE_STEP_BUDGETS` calls for it."""
-        dtypes = [dtype for dtype, _ in DTYPE_STEP_BUDGETS]
+        """Return the current wire dtype, or the next narrower or wider one if `MAX_TRANSFER_STEPS_BY_DTYPE` calls for it."""
+        dtypes = [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
         current, margin = dtypes.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
 
         def budget_used(index: int) -> float:
-            dtype, max_steps = DTYPE_STEP_BUDGETS[index]
+            dtype, max_steps = MAX_TRANSFER_STEPS_BY_DTYPE[index]
             return per_byte_s * payload_size(dtype, self._num_parameters) / (max_steps * step_s) if step_s else math.inf
 
         if current > 0 and budget_used(current) > margin:

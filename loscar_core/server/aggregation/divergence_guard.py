@@ -18,12 +18,12 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from loscar_core.server.aggregation.work_tracker import WorkTracker
+from loscar_core.server.aggregation.work_tracker import WorkerStepTracker
 
 MIN_HISTORY_STEPS = 32
 """A worker's history counts only after this many steps, because early updates grow quickly."""
 
-MIN_HISTORY_COVERAGE = 2
+MIN_OBSERVATIONS_PER_TENSOR = 2
 """The history must also have seen every tensor twice, because the size of updates differs from tensor to tensor."""
 
 MIN_COMPARED_VALUES = 32
@@ -33,10 +33,10 @@ GROWTH_STEPS, DECAY_STEPS = 64, 50
 """A worker's usual size can double in `GROWTH_STEPS` steps, and halves in `DECAY_STEPS` steps. Growth is limited so
 that an exponential divergence cannot raise its own limit."""
 
-MIN_FRACTION_OF_PEAK = 0.25
+MIN_FRACTION_OF_PEAK_UPDATE_SIZE = 0.25
 """The usual size never falls below this fraction of its peak, so a return to an earlier learning rate is no outlier."""
 
-PEER_TOLERANCE = 3.0
+PEER_UPDATE_SIZE_TOLERANCE = 3.0
 """Extra factor for a worker whose updates have always been larger than the others', which its data may explain."""
 
 LOSS_TOLERANCE = 0.1
@@ -51,7 +51,7 @@ MAX_QUARANTINE_STEPS, MAX_QUARANTINE_SWEEPS = 300, 4.0
 
 
 @dataclass(slots=True)
-class Quarantine:
+class WorkerQuarantine:
     """State of a quarantined worker. Its `steps` and `sweeps` count from the first outlier."""
 
     steps: int = 0
@@ -96,7 +96,7 @@ class _SizeHistory:
 
     @property
     def is_established(self) -> bool:
-        return self.steps >= MIN_HISTORY_STEPS and self.coverage >= MIN_HISTORY_COVERAGE
+        return self.steps >= MIN_HISTORY_STEPS and self.coverage >= MIN_OBSERVATIONS_PER_TENSOR
 
     @property
     def expected_size(self) -> float:
@@ -112,7 +112,7 @@ class _SizeHistory:
             earlier_size, earlier_steps = self.marks[0]
             observed = min(observed, earlier_size * 2 ** min(8.0, (self.steps - earlier_steps) / GROWTH_STEPS))
         decayed = self.usual * 0.5 ** min(new_steps / DECAY_STEPS, coverage / 2)
-        self.usual = max(observed, decayed, MIN_FRACTION_OF_PEAK * self.peak)
+        self.usual = max(observed, decayed, MIN_FRACTION_OF_PEAK_UPDATE_SIZE * self.peak)
         self.peak = max(self.peak, self.usual)
         if int(self.coverage + coverage) > int(self.coverage):
             self.marks.append((self.usual, self.steps))
@@ -132,20 +132,20 @@ class DivergenceGuard:
         notices: Log lines that the server has not emitted yet.
     """
 
-    def __init__(self, factor: float, work: WorkTracker, merge_precision: float) -> None:
-        self.quarantined: dict[str, Quarantine] = {}
+    def __init__(self, factor: float, work: WorkerStepTracker, merge_precision: float) -> None:
+        self.quarantined: dict[str, WorkerQuarantine] = {}
         self.notices: list[str] = []
         self._factor = factor
         self._work = work
         self._merge_precision = merge_precision
         self._histories: dict[str, _SizeHistory] = {}
 
-    def retain(self, names: Collection[str]) -> None:
+    def retain_workers(self, names: Collection[str]) -> None:
         """Forget all workers except the named ones."""
         self._histories = {name: self._histories[name] for name in names if name in self._histories}
         self.quarantined = {name: state for name, state in self.quarantined.items() if name in self._histories}
 
-    def check_bucket(
+    def check_update_sizes(
         self,
         rms_by_worker: Mapping[str, float],
         workers: Collection[str],
@@ -209,7 +209,7 @@ class DivergenceGuard:
             return comparable, math.inf
         # A worker that has taken fewer steps in total may still be warming up its learning rate.
         age_ratio = min(MAX_STEP_RATIO, own.total_steps / max(1, other.total_steps))
-        return comparable, max(size, comparable) * PEER_TOLERANCE * max(1.0, age_ratio)
+        return comparable, max(size, comparable) * PEER_UPDATE_SIZE_TOLERANCE * max(1.0, age_ratio)
 
     def _learns_as_well(self, name: str, peer_name: str) -> bool:
         """Return whether the worker's reported loss is not clearly higher than the peer's.
@@ -225,7 +225,7 @@ class DivergenceGuard:
         """Start, extend or end the worker's quarantine. `outlier_ratio` is None for an update of normal size."""
         state = self.quarantined.get(name)
         if state is None:
-            self.quarantined[name] = Quarantine()
+            self.quarantined[name] = WorkerQuarantine()
             self.notices.append(
                 f"worker {name} sent an update {outlier_ratio:.3g} times as large as usual and may be diverging; "
                 "its updates are discarded, which resets it to the global model"

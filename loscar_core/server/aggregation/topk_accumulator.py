@@ -67,12 +67,14 @@ class TopKAccumulator(RoundAccumulator):
     def is_empty(self) -> bool:
         return super().is_empty and not self._uploads
 
-    def drop_incomplete(self, slot: int) -> None:
-        super().drop_incomplete(slot)
+    def drop_partial_contribution(self, slot: int) -> None:
+        super().drop_partial_contribution(slot)
         for key in [key for key in self._uploads if key[1] == slot]:
             del self._uploads[key]
         announced = self._totals.get(slot, {})
-        self._totals[slot] = {index: total for index, total in announced.items() if self.has_bucket(slot, index)}
+        self._totals[slot] = {
+            index: total for index, total in announced.items() if self.has_received_bucket(slot, index)
+        }
 
     def _add_parameter_chunk(self, state: BucketSum, slot: int, message: Contribution) -> bool:
         bucket = state.bucket
@@ -141,8 +143,8 @@ class TopKAccumulator(RoundAccumulator):
             update[np.searchsorted(union, self._indices.pop((state.bucket.index, slot)))] = state.decoded[slot]
             yield update
 
-    def close_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
-        chunks = super().close_bucket(index, message_bytes)
+    def aggregate_bucket(self, index: int, message_bytes: int) -> list[AggregateChunk]:
+        chunks = super().aggregate_bucket(index, message_bytes)
         for key in [key for key in self._uploads if key[0] == index]:
             del self._uploads[key]
         if self.is_complete:

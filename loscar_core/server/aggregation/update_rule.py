@@ -32,10 +32,10 @@ import numpy as np
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE
 from loscar_core.protocol.replica import Floats
 
-LENGTH_EXPONENT = 4
+UPDATE_NORM_EXPONENT = 4
 EXTRAPOLATION_EXPONENT = 1.5
 
-MAX_EXTRAPOLATION = 3.0
+MAX_EXTRAPOLATION_FACTOR = 3.0
 """Above this factor the aggregate is no longer than the workers' own updates. Larger factors diverge with many workers,
 because they also multiply the component on which all workers agree."""
 
@@ -123,7 +123,7 @@ def aggregate(
             _accumulate(total, scale * speed**0.5, update)
             lengths.append(norms.astype(np.float64) * scale)
             direction_weights.append([speed**0.5])
-            length_weights.append([speed ** (LENGTH_EXPONENT - 1) / weights.total_weight])
+            length_weights.append([speed ** (UPDATE_NORM_EXPONENT - 1) / weights.total_weight])
     if not lengths:
         return total
 
@@ -134,7 +134,7 @@ def aggregate(
     if weights.extrapolates and len(lengths) > 1:
         disagreement = _ratio(summed_length, block_norms(total))
         disagreement = np.maximum(1, np.minimum(disagreement, len(lengths) / disagreement))
-        factors *= np.minimum(disagreement**EXTRAPOLATION_EXPONENT, np.maximum(disagreement, MAX_EXTRAPOLATION))
+        factors *= np.minimum(disagreement**EXTRAPOLATION_EXPONENT, np.maximum(disagreement, MAX_EXTRAPOLATION_FACTOR))
     total *= np.repeat(factors.astype(np.float32), QUANTIZATION_BLOCK_SIZE)[:size]
     return total
 

@@ -12,14 +12,14 @@ from loscar_core.protocol.config import Aggregation
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
-from loscar_core.server.aggregation.update_rule import LENGTH_EXPONENT, BucketWeights
-from loscar_core.server.aggregation.work_tracker import WorkTracker
+from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
+from loscar_core.server.aggregation.work_tracker import WorkerStepTracker
 
-MIN_SPEED = 0.01
+MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
 
-class Weighting:
+class ContributionWeighting:
     """Weights of one run on one server.
 
     Args:
@@ -33,14 +33,14 @@ class Weighting:
         self, aggregation: Aggregation, divergence_factor: float, num_parameters: int, merge_precision: float
     ) -> None:
         self.aggregation = aggregation
-        self.work = WorkTracker()
+        self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(divergence_factor, self.work, merge_precision)
         self._num_parameters = num_parameters
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names)
-        self.guard.retain(names)
+        self.guard.retain_workers(names)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent steps. Quarantined workers are left out."""
@@ -48,7 +48,7 @@ class Weighting:
         total = sum(steps.values())
         return {name: count / total for name, count in steps.items() if count}
 
-    def weigh(
+    def compute_weights(
         self,
         plan: RoundPlan,
         workers: Sequence[str],
@@ -68,11 +68,13 @@ class Weighting:
         """
         if not bucket.is_buffer:
             selected = bucket.size * plan.count / self._num_parameters if plan.is_top_k else bucket.size
-            updates = {name: size * self.work.late_scale(name) for name, size in rms_by_worker.items() if size > 0}
+            updates = {
+                name: size * self.work.stale_update_discount(name) for name, size in rms_by_worker.items() if size > 0
+            }
             fraction = selected / self._num_parameters
             # A scattered selection samples all tensors in every round.
             coverage = fraction if plan.selection is SelectionKind.RANGE else selected / plan.count
-            self.guard.check_bucket(updates, workers, round(selected), fraction, coverage)
+            self.guard.check_update_sizes(updates, workers, round(selected), fraction, coverage)
         quarantined = self.guard.quarantined
         trusted = [name for name in workers if name not in quarantined]
         if self.aggregation is Aggregation.MEAN:
@@ -81,15 +83,17 @@ class Weighting:
         speeds = self._relative_speeds(trusted)
         for name, size in rms_by_worker.items():
             if size > 0 and name in speeds:
-                speeds[name] = max(speeds[name], MIN_SPEED)
+                speeds[name] = max(speeds[name], MIN_RELATIVE_WORKER_SPEED)
         sharing = trusted
         if self.aggregation is Aggregation.ADAPTIVE and not plan.kind.is_async:
             # Stale updates are worth less than fresh ones, so reserving weight for stragglers would slow down learning.
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
         return BucketWeights(
-            scales=tuple(0.0 if name in quarantined else self.work.late_scale(name) for name in rms_by_worker),
-            total_weight=max(1.0, sum(speeds[name] ** LENGTH_EXPONENT for name in sharing)),
+            scales=tuple(
+                0.0 if name in quarantined else self.work.stale_update_discount(name) for name in rms_by_worker
+            ),
+            total_weight=max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing)),
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
             # Other kinds of rounds only collect what is left, and top-k updates disagree by construction.

@@ -26,7 +26,7 @@ _CLOCK, _STEPS = itemgetter(0), itemgetter(1)
 
 
 @dataclass(slots=True)
-class WorkRecord:
+class WorkerStepHistory:
     """Recent step counts of one worker process.
 
     Attributes:
@@ -71,7 +71,7 @@ class WorkRecord:
         (before, steps_before), (after, steps_after) = self.history[index - 1 : index + 1]
         return self.history[-1][0] - before - (after - before) * (start - steps_before) / (steps_after - steps_before)
 
-    def steps_within(self, window: float) -> float:
+    def steps_in_window(self, window: float) -> float:
         """Return the number of steps in the `window` sweeps before the last contribution."""
         start = self.history[-1][0] - window
         index = bisect_right(self.history, start, key=_CLOCK)
@@ -81,11 +81,11 @@ class WorkRecord:
         return self.total_steps - steps_before - (steps_after - steps_before) * (start - before) / (after - before)
 
 
-class WorkTracker:
+class WorkerStepTracker:
     """Recent work of all workers, by name. A new server starts empty and learns from the first contributions."""
 
     def __init__(self) -> None:
-        self.records: dict[str, WorkRecord] = {}
+        self.records: dict[str, WorkerStepHistory] = {}
         self._clock = 0.0  # At the end of the open round.
         self._round_fraction = 0.0
         self._window_start = -1.0
@@ -102,7 +102,7 @@ class WorkTracker:
         self.records = {name: self.records[name] for name in names if name in self.records}
         shortest = min((record.sweeps_for(MIN_WINDOW_STEPS) for record in self.records.values()), default=math.inf)
         self._window_start = max(self._window_start, self._clock - max(1.0, shortest))
-        fastest = max((record.steps_within(self._window) for record in self.records.values()), default=0.0)
+        fastest = max((record.steps_in_window(self._window) for record in self.records.values()), default=0.0)
         self._fastest_rate = fastest / self._window
 
     def on_contribution(
@@ -114,7 +114,7 @@ class WorkTracker:
             # The contribution normally spans one sweep. If it has more steps than that allows, the worker was away.
             sweeps = max(1.0, update_steps / self._fastest_rate) if self._fastest_rate else 1.0
             first = self._clock - sweeps, max(0, total_steps - update_steps)
-            record = self.records[name] = WorkRecord(incarnation, [first], stepped_at=self._clock)
+            record = self.records[name] = WorkerStepHistory(incarnation, [first], stepped_at=self._clock)
         history = record.history
         gap = self._clock - history[-1][0]
         reserved = self._round_fraction + RESERVED_SWEEPS
@@ -140,9 +140,9 @@ class WorkTracker:
     def recent_steps(self, name: str) -> float | None:
         """Return the worker's steps in the window, or None if it has not contributed to this server yet."""
         record = self.records.get(name)
-        return None if record is None else record.steps_within(self._window)
+        return None if record is None else record.steps_in_window(self._window)
 
-    def late_scale(self, name: str) -> float:
+    def stale_update_discount(self, name: str) -> float:
         """Return the factor in (0, 1] by which the worker's update is reduced because it has missed rounds."""
         record = self.records.get(name)
         return record.late_scale if record is not None and self._clock < record.late_until else 1.0

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.server.membership.member import Member, MemberState
 
 
 @dataclass(slots=True)
-class Absence:
+class DisconnectedWorker:
     """The record of one disconnected worker.
 
     Attributes:
@@ -38,23 +38,23 @@ class DisconnectedWorkers:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._absences: dict[bytes, Absence] = {}
+        self._absences: dict[bytes, DisconnectedWorker] = {}
         self._by_name: dict[str, bytes] = {}
 
     def add(self, worker_id: bytes, name: str, round_: int, now: float) -> None:
         """Record that the rounds after `round_` continue without a worker, unless it is already recorded."""
         if worker_id not in self._absences and name not in self._by_name:
-            self._absences[worker_id] = Absence(name, now, round_)
+            self._absences[worker_id] = DisconnectedWorker(name, now, round_)
             if name:
                 self._by_name[name] = worker_id
 
-    def ids_for(self, member: Member) -> set[bytes]:
+    def matching_worker_ids(self, member: Member) -> set[bytes]:
         """Return the IDs of the disconnected workers that match the member's worker ID or name."""
         return {member.worker_id, self._by_name.get(member.name, b"")} & self._absences.keys()
 
     def remove(self, member: Member) -> None:
         """Forget the absence of a member that participates again or has left permanently."""
-        for worker_id in self.ids_for(member):
+        for worker_id in self.matching_worker_ids(member):
             self._by_name.pop(self._absences.pop(worker_id).name, None)
 
     def on_round_opened(self, workers: Collection[Member], round_: int, now: float) -> None:
@@ -63,9 +63,9 @@ class DisconnectedWorkers:
         Active members and workers that did not reconnect in time are forgotten. If any worker has returned, the count
         of rounds restarts for the remaining ones, since the returned worker's progress was made alongside them.
         """
-        expected = self.return_deadlines(now)
+        expected = self.reconnect_deadlines(now)
         num_absent = len(self._absences)
-        connected = {worker_id for member in workers for worker_id in self.ids_for(member)}
+        connected = {worker_id for member in workers for worker_id in self.matching_worker_ids(member)}
         for member in workers:
             if member.state is MemberState.ACTIVE:
                 self.remove(member)
@@ -76,7 +76,7 @@ class DisconnectedWorkers:
             for absence in self._absences.values():
                 absence.round = round_
 
-    def return_deadlines(self, now: float) -> dict[bytes, float]:
+    def reconnect_deadlines(self, now: float) -> dict[bytes, float]:
         """Return the server time until which each worker may return, by worker ID, omitting expired ones."""
         deadlines = {worker_id: absence.since_s + self._timeout_s for worker_id, absence in self._absences.items()}
         return {worker_id: deadline_s for worker_id, deadline_s in deadlines.items() if now < deadline_s}
@@ -86,7 +86,7 @@ class DisconnectedWorkers:
         absence = self._absences.get(worker_id)
         return "a worker of the last server" if absence is None or not absence.name else absence.name
 
-    def counted_names(self, state: Replica) -> list[str]:
+    def names_counted_in_mean(self, state: GlobalModelReplica) -> list[str]:
         """Return the names of the disconnected workers that still count in the divisor of the next round's mean."""
         rounds = {absence.round for absence in self._absences.values()}
         recent = {round_ for round_ in rounds if not _has_covered_model(state, round_)}
@@ -101,7 +101,7 @@ class DisconnectedWorkers:
         return list(self._by_name)
 
 
-def _has_covered_model(state: Replica, round_: int) -> bool:
+def _has_covered_model(state: GlobalModelReplica, round_: int) -> bool:
     """Return whether the rounds after `round_` have together covered at least the size of the model."""
     plans = state.history.plans_since(round_, state.position.round)
     return plans is None or sum(plan.count for plan in plans) >= state.vector.size

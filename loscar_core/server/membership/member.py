@@ -17,11 +17,11 @@ from enum import Enum, StrEnum, auto
 
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Contribution, Heartbeat, Hello, PartialSnapshot, WorkerReport
-from loscar_core.protocol.replica import Replica
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.replica import GlobalModelReplica
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_core.server.aggregation.aggregator import Aggregator
-from loscar_core.server.aggregation.autotune import SpeedEstimator
+from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator
 from loscar_core.server.config import ServerLimits
 
 MIN_DEADLINE_S = 10.0
@@ -76,7 +76,7 @@ REPLICATION_TRANSITIONS: dict[ReplicationState, set[ReplicationState]] = {
 }
 
 
-class MemberNotice(Enum):
+class OneTimeWarning(Enum):
     """A log message that appears at most once per member."""
 
     SLOW_STEPS = auto()
@@ -85,7 +85,7 @@ class MemberNotice(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class CallerIdentity:
     """The origin of a stream or call, as the transport knows it.
 
     Attributes:
@@ -148,7 +148,7 @@ class ReplicationProgress:
     sent_round: int = 0
     partial_snapshot: PartialSnapshot | None = None
     chunk_size: int = 0
-    chunk_bytes: int = Sizes().message_bytes
+    chunk_bytes: int = TransferSizes().message_bytes
     backlog_rounds: int = 0
     backlog_bytes: int = 0
     resync_sent: bool = False
@@ -161,7 +161,7 @@ class ReplicationProgress:
         self.backlog_rounds += 1
         self.backlog_bytes += num_bytes
 
-    def on_drained(self) -> None:
+    def on_outbox_empty(self) -> None:
         """Record that the outbox is empty."""
         self.backlog_rounds = self.backlog_bytes = 0
         self.resync_sent = False
@@ -172,7 +172,7 @@ class ReplicationProgress:
     def set_chunk_bytes(self, chunk_bytes: int) -> None:
         self.chunk_bytes = chunk_bytes
 
-    def allow_silence_until(self, deadline_s: float) -> None:
+    def extend_lease_until(self, deadline_s: float) -> None:
         """Keep the member's lease alive until this server time, or until it acknowledges its snapshot."""
         self.load_deadline_s = deadline_s
 
@@ -207,7 +207,7 @@ class MemberStats:
     merged_round: int = 0
     staleness: int = 0
     report: WorkerReport = field(default_factory=WorkerReport)
-    speed: SpeedEstimator = field(default_factory=SpeedEstimator)
+    speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
@@ -216,7 +216,7 @@ class MemberStats:
     def num_latency_samples(self) -> int:
         return len(self._latencies_s)
 
-    def inherit(self, previous: MemberStats) -> None:
+    def copy_from_previous_connection(self, previous: MemberStats) -> None:
         """Take over the history of the same worker's previous stream, since its link and speed are unchanged."""
         self.rounds_contributed = previous.rounds_contributed
         self.num_demotions = previous.num_demotions
@@ -244,7 +244,7 @@ class MemberStats:
     def count_contribution(self) -> None:
         self.rounds_contributed += 1
 
-    def count_demotion(self) -> None:
+    def count_switch_to_straggler(self) -> None:
         self.num_demotions += 1
 
 
@@ -270,14 +270,14 @@ class Member:
     hello: Hello
     slot: int
     last_seen_s: float
-    caller: Caller = Caller()
+    caller: CallerIdentity = CallerIdentity()
     state: MemberState = MemberState.JOINING
     replication: ReplicationProgress = field(default_factory=ReplicationProgress)
     stats: MemberStats = field(default_factory=MemberStats)
     straggler_aggregator: Aggregator | None = None
     is_contributing: bool = False
     stop_acked: bool = False
-    _logged: set[MemberNotice] = field(default_factory=set)
+    _logged: set[OneTimeWarning] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.stats.joined_s = self.last_seen_s
@@ -373,7 +373,7 @@ class Member:
     def acknowledge_stop(self) -> None:
         self.stop_acked = True
 
-    def claim_notice(self, notice: MemberNotice) -> bool:
+    def should_warn_once(self, notice: OneTimeWarning) -> bool:
         """Mark `notice` as logged for this member, and return True if it was not marked before."""
         is_new = notice not in self._logged
         self._logged.add(notice)
@@ -407,7 +407,7 @@ class Member:
         self._set_replication(ReplicationState.READY)
         self.replication.chunk_size = 0
 
-    def pause_streaming(self, replica: Replica, min_chunk_size: int) -> None:
+    def pause_streaming(self, replica: GlobalModelReplica, min_chunk_size: int) -> None:
         """Stop sending rounds to a member that cannot keep up. It gets a catch-up once its outbox is empty.
 
         Args:

@@ -18,7 +18,7 @@ from loscar_core.errors import RejectedError
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.terms import TermTracker
@@ -76,7 +76,7 @@ class Quorum:
         """Return whether resuming from `position` needs a majority, which `--without-majority` can waive."""
         return self.has_other_servers and self._limits.minority != position
 
-    def try_take_over(self, state: Replica, members: Collection[Member]) -> bool:
+    def try_take_over(self, state: GlobalModelReplica, members: Collection[Member]) -> bool:
         """Return whether `members` may resume the run from a recovered replica, and if so make them the voters."""
         position = state.position
         last_voters = state.inclusion.workers_last_included_in(position.round)
@@ -114,7 +114,7 @@ class Quorum:
                 del voters.incarnations[member.name]
                 voters.size -= 1
 
-    def check_start(self, hello: Hello, *, is_first: bool) -> None:
+    def check_may_start_new_run(self, hello: Hello, *, is_first: bool) -> None:
         """Check that a new run may start here: this must be the worker's first address, and no other may have the run.
 
         Args:
@@ -150,24 +150,24 @@ class Quorum:
         """Return whether the run may continue on this server with only these members."""
         return not self.has_other_servers or self.has_quorum(members)
 
-    def may_close(self, slots: Collection[int]) -> bool:
+    def may_commit_round(self, slots: Collection[int]) -> bool:
         """Return whether the open round may close with contributions from `slots`, which become the next voters."""
         return not self.has_other_servers or (
             len(slots) > 0 and self.has_quorum([self._participants[slot] for slot in slots])
         )
 
-    def mark_lost(self, now: float) -> bool:
+    def mark_quorum_lost(self, now: float) -> bool:
         """Record that there is no quorum, and return whether there was one until now."""
         had_quorum = self._lost_since_s is None
         if had_quorum:
             self._lost_since_s = now
         return had_quorum
 
-    def mark_reached(self) -> None:
+    def mark_quorum_reached(self) -> None:
         """Record that there is a quorum."""
         self._lost_since_s = None
 
-    def redirect_deadline(self) -> float | None:
+    def failover_redirect_deadline(self) -> float | None:
         """Return when to send the members to their other addresses, or None while there is a quorum."""
         if self._lost_since_s is None:
             return None

@@ -9,20 +9,20 @@ from itertools import count
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
 from loscar_core.protocol.identity import (
-    INCARNATION_BYTES,
-    OWNED_INCARNATION_PREFIX,
-    owns_incarnation,
-    require_owner,
+    INCARNATION_ID_BYTES,
+    SECRET_DERIVED_ID_PREFIX,
+    is_id_derived_from_secret,
+    verify_incarnation_secret,
 )
-from loscar_core.protocol.inclusion import EVICTED_INCARNATION
-from loscar_core.protocol.messages import Hello, Reason, RosterChange, SlotAssignment
+from loscar_core.protocol.inclusion import EVICTED_ENTRIES_KEY
+from loscar_core.protocol.messages import Hello, LeaveReason, RosterChange, SlotAssignment
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.member import Caller, Member, MemberState, MemberStats
+from loscar_core.server.membership.member import CallerIdentity, Member, MemberState, MemberStats
 
 MAX_WORKER_NAME_LENGTH = 200
-MAX_REMEMBERED_SUPERSEDED = 4096
+MAX_REMEMBERED_REPLACED_WORKERS = 4096
 MAX_REMEMBERED_NAME_CONFLICTS = 4096
-SPARE_SLOTS = 16
+SPARE_WORKER_SLOTS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Departure:
 
     name: str
     slot: int
-    reason: Reason
+    reason: LeaveReason
     detail: str
     left_at_s: float
     incarnation: bytes
@@ -49,16 +49,16 @@ class DepartureLog:
 
     def __init__(self, now: float) -> None:
         self.recent: deque[Departure] = deque(maxlen=256)
-        self.counts: dict[Reason, int] = {}
+        self.counts: dict[LeaveReason, int] = {}
         self.rejection_counts: dict[str, int] = {}
         self.last_s = now
         self._stats: dict[bytes, MemberStats] = {}  # By worker ID, oldest departure first.
-        self._superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_SUPERSEDED)
+        self._superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
 
-    def add(self, member: Member, reason: Reason, detail: str, now: float, capacity: int) -> Departure:
+    def add(self, member: Member, reason: LeaveReason, detail: str, now: float, capacity: int) -> Departure:
         """Record a departure, and keep the statistics of up to `capacity` workers in case they return."""
         self.last_s = now
-        if reason is Reason.SUPERSEDED:
+        if reason is LeaveReason.SUPERSEDED:
             self._superseded.append(member.incarnation)
         self._stats[member.worker_id] = member.stats
         while len(self._stats) > capacity:
@@ -109,9 +109,9 @@ class NameRegistry:
         namesakes = [member for name, member in self._suffixed.items() if name.rpartition("~")[0] == hello.name]
         holder = self.by_name.get(hello.name)
         for member in namesakes if holder is None else [*namesakes, holder]:
-            if member.incarnation == hello.incarnation or owns_incarnation(hello.secret, member.incarnation):
+            if member.incarnation == hello.incarnation or is_id_derived_from_secret(hello.secret, member.incarnation):
                 return member.name
-        if holder is None or not holder.incarnation.startswith(OWNED_INCARNATION_PREFIX):
+        if holder is None or not holder.incarnation.startswith(SECRET_DERIVED_ID_PREFIX):
             return hello.name
         since_s = self._conflict_since_s.setdefault(hello.incarnation, now)
         while len(self._conflict_since_s) > MAX_REMEMBERED_NAME_CONFLICTS:
@@ -127,7 +127,7 @@ class NameRegistry:
         return next(name for name in candidates if name not in taken)
 
 
-class SlotTable:
+class WorkerSlotTable:
     """Assigns slots to members, and reserves the slot of a departed worker for its return.
 
     Attributes:
@@ -140,7 +140,7 @@ class SlotTable:
         self._reserved: dict[int, tuple[str, float]] = {}  # Slot -> (name, expiry time), oldest departure first.
         self._pending: dict[int, bytes] = {}  # Roster entries that change when the next round opens.
 
-    def other_holder(self, slot: int, name: str) -> str | None:
+    def other_worker_in_slot(self, slot: int, name: str) -> str | None:
         """Return the name of a worker other than `name` that occupies or has reserved `slot`, if there is one."""
         if self._names.get(slot, name) != name:
             return self._names[slot]
@@ -182,7 +182,7 @@ class SlotTable:
         return change
 
     def _choose(self, hello: Hello) -> int:
-        if hello.slot is not None and self.other_holder(hello.slot, hello.name) is None:
+        if hello.slot is not None and self.other_worker_in_slot(hello.slot, hello.name) is None:
             return hello.slot
         if reserved := [slot for slot, (name, _) in self._reserved.items() if name == hello.name]:
             return min(reserved)
@@ -205,7 +205,7 @@ class MemberTable:
     def __init__(self, limits: ServerLimits, now: float) -> None:
         self._limits = limits
         self.by_peer: dict[int, Member] = {}
-        self.slots = SlotTable()
+        self.slots = WorkerSlotTable()
         self.departures = DepartureLog(now)
         self.chunk_bytes = limits.sizes.message_bytes
         self.join_wait_start_s = now
@@ -263,15 +263,17 @@ class MemberTable:
             RejectedError: If the server is full, or the name or the requested slot belongs to another worker.
             ConfigError: If the name, the slot or the incarnation is not an allowed value.
         """
-        if len(hello.incarnation) != INCARNATION_BYTES:
-            raise MalformedMessageError(f"incarnation must be {INCARNATION_BYTES} bytes, got {len(hello.incarnation)}")
-        require_owner(hello.secret, hello.incarnation)
+        if len(hello.incarnation) != INCARNATION_ID_BYTES:
+            raise MalformedMessageError(
+                f"incarnation must be {INCARNATION_ID_BYTES} bytes, got {len(hello.incarnation)}"
+            )
+        verify_incarnation_secret(hello.secret, hello.incarnation)
         if hello.position.round > 0 and hello.position.term == 0:
             raise MalformedMessageError(f"the hello reports round {hello.position.round} without a term")
         if not 0 < len(hello.name) <= MAX_WORKER_NAME_LENGTH or not hello.name.isprintable():
             raise ConfigError(f"a worker's name must be 1 to {MAX_WORKER_NAME_LENGTH} printable characters")
         hello = replace(hello, name=self._names.resolve(hello, self._limits.worker_timeout_s, now))
-        if hello.incarnation == EVICTED_INCARNATION:
+        if hello.incarnation == EVICTED_ENTRIES_KEY:
             raise ConfigError("an incarnation of zeros is reserved and cannot identify a worker")
         if self.departures.is_superseded(hello.incarnation):
             raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
@@ -282,38 +284,38 @@ class MemberTable:
             if not 0 <= hello.slot < self._limits.max_workers:
                 raise ConfigError(f"slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")
             self.slots.expire_reservations(now)
-            holder = self.slots.other_holder(hello.slot, hello.name)
+            holder = self.slots.other_worker_in_slot(hello.slot, hello.name)
             # A returning worker, or one whose slot comes from shard 0, gets another slot instead of an error.
             if holder is not None and hello.term == 0 and hello.shard.index == 0:
                 raise RejectedError(f"slot {hello.slot} belongs to {holder!r}")
         return hello
 
-    def add(self, peer: int, hello: Hello, now: float, caller: Caller = Caller()) -> Member:
+    def add(self, peer: int, hello: Hello, now: float, caller: CallerIdentity = CallerIdentity()) -> Member:
         """Add a worker that `admit` has accepted. Any member of the same name must have been removed."""
         self.slots.expire_reservations(now)
         member = Member(peer, hello, self.slots.assign(hello), last_seen_s=now, caller=caller)
         if (previous := self.departures.pop_stats(member.worker_id)) is not None:
-            member.stats.inherit(previous)
+            member.stats.copy_from_previous_connection(previous)
         self.by_peer[peer] = self._by_last_seen[peer] = member
         self._names.add(member)
         self._sorted_by_slot = None
         self._peak_size = max(self._peak_size, len(self))
-        self.restart_join_wait(now)
+        self.restart_start_delay(now)
         self._track_first_loss(now)
         return member
 
-    def remove(self, member: Member, reason: Reason, detail: str, now: float) -> Departure:
+    def remove(self, member: Member, reason: LeaveReason, detail: str, now: float) -> Departure:
         """Remove a member, and reserve its slot for `slot_ttl_s`."""
         del self.by_peer[member.peer], self._by_last_seen[member.peer]
         self._names.remove(member)
         self._sorted_by_slot = None
         member.become_gone()
-        capacity = self._peak_size + SPARE_SLOTS
+        capacity = self._peak_size + SPARE_WORKER_SLOTS
         self.slots.release(member.slot, now + self._limits.slot_ttl_s, capacity)
         self._track_first_loss(now)
         return self.departures.add(member, reason, detail, now, capacity)
 
-    def restart_join_wait(self, now: float) -> None:
+    def restart_start_delay(self, now: float) -> None:
         self.join_wait_start_s = now
 
     def _track_first_loss(self, now: float) -> None:
@@ -330,7 +332,7 @@ class MemberTable:
         member.renew_lease(now)
         self._by_last_seen.move_to_end(member.peer)
 
-    def renew_leases_of_loading_members(self, now: float) -> None:
+    def renew_leases_while_loading_model(self, now: float) -> None:
         """Renew the expired leases of members that are allowed to be silent while they load a snapshot."""
         for member in self.expired(now):
             if not member.replication.snapshot_acked and now < member.replication.load_deadline_s:

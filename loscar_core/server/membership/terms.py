@@ -5,10 +5,10 @@ from __future__ import annotations
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.server.config import ServerLimits
 
-MAX_TERM_LEAD = 1 << 32
+MAX_PLAUSIBLE_TERM_JUMP = 1 << 32
 """Largest amount by which a reported term may exceed the known terms. A false report could exhaust the term numbers."""
 
 
@@ -31,14 +31,14 @@ class TermTracker:
         self._announced_to: set[bytes] = set()  # Incarnations that learned the current term from this server.
         self._reports: dict[bytes, float] = {}  # Time of each worker's first report of a later term.
 
-    def start_term(self, state: Replica) -> bool:
+    def start_term(self, state: GlobalModelReplica) -> bool:
         """Open the term after all known terms and that of `state`, and return whether the current term has changed."""
         previous = self.current
         self.current = max(self.highest_seen, state.position.term) + 1
         self._announced_to.clear()
         return self.current != previous
 
-    def retire_current(self) -> None:
+    def retire_current_term(self) -> None:
         """Make the next `start_term` choose a later term, because the rounds of the current term are abandoned."""
         self.highest_seen = max(self.highest_seen, self.current)
 
@@ -48,18 +48,18 @@ class TermTracker:
         self._reports.clear()
         return hello.term >= self.current and hello.incarnation not in self._announced_to
 
-    def mark_announced(self, incarnation: bytes) -> None:
+    def mark_term_announced(self, incarnation: bytes) -> None:
         """Record that this server has sent its term to a worker."""
         self._announced_to.add(incarnation)
 
     def check(self, hello: Hello) -> None:
         """Raise `RoundMismatchError` if a worker reports an implausibly high term."""
         known, reported = max(self.current, self.highest_seen), max(hello.term, hello.position.term)
-        if reported > known + MAX_TERM_LEAD:
+        if reported > known + MAX_PLAUSIBLE_TERM_JUMP:
             raise RoundMismatchError(f"{hello.name} reports term {reported}, far beyond the latest known term {known}")
 
     def stale_reason(
-        self, hello: Hello, state: Replica | None, *, no_workers: bool, has_other_servers: bool = False
+        self, hello: Hello, state: GlobalModelReplica | None, *, no_workers: bool, has_other_servers: bool = False
     ) -> str | None:
         """Return why a worker's hello implies that this server is stale, or None if it does not.
 
@@ -83,7 +83,7 @@ class TermTracker:
         return None
 
     def confirm_later_term(
-        self, hello: Hello, state: Replica | None, now: float, *, has_other_servers: bool = False
+        self, hello: Hello, state: GlobalModelReplica | None, now: float, *, has_other_servers: bool = False
     ) -> bool:
         """Record a worker's report of a later term, and return whether this server has to step down.
 

@@ -18,16 +18,16 @@ from loscar_core.protocol.messages import (
     RECONNECT_REASONS,
     Goodbye,
     Hello,
-    Reason,
+    LeaveReason,
     ServerMessage,
     Welcome,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.ending import Ending
+from loscar_core.server.ending import RunEndState
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.table import MemberTable
@@ -37,7 +37,7 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.step_counter import StepCounter
 
 
-class Phase(StrEnum):
+class ServerPhase(StrEnum):
     """A phase of the server. `PHASE_TRANSITIONS` says when one phase follows another."""
 
     WAITING = "waiting"
@@ -48,34 +48,34 @@ class Phase(StrEnum):
     FINISHED = "finished"
 
 
-PHASE_TRANSITIONS: dict[Phase, dict[Phase, str]] = {
-    Phase.WAITING: {
-        Phase.TRANSFERRING: "enough workers have joined, and one is asked for the initial model",
-        Phase.RECOVERING: "the server has a checkpoint, or a worker joins with a replica of the run",
-        Phase.FINISHED: "the run is stopped before it starts",
+PHASE_TRANSITIONS: dict[ServerPhase, dict[ServerPhase, str]] = {
+    ServerPhase.WAITING: {
+        ServerPhase.TRANSFERRING: "enough workers have joined, and one is asked for the initial model",
+        ServerPhase.RECOVERING: "the server has a checkpoint, or a worker joins with a replica of the run",
+        ServerPhase.FINISHED: "the run is stopped before it starts",
     },
-    Phase.RECOVERING: {
-        Phase.TRANSFERRING: "a worker is asked for its replica",
-        Phase.SYNCING: "the run resumes from the server's checkpoint",
-        Phase.WAITING: "no worker with a replica has returned",
-        Phase.FINISHED: "the run is stopped while no worker is connected",
+    ServerPhase.RECOVERING: {
+        ServerPhase.TRANSFERRING: "a worker is asked for its replica",
+        ServerPhase.SYNCING: "the run resumes from the server's checkpoint",
+        ServerPhase.WAITING: "no worker with a replica has returned",
+        ServerPhase.FINISHED: "the run is stopped while no worker is connected",
     },
-    Phase.TRANSFERRING: {
-        Phase.SYNCING: "the snapshot has arrived, and the members are caught up to it",
-        Phase.WAITING: "the donor of the initial model has left",
-        Phase.RECOVERING: "the donor of the replica has left, or a worker joins with a replica of the run",
-        Phase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
+    ServerPhase.TRANSFERRING: {
+        ServerPhase.SYNCING: "the snapshot has arrived, and the members are caught up to it",
+        ServerPhase.WAITING: "the donor of the initial model has left",
+        ServerPhase.RECOVERING: "the donor of the replica has left, or a worker joins with a replica of the run",
+        ServerPhase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
     },
-    Phase.SYNCING: {
-        Phase.RUNNING: "enough members are ready",
-        Phase.RECOVERING: "a worker joins with a conflicting replica",
-        Phase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
+    ServerPhase.SYNCING: {
+        ServerPhase.RUNNING: "enough members are ready",
+        ServerPhase.RECOVERING: "a worker joins with a conflicting replica",
+        ServerPhase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
     },
-    Phase.RUNNING: {
-        Phase.RECOVERING: "workers join with a conflicting replica while the run is unconfirmed",
-        Phase.FINISHED: "the last round is committed, or no worker is left for it",
+    ServerPhase.RUNNING: {
+        ServerPhase.RECOVERING: "workers join with a conflicting replica while the run is unconfirmed",
+        ServerPhase.FINISHED: "the last round is committed, or no worker is left for it",
     },
-    Phase.FINISHED: {},
+    ServerPhase.FINISHED: {},
 }
 """The allowed successors of each phase, with the condition for each transition."""
 
@@ -98,9 +98,9 @@ class ServerState:
         self.config = config
         self.limits = limits
         self.run_id = run_id
-        self.phase = Phase.WAITING
+        self.phase = ServerPhase.WAITING
         self.layout: Layout | None = None
-        self.ending = Ending()
+        self.ending = RunEndState()
         self.step_counter = StepCounter()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker(limits)
@@ -109,7 +109,7 @@ class ServerState:
         self.now = now
         self.effects: list[fx.ServerEffect] = []
 
-    def enter_phase(self, phase: Phase) -> None:
+    def enter_phase(self, phase: ServerPhase) -> None:
         """Switch to `phase`, which must be an allowed successor of the current phase."""
         assert phase in PHASE_TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
@@ -132,34 +132,34 @@ class ServerState:
         return self.ending.stop_reason
 
     @property
-    def replica(self) -> Replica | None:
+    def replica(self) -> GlobalModelReplica | None:
         """The server's replica of the global model, or None if it has none yet."""
         return None if self.handler.aggregator is None else self.handler.aggregator.replica
 
     @property
-    def has_committed_state(self) -> bool:
+    def has_committed_model(self) -> bool:
         """Whether the server's replica includes a committed round, or the run has finished."""
-        return self.phase is Phase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
+        return self.phase is ServerPhase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
 
     def emit(self, *effects: fx.ServerEffect) -> None:
         self.effects += effects
 
     def broadcast(self, message: ServerMessage) -> None:
         """Send a message to all members that follow the synchronous rounds."""
-        self.effects.append(fx.Send(self.members.streaming_peers(), message))
+        self.effects.append(fx.SendToPeers(self.members.streaming_peers(), message))
 
     def log(self, text: str) -> None:
-        self.effects.append(fx.Notice(text))
+        self.effects.append(fx.LogLine(text))
 
     def warn(self, text: str) -> None:
-        self.effects.append(fx.Notice(text, is_warning=True))
+        self.effects.append(fx.LogLine(text, is_warning=True))
 
     def send(self, member: Member, message: ServerMessage) -> None:
-        self.effects.append(fx.Send((member.peer,), message))
+        self.effects.append(fx.SendToPeers((member.peer,), message))
 
     def send_welcome(self, member: Member) -> None:
-        if self.phase is Phase.SYNCING:  # Only this phase has to distinguish its own term from another server's.
-            self.terms.mark_announced(member.incarnation)
+        if self.phase is ServerPhase.SYNCING:  # Only this phase has to distinguish its own term from another server's.
+            self.terms.mark_term_announced(member.incarnation)
         expects_recovery = self.handler.is_recovering or member.hello.term > self.terms.current
         self.send(
             member,
@@ -172,7 +172,7 @@ class ServerState:
                 lease_s=self.limits.worker_timeout_s,
                 roster=tuple(incarnation or b"" for incarnation in self.members.roster),
                 elapsed_s=self.handler.elapsed_s(self.now),
-                pending_workers=self.handler.num_pending_at_start,
+                pending_workers=self.handler.num_workers_awaited_at_start,
                 recovering=self.replica is None and expects_recovery,
                 steps=self.step_counter.steps,
                 stop_denied=not member.caller.may_stop,
@@ -184,26 +184,26 @@ class ServerState:
     def reject_peer(self, peer: int, error: LoscarError) -> None:
         """Close a stream with an error, and remove its member if it has one."""
         self.members.departures.count_rejection(error)
-        self.effects += [fx.Rejected(peer, error), fx.Close(peer, error=error)]
+        self.effects += [fx.StreamRejected(peer, error), fx.CloseStream(peer, error=error)]
         member = self.members.by_peer.get(peer)
         if member is not None:
             # A diverged or revoked worker exits, so the final round must not wait for its return.
             exits = isinstance(error, DivergedError | JoinUrlRevokedError)
-            self.remove(member, Reason.REJECTED, str(error), exits=exits)
+            self.remove(member, LeaveReason.REJECTED, str(error), exits=exits)
 
-    def dismiss(self, member: Member, reason: Reason, detail: str) -> None:
+    def dismiss(self, member: Member, reason: LeaveReason, detail: str) -> None:
         """Remove a member and close its stream with a goodbye message."""
         self.remove(member, reason, detail)
-        self.effects.append(fx.Close(member.peer, goodbye=Goodbye(reason, detail)))
+        self.effects.append(fx.CloseStream(member.peer, goodbye=Goodbye(reason, detail)))
 
-    def remove(self, member: Member, reason: Reason, detail: str, *, exits: bool = False) -> None:
+    def remove(self, member: Member, reason: LeaveReason, detail: str, *, exits: bool = False) -> None:
         """Remove a member without closing its stream. If `exits` is true, the worker is not expected to return."""
         self.effects.append(fx.MemberLeft(self.members.remove(member, reason, detail, self.now)))
-        if reason is Reason.STREAM_CLOSED:
+        if reason is LeaveReason.STREAM_CLOSED:
             self.data_dispatcher.on_disconnect(member.worker_id, self.now)
         else:
             self.data_dispatcher.on_leave(member.worker_id)
-        permanently = exits or reason not in RECONNECT_REASONS | {Reason.SUPERSEDED, Reason.REJECTED}
+        permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         if permanently:
             self.quorum.on_member_left(member)
         self.handler.on_member_left(member, permanently=permanently)
@@ -212,7 +212,7 @@ class ServerState:
         """Dismiss the workers that know other server addresses (R9). They return if they find no server there."""
         for member in self.members.workers():
             if member.hello.other_servers:
-                self.dismiss(member, Reason.NO_QUORUM, detail)
+                self.dismiss(member, LeaveReason.NO_QUORUM, detail)
 
     def future_deadlines(self, *times: float) -> list[float]:
         """Return the given times that are finite and have not passed yet."""
@@ -230,10 +230,10 @@ class ServerState:
         With `--min-workers`, round 1 waits indefinitely until that many workers have joined. Workers that leave
         afterwards delay it only for a limited time, however often they reconnect (R17).
         """
-        may_recover = self.phase is Phase.WAITING and self.terms.highest_seen > 0
+        may_recover = self.phase is ServerPhase.WAITING and self.terms.highest_seen > 0
         grace_s = max(self.limits.start_delay_s, self.limits.recovery_timeout_s if may_recover else 0.0)
         after_join_s = self.members.join_wait_start_s + grace_s
-        if self.has_committed_state:
+        if self.has_committed_model:
             return after_join_s
         first_loss_s = self.members.first_loss_s
         latest_s = math.inf if first_loss_s is None else first_loss_s + max(grace_s, self.limits.round_timeout_s)
@@ -283,7 +283,7 @@ class PhaseHandler:
         """Handle a message about a round or a snapshot, and return whether `advance` has to be called."""
         return False
 
-    def on_drained(self, member: Member) -> None:
+    def on_outbox_empty(self, member: Member) -> None:
         """Refill a member's empty outbox."""
 
     def tick(self) -> None:
@@ -293,11 +293,11 @@ class PhaseHandler:
         """Yield the server times at which `tick` has to be called. None values are ignored."""
         return iter(())
 
-    def has_straggler_state(self, hello: Hello) -> bool:
+    def is_straggler_replica(self, hello: Hello) -> bool:
         """Return whether a joining worker holds a straggler's replica, which cannot be used for recovery."""
         return ends_with_async_round(hello.recent_rounds)
 
-    def should_yield_to(self, hello: Hello) -> bool:
+    def should_adopt_worker_replica(self, hello: Hello) -> bool:
         """Return whether the server has to discard its replica in favor of a joining worker's (R5).
 
         Raises:
@@ -305,7 +305,7 @@ class PhaseHandler:
         """
         return False
 
-    def abandon(self) -> frozenset[StateId]:
+    def abandon_replica(self) -> frozenset[StateId]:
         """Give up the server's replica, and return the states of all runs that this server started and abandoned."""
         return frozenset()
 
@@ -318,10 +318,10 @@ class PhaseHandler:
         return False
 
     @property
-    def num_pending_at_start(self) -> int:
+    def num_workers_awaited_at_start(self) -> int:
         """Number of workers that still have to join or receive the model before the run starts."""
         return 0
 
-    def num_pending_for(self, member: Member) -> int:
+    def num_workers_awaited_by(self, member: Member) -> int:
         """Return the number of workers that `member` is waiting for."""
         return sum(not m.stats.report.done for m in self.members.workers()) if member.stats.report.done else 0

@@ -18,30 +18,30 @@ from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.messages import (
     Contribution,
     Hello,
-    Reason,
+    LeaveReason,
     SnapshotChunk,
     SnapshotHeader,
     SnapshotKind,
     SnapshotRequest,
     WorkerMessage,
 )
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import sweep_length
+from loscar_core.selection.selectors import rounds_to_cover_model
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.handler import Phase, PhaseHandler, ServerState
+from loscar_core.server.phases.handler import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.training import Training
 from loscar_core.server.recovery.election import (
     RecoverySource,
     ReplicaReport,
     StateId,
     choose_recovery_source,
-    deprioritize_abandoned,
-    majority_header,
+    deprioritize_discarded_runs,
+    majority_snapshot_metadata,
 )
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
-from loscar_core.server.replication.snapshot_receiver import DonorTransfer
+from loscar_core.server.replication.snapshot_receiver import IncomingWorkerSnapshot
 
 MAX_LISTED_WORKERS = 8
 
@@ -75,7 +75,7 @@ class Recovery(PhaseHandler):
         self._since_s = server.now  # Start of the wait for a majority.
         self._reported_no_majority = False
         self._reported_missing_donor = False
-        self._transfer: DonorTransfer | None = None
+        self._transfer: IncomingWorkerSnapshot | None = None
         self._donor_failed = False
 
     def on_enter(self) -> None:
@@ -84,8 +84,8 @@ class Recovery(PhaseHandler):
             self._record_report(member)
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
-        if self.server.phase is Phase.FINISHED:
-            self.server.dismiss(member, Reason.FINISHED, "the run was ended before it began")
+        if self.server.phase is ServerPhase.FINISHED:
+            self.server.dismiss(member, LeaveReason.FINISHED, "the run was ended before it began")
         elif self.is_recovering:
             if len(self.members) == 1 and self._checkpoint is not None:
                 self._since_s = self.now
@@ -93,7 +93,7 @@ class Recovery(PhaseHandler):
 
     def _record_report(self, member: Member) -> None:
         """Record the replica that a member reports in its hello, if it has one."""
-        if member.hello.has_state:
+        if member.hello.has_model_state:
             report = ReplicaReport.from_hello(member.peer, member.hello)
             worker_id = worker_id_of(member.incarnation)
             self._all_reports.pop(worker_id, None)
@@ -107,8 +107,8 @@ class Recovery(PhaseHandler):
         if self._transfer is not None and self._transfer.peer == member.peer:
             self._transfer = None
             self._donor_failed = True
-            self.server.enter_phase(Phase.RECOVERING if self.is_recovering else Phase.WAITING)
-        if self.server.phase is Phase.WAITING and not self.members.by_peer:
+            self.server.enter_phase(ServerPhase.RECOVERING if self.is_recovering else ServerPhase.WAITING)
+        if self.server.phase is ServerPhase.WAITING and not self.members.by_peer:
             self.server.forget_layout()  # No remaining worker has this model.
 
     def _holders(self) -> list[ReplicaReport]:
@@ -116,21 +116,25 @@ class Recovery(PhaseHandler):
         return [report for report in self._reports.values() if report.position.round > 0]
 
     @property
-    def num_pending_at_start(self) -> int:
+    def num_workers_awaited_at_start(self) -> int:
         num_workers, min_workers = len(self.members), self.limits.min_workers or 0
         is_source_missing = self.limits.init_from_worker is not None and self._chosen_donor() is None
-        return max(int(is_source_missing), min_workers - num_workers) if self.server.phase is Phase.WAITING else 0
+        return max(int(is_source_missing), min_workers - num_workers) if self.server.phase is ServerPhase.WAITING else 0
 
-    def num_pending_for(self, member: Member) -> int:
-        return self.num_pending_at_start if self.server.phase is Phase.WAITING else super().num_pending_for(member)
+    def num_workers_awaited_by(self, member: Member) -> int:
+        return (
+            self.num_workers_awaited_at_start
+            if self.server.phase is ServerPhase.WAITING
+            else super().num_workers_awaited_by(member)
+        )
 
     def advance(self) -> Training | None:
         match self.server.phase:
-            case Phase.WAITING:
+            case ServerPhase.WAITING:
                 self._request_initial_model()
-            case Phase.RECOVERING:
+            case ServerPhase.RECOVERING:
                 return self._recover()
-            case Phase.TRANSFERRING:
+            case ServerPhase.TRANSFERRING:
                 return self._finish_transfer()
         return None
 
@@ -175,7 +179,7 @@ class Recovery(PhaseHandler):
         saved = self._checkpoint
         self._considered = frozenset((report.position, report.digest) for report in self._reports.values())
         choice = self._choice = choose_recovery_source(
-            deprioritize_abandoned(list(self._reports.values()), self._abandoned), timed_out=timed_out
+            deprioritize_discarded_runs(list(self._reports.values()), self._abandoned), timed_out=timed_out
         )
         num_workers = len(self.members)
         min_workers = self.limits.min_workers
@@ -224,7 +228,7 @@ class Recovery(PhaseHandler):
         """Return to waiting for a new run, because no worker with a replica has reconnected."""
         self.is_recovering = False
         self._reports.clear()
-        self.server.enter_phase(Phase.WAITING)
+        self.server.enter_phase(ServerPhase.WAITING)
         self.server.redirect_workers("no connected worker holds a replica of the run")
 
     def _wait_for_majority(self, position: Position) -> None:
@@ -250,8 +254,8 @@ class Recovery(PhaseHandler):
     def _request_snapshot(self, donor: Member, kind: SnapshotKind, checksum: int | None = None) -> None:
         layout = self.server.layout
         assert layout is not None
-        self.server.enter_phase(Phase.TRANSFERRING)
-        self._transfer = DonorTransfer(
+        self.server.enter_phase(ServerPhase.TRANSFERRING)
+        self._transfer = IncomingWorkerSnapshot(
             donor.peer, layout.num_parameters, layout.buffer_size, self.limits.sizes, kind, self.now, checksum
         )
         self.server.send(donor, SnapshotRequest(kind))
@@ -287,12 +291,12 @@ class Recovery(PhaseHandler):
             raise MalformedMessageError(
                 f"the snapshot at {header.position} does not match the reported replica at {report.position}"
             )
-        header = majority_header(header, list(self._all_reports.values()), self.server.config)
+        header = majority_snapshot_metadata(header, list(self._all_reports.values()), self.server.config)
         term_starts = header.term_history.term_starts
         if not term_starts or term_starts[-1][0] != header.position.term or term_starts[-1][1] > header.position.round:
             raise RejectedError(f"the snapshot at {header.position} has an inconsistent term history: {term_starts}")
         try:
-            header.config.requested_count(layout.num_parameters)
+            header.config.requested_num_coordinates(layout.num_parameters)
         except ConfigError as error:
             raise RejectedError(f"this server cannot hold the run: {error}") from None
         return replace(
@@ -313,13 +317,13 @@ class Recovery(PhaseHandler):
         self._report_unused_initial_model()
         return Training(self.server, replica, self._make_unconfirmed_run(), header.config, header.elapsed_s)
 
-    def _initial_state(self, donated: Replica, donor: Member) -> Replica:
+    def _initial_state(self, donated: GlobalModelReplica, donor: Member) -> GlobalModelReplica:
         """Return the run's initial state, and log its source and the workers whose weights it replaces."""
         replica, source, file = donated, f"worker {donor.name}", self.limits.initial_model
         if file is not None:
             # The donor's model supplies the buffers that files do not contain.
             file.load(donor.hello.layout, donated.vector, donated.buffers)
-            replica, source = Replica.initial(donated.vector, donated.buffers), file.name
+            replica, source = GlobalModelReplica.initial(donated.vector, donated.buffers), file.name
         others = [member.name for member in self.members.workers() if member.hello.vector_checksum != replica.digest]
         listed = ", ".join(others[:MAX_LISTED_WORKERS]) + (", …" if len(others) > MAX_LISTED_WORKERS else "")
         replaced = f"; it replaces the different weights of {listed}" if others else ""
@@ -333,7 +337,7 @@ class Recovery(PhaseHandler):
         """Replace a donor that does not deliver (R12)."""
         if self._transfer is not None and self.now >= self._transfer.deadline(self.limits.worker_timeout_s):
             donor = self.members.by_peer[self._transfer.peer]
-            self.server.dismiss(donor, Reason.LEASE_EXPIRED, "the worker did not send the requested model in time")
+            self.server.dismiss(donor, LeaveReason.LEASE_EXPIRED, "the worker did not send the requested model in time")
 
     def deadlines(self) -> Iterator[float | None]:
         if self._transfer is not None:
@@ -342,7 +346,7 @@ class Recovery(PhaseHandler):
             yield from self.server.future_deadlines(
                 self.members.join_wait_start_s + self.limits.start_delay_s, self._majority_deadline_s
             )
-        elif self.server.phase is Phase.WAITING and self.members.by_peer:
+        elif self.server.phase is ServerPhase.WAITING and self.members.by_peer:
             yield from self.server.future_deadlines(self.server.join_deadline())
 
     def finish(self, reason: str) -> None:
@@ -352,16 +356,16 @@ class Recovery(PhaseHandler):
             self.server.set_handler(training)
             training.finish(reason)
             return
-        self.server.enter_phase(Phase.FINISHED)
+        self.server.enter_phase(ServerPhase.FINISHED)
         self.is_recovering = False
         self._transfer = None
         self.server.emit(fx.RunFinished(reason))
         for member in list(self.members.by_peer.values()):
-            self.server.dismiss(member, Reason.FINISHED, reason)
+            self.server.dismiss(member, LeaveReason.FINISHED, reason)
 
 
 def _is_valid_plan(plan: RoundPlan, num_parameters: int) -> bool:
     """Return whether `plan` is valid for a model of this size. An invalid plan would break later catch-ups."""
     if plan.kind is RoundKind.END or not 0 < plan.count <= num_parameters:
         return False
-    return plan.kind.is_regular or sweep_length(num_parameters, plan.count) <= MAX_FULL_SYNC_ROUNDS
+    return plan.kind.is_regular or rounds_to_cover_model(num_parameters, plan.count) <= MAX_FULL_SYNC_ROUNDS

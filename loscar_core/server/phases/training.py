@@ -15,22 +15,22 @@ from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, ResyncRequest, WorkerMessage
-from loscar_core.protocol.replica import Floats, Replica
+from loscar_core.protocol.replica import Floats, GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, resolve_selection
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.lost_progress import LostProgressTracker, describe_lost_progress
-from loscar_core.server.membership.member import Member, MemberNotice
-from loscar_core.server.phases.handler import Phase, PhaseHandler, ServerState
+from loscar_core.server.lost_progress import MissingFinalUpdateTracker, describe_missing_final_update
+from loscar_core.server.membership.member import Member, OneTimeWarning
+from loscar_core.server.phases.handler import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.recovery.election import StateId
 from loscar_core.server.recovery.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import (
-    Close,
+    AggregateBuckets,
     NoQuorum,
     NoWorkers,
-    Restart,
+    RestartRound,
     RoundBarrier,
     WaitForStragglers,
     WaitForWorkers,
@@ -47,10 +47,10 @@ from loscar_core.server.run_clock import RunClock
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
 
-SLOW_WORKER_SPEED = 0.15
+SLOW_WORKER_SPEED_FRACTION = 0.15
 """The log names workers whose speed is below this fraction of the fastest worker's."""
 
-SPEED_CHECK_S = 10.0
+SPEED_CHECK_INTERVAL_S = 10.0
 
 
 class Training(PhaseHandler):
@@ -72,7 +72,7 @@ class Training(PhaseHandler):
     def __init__(
         self,
         server: ServerState,
-        replica: Replica,
+        replica: GlobalModelReplica,
         unconfirmed: UnconfirmedRun,
         config: RunConfig | None = None,
         elapsed_s: float = 0.0,
@@ -80,7 +80,7 @@ class Training(PhaseHandler):
         residual_lost_round: int | None = None,
     ) -> None:
         super().__init__(server)
-        server.enter_phase(Phase.SYNCING)
+        server.enter_phase(ServerPhase.SYNCING)
         replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
         self.quorum = server.quorum
         # Members need a new welcome if the term or the configuration changes.
@@ -101,14 +101,14 @@ class Training(PhaseHandler):
         self._unconfirmed = unconfirmed
         self._majority_ready_s: float | None = None  # Server time at which a majority was ready for round 1.
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
-        self._lost_progress = LostProgressTracker(self.aggregator)
-        self._speed_check_s = server.now + SPEED_CHECK_S
-        server.members.restart_join_wait(server.now)
+        self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
+        self._speed_check_s = server.now + SPEED_CHECK_INTERVAL_S
+        server.members.restart_start_delay(server.now)
 
     def _report_changed_limits(self, recovered: RunConfig) -> None:
         """Log the limits of the run's length that this server sets differently from the previous one."""
-        for flag, limit in self.server.config.length_limits.items():
-            if limit != (previous := recovered.length_limits[flag]):
+        for flag, limit in self.server.config.run_length_limits.items():
+            if limit != (previous := recovered.run_length_limits[flag]):
                 old, new = ("unlimited" if value is None else f"{value:.12g}" for value in (previous, limit))
                 self.server.warn(f"{flag} changes from {old} to {new} for the rest of the run")
 
@@ -117,7 +117,11 @@ class Training(PhaseHandler):
         for member in list(self.members.by_peer.values()):
             if self._needs_welcome:
                 self.server.send_welcome(member)
-            hello = member.hello.as_new_worker() if member.hello.predates(self.server.config) else member.hello
+            hello = (
+                member.hello.as_new_worker()
+                if member.hello.is_from_before_restart(self.server.config)
+                else member.hello
+            )
             try:
                 self.server.emit(*self._catch_up.on_join(member, hello, self.now))
             except LoscarError as error:
@@ -127,24 +131,26 @@ class Training(PhaseHandler):
         return self.clock.elapsed_s(now)
 
     @property
-    def num_pending_at_start(self) -> int:
+    def num_workers_awaited_at_start(self) -> int:
         return (
-            sum(not member.is_ready for member in self.members.workers()) if self.server.phase is Phase.SYNCING else 0
+            sum(not member.is_ready for member in self.members.workers())
+            if self.server.phase is ServerPhase.SYNCING
+            else 0
         )
 
-    def num_pending_for(self, member: Member) -> int:
+    def num_workers_awaited_by(self, member: Member) -> int:
         barrier = self.aggregator.barrier
-        if self.server.phase is Phase.SYNCING:
-            return self.num_pending_at_start
+        if self.server.phase is ServerPhase.SYNCING:
+            return self.num_workers_awaited_at_start
         if barrier is not None and self.aggregator.is_final_round:
-            return barrier.num_incomplete + len(self.stragglers.unfinished)
-        return super().num_pending_for(member)
+            return barrier.num_awaited_workers + len(self.stragglers.unfinished)
+        return super().num_workers_awaited_by(member)
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
-        if self.server.phase is Phase.FINISHED and self._has_final_round:
+        if self.server.phase is ServerPhase.FINISHED and self._has_final_round:
             if member.name in self.server.ending.lost_progress:
                 self._notify_of_lost_progress(member.name)
-            elif self._lost_progress.has_missed_end(member):
+            elif self._lost_progress.missed_final_round(member):
                 self._report_lost_progress({member.name: "it returned after the end"})
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
         self.server.emit(*self._catch_up.on_join(member, hello, self.now))
@@ -154,11 +160,11 @@ class Training(PhaseHandler):
         if permanently:
             self.stragglers.remove(member)
 
-    def on_drained(self, member: Member) -> None:
+    def on_outbox_empty(self, member: Member) -> None:
         snapshot_fell_behind = member.replication.chunk_size and not member.is_streaming
         if snapshot_fell_behind and member.straggler_aggregator is None and not self.aggregator.ended:
             self._demote(member)  # Its link cannot carry a snapshot in addition to the rounds.
-        self.server.emit(*self._catch_up.on_drained(member, self.now))
+        self.server.emit(*self._catch_up.on_outbox_empty(member, self.now))
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
         match message:
@@ -176,7 +182,9 @@ class Training(PhaseHandler):
 
         A report about an abandoned replica is ignored, since the member is being sent another catch-up.
         """
-        if member.replication.transfer is None and self.aggregator.aggregator_for(member).replica.has_reached(position):
+        if member.replication.transfer is None and self.aggregator.aggregator_for(member).replica.has_reached_position(
+            position
+        ):
             member.acknowledge_snapshot(position.round)
         if (
             member.straggler_aggregator is not None
@@ -184,45 +192,45 @@ class Training(PhaseHandler):
             or not member.is_streaming
         ):
             return False
-        if not self.aggregator.replica.has_reached(position):
+        if not self.aggregator.replica.has_reached_position(position):
             return False
         member.become_ready()
         self.aggregator.on_member_returned(member)
         return True
 
-    def has_straggler_state(self, hello: Hello) -> bool:
-        return super().has_straggler_state(hello) or worker_id_of(hello.incarnation) in self.stragglers
+    def is_straggler_replica(self, hello: Hello) -> bool:
+        return super().is_straggler_replica(hello) or worker_id_of(hello.incarnation) in self.stragglers
 
-    def should_yield_to(self, hello: Hello) -> bool:
+    def should_adopt_worker_replica(self, hello: Hello) -> bool:
         server, unconfirmed = self.server, self._unconfirmed
-        is_unconfirmed = server.phase is Phase.RUNNING and server.now < unconfirmed.confirmed_at_s
-        if server.stop_reason is not None or not (is_unconfirmed or server.phase is Phase.SYNCING):
+        is_unconfirmed = server.phase is ServerPhase.RUNNING and server.now < unconfirmed.confirmed_at_s
+        if server.stop_reason is not None or not (is_unconfirmed or server.phase is ServerPhase.SYNCING):
             return False
         if not unconfirmed.is_conflicting(hello, self.aggregator.replica):
             return False
         unconfirmed.add_conflicting_replica(hello, self.members.workers(), server.now)
         return True
 
-    def abandon(self) -> frozenset[StateId]:
-        self.server.terms.retire_current()
-        return self._unconfirmed.abandoned_states(self.aggregator.replica)
+    def abandon_replica(self) -> frozenset[StateId]:
+        self.server.terms.retire_current_term()
+        return self._unconfirmed.discarded_run_states(self.aggregator.replica)
 
     def advance(self) -> None:
-        if self.server.phase is Phase.SYNCING:
+        if self.server.phase is ServerPhase.SYNCING:
             self._start()
-        elif self.server.phase is Phase.RUNNING:
+        elif self.server.phase is ServerPhase.RUNNING:
             self._advance_rounds()
-            self.stragglers.end_overdue(self.now)
+            self.stragglers.end_overdue_stragglers(self.now)
 
     def _start(self) -> None:
         """Open the first round on this server if enough members are ready."""
         replica, workers = self.aggregator.replica, self.members.workers()
         ready = [member for member in workers if member.is_ready]
-        if workers and self.server.has_committed_state:
+        if workers and self.server.has_committed_model:
             if not self.quorum.try_take_over(replica, workers):
                 self._wait_for_quorum()
                 return
-            self.quorum.mark_reached()
+            self.quorum.mark_quorum_reached()
             if not self.quorum.try_take_over(replica, ready):
                 return  # Some members are still catching up.
         if 2 * len(ready) > len(workers) and self._majority_ready_s is None:
@@ -234,7 +242,7 @@ class Training(PhaseHandler):
             first_late = next(member.name for member in workers if not member.is_ready)
             self.server.log(f"not waiting for {first_late} any longer: {num_late} workers are not ready")
         self.clock.start(self.now)
-        self.server.enter_phase(Phase.RUNNING)
+        self.server.enter_phase(ServerPhase.RUNNING)
         for member in workers:
             member.mark_contributing()  # The first round includes every ready member.
         plan = self._next_plan()
@@ -247,7 +255,7 @@ class Training(PhaseHandler):
         has_residual = self.aggregator.residual_lost_round < last_round
         elapsed_s = self.clock.previous_elapsed_s
         self.server.emit(fx.RunStarted(replica.position, len(workers), elapsed_s, has_residual, async_applied))
-        self.aggregator.expect_previous_members(elapsed_s, self.now)
+        self.aggregator.wait_for_previous_members(elapsed_s, self.now)
         self._open(plan)
         self._announce()
         self._log_density_mismatch(replica.vector.size)
@@ -255,7 +263,7 @@ class Training(PhaseHandler):
     def _log_density_mismatch(self, num_parameters: int) -> None:
         """Log the density of the rounds if it differs from the requested density by more than 2%."""
         config, count = self.server.config, self.aggregator.tuner.count
-        requested_count, selection = config.requested_count(num_parameters), config.selection
+        requested_count, selection = config.requested_num_coordinates(num_parameters), config.selection
         if (
             requested_count is not None
             and selection is not SelectionKind.ALL
@@ -271,7 +279,7 @@ class Training(PhaseHandler):
         A recovered run waits briefly after the last join. A new run waits one round timeout after the last snapshot
         chunk was sent. If slow members can become stragglers, they only get as much time again as the majority needed.
         """
-        if self.server.has_committed_state:
+        if self.server.has_committed_model:
             return self.members.join_wait_start_s + max(self.limits.start_delay_s, self.limits.worker_timeout_s)
         latest_s = self._catch_up.last_sent_s + self.limits.round_timeout_s
         if self._majority_ready_s is None or straggler_unsupported_reason(self.aggregator):
@@ -292,19 +300,19 @@ class Training(PhaseHandler):
             if straggler.ended:
                 self._advance_rounds()  # The final round may have been waiting for this straggler.
             return False
-        if (barrier := self.aggregator.barrier) is not None and not barrier.is_blocked(self.now):
+        if (barrier := self.aggregator.barrier) is not None and not barrier.is_waiting_for_contributions(self.now):
             self._advance_rounds(message.bucket)
         return False
 
     def _demote(self, member: Member) -> None:
         """Make a slow member a straggler, or log once why that is impossible."""
         obstacle = straggler_unsupported_reason(self.aggregator)
-        if obstacle is None and self.stragglers.demote(member, self.now):
+        if obstacle is None and self.stragglers.demote_to_straggler(member, self.now):
             self.server.log(
                 f"worker {member.name} is a straggler (latency {member.stats.recent_latency_s:.2g} s); "
                 "switching it to asynchronous updates"
             )
-        elif member.claim_notice(MemberNotice.DELAYS_ROUNDS):
+        elif member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
             obstacle = obstacle or "the server has no disk space for its replica (TMPDIR selects the disk)"
             self.server.log(
                 f"worker {member.name} delays every round, and cannot be switched to asynchronous updates: {obstacle}"
@@ -312,7 +320,7 @@ class Training(PhaseHandler):
 
     def _promote(self, straggler: StragglerAggregator) -> None:
         """Return a straggler to the synchronous rounds, and send it the global model."""
-        self.stragglers.promote(straggler.member, self.now)
+        self.stragglers.promote_to_sync_rounds(straggler.member, self.now)
         self.server.emit(*self._catch_up.send_full_snapshot(straggler.member, self.now))
 
     def _promote_all(self) -> None:
@@ -328,7 +336,7 @@ class Training(PhaseHandler):
         server, member = self.server, straggler.member
         accumulator = straggler.open_round
         previous_digest = straggler.replica.digest
-        for message in straggler.close_buckets(
+        for message in straggler.aggregate_received_buckets(
             server.terms.current, self.elapsed_s(self.now), self.now, member.replication.chunk_bytes
         ):
             server.send(member, message)
@@ -338,7 +346,7 @@ class Training(PhaseHandler):
             server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
             if straggler.ended:
                 self._lost_progress.on_straggler_complete(member)
-        if server.stop_reason is None and straggler.can_be_promoted:
+        if server.stop_reason is None and straggler.can_return_to_sync_rounds:
             server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
             self._promote(straggler)
 
@@ -362,7 +370,11 @@ class Training(PhaseHandler):
         ]
         fastest = max((rate or 0.0 for _, rate in rates), default=0.0)
         for member, rate in rates:
-            if rate is not None and rate < SLOW_WORKER_SPEED * fastest and member.claim_notice(MemberNotice.SLOW_STEPS):
+            if (
+                rate is not None
+                and rate < SLOW_WORKER_SPEED_FRACTION * fastest
+                and member.should_warn_once(OneTimeWarning.SLOW_STEPS)
+            ):
                 adaptive = self.aggregator.weighting.aggregation is Aggregation.ADAPTIVE
                 effect = "its updates get little weight" if adaptive else "with equal weights it slows down learning"
                 self.server.log(
@@ -381,13 +393,15 @@ class Training(PhaseHandler):
                 name not in self.server.ending.lost_progress
                 and len(self.server.ending.lost_progress) < self.limits.max_workers
             ):
-                self.server.ending.add_lost_progress(name, reason)
-                self.server.warn(describe_lost_progress(name, reason))
+                self.server.ending.record_missing_updates(name, reason)
+                self.server.warn(describe_missing_final_update(name, reason))
                 self._notify_of_lost_progress(name)
 
     def _notify_of_lost_progress(self, name: str) -> None:
         if (member := self.members.find_by_name(name)) is not None:
-            self.server.send(member, LogMessage(describe_lost_progress(name, self.server.ending.lost_progress[name])))
+            self.server.send(
+                member, LogMessage(describe_missing_final_update(name, self.server.ending.lost_progress[name]))
+            )
 
     def _advance_rounds(self, bucket: int | None = None) -> None:
         """Carry out the barrier's decisions, committing and opening rounds, until a round has to wait.
@@ -401,16 +415,16 @@ class Training(PhaseHandler):
             stopping = self.server.stop_reason is not None
             stragglers_pending = bool(self.stragglers.unfinished)
             decision = barrier.decide(self.now, bucket=bucket, stopping=stopping, stragglers_pending=stragglers_pending)
-            barrier.record(decision, self.now)
+            barrier.record_decision(decision, self.now)
             match decision:
-                case Close(buckets):
+                case AggregateBuckets(buckets):
                     self._reduce(accumulator, buckets)
-                case Restart(returned):
+                case RestartRound(returned):
                     self._restart(accumulator.plan, returned)
                 case WaitForWorkers(deadlines):
                     self._log_final_round_wait(deadlines)
                 case WaitForStragglers():
-                    self.quorum.mark_reached()
+                    self.quorum.mark_quorum_reached()
                 case NoQuorum():
                     self._wait_for_quorum()
                 case NoWorkers():
@@ -422,12 +436,14 @@ class Training(PhaseHandler):
 
     def _reduce(self, accumulator: RoundAccumulator, buckets: Collection[int]) -> None:
         """Close `buckets` and broadcast their aggregates. Commit the round if that completes it."""
-        self.quorum.mark_reached()
-        self.stragglers.end_overdue(self.now)
-        chunks = [chunk for bucket in buckets for chunk in accumulator.close_bucket(bucket, self.members.chunk_bytes)]
+        self.quorum.mark_quorum_reached()
+        self.stragglers.end_overdue_stragglers(self.now)
+        chunks = [
+            chunk for bucket in buckets for chunk in accumulator.aggregate_bucket(bucket, self.members.chunk_bytes)
+        ]
         self.server.emit(*self._catch_up.broadcast_chunks(chunks))
         if accumulator.is_complete:
-            self.server.emit(*self._catch_up.send_withheld_chunks(accumulator))
+            self.server.emit(*self._catch_up.send_deferred_aggregates(accumulator))
             self._commit(accumulator)
 
     def _restart(self, plan: RoundPlan, returned: Collection[Member]) -> None:
@@ -457,7 +473,7 @@ class Training(PhaseHandler):
         return None if since_s is None or not self.stragglers.connected else since_s + self.limits.worker_timeout_s
 
     def _wait_for_quorum(self) -> None:
-        if self.quorum.mark_lost(self.now):
+        if self.quorum.mark_quorum_lost(self.now):
             self.server.log(
                 "too few of the last round's members are connected, and the run may be on another server; waiting for "
                 "more. A restarted worker counts once a server replies at each of its addresses. To continue "
@@ -479,7 +495,9 @@ class Training(PhaseHandler):
             server.log(change)
         next_plan, elapsed_s = self._next_plan(), self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END and self._has_final_round:
-            self._report_lost_progress(self._lost_progress.on_end())  # Workers leave as soon as they know of the end.
+            self._report_lost_progress(
+                self._lost_progress.on_run_finished()
+            )  # Workers leave as soon as they know of the end.
         if slow is not None and next_plan.kind.is_regular:
             self._demote(slow)
             straggler = slow.straggler_aggregator
@@ -495,16 +513,16 @@ class Training(PhaseHandler):
                 self.now - aggregator.opened_s,
                 accumulator.members,
                 tuple(accumulator.weights()),
-                tuple(sorted(accumulator.complete_slots())),
+                tuple(sorted(accumulator.fully_contributed_slots())),
                 replica.digest,
                 previous_digest,
-                tuple(accumulator.bitmaps()),
+                tuple(accumulator.contributor_bitmaps()),
                 roster,
             )
         )
         self._handle_faulty_workers()
         if self.now >= self._speed_check_s:
-            self._speed_check_s = self.now + SPEED_CHECK_S
+            self._speed_check_s = self.now + SPEED_CHECK_INTERVAL_S
             self._report_slow_workers()
         self._open(next_plan)
         for straggler in self.stragglers.connected:
@@ -525,19 +543,19 @@ class Training(PhaseHandler):
             return
         if (change := self.members.slots.apply_roster_changes()) is not None:
             # Paused members need this too, since a catch-up does not include the roster.
-            self.server.emit(fx.Send(tuple(self.members.by_peer), change))
+            self.server.emit(fx.SendToPeers(tuple(self.members.by_peer), change))
         self.aggregator.start_round(plan, self.now, reopened=reopened)
 
     def _announce(self) -> None:
         """Broadcast the plan of a round that no commit has announced."""
-        for message in self.aggregator.open_round_messages(self.elapsed_s(self.now)):
+        for message in self.aggregator.messages_announcing_open_round(self.elapsed_s(self.now)):
             self.server.broadcast(message)
 
     def all_workers_done(self) -> bool:
-        all_done = self.server.phase is Phase.RUNNING and all(
+        all_done = self.server.phase is ServerPhase.RUNNING and all(
             member.stats.report.done for member in self.members.workers()
         )
-        return all_done and not self.aggregator.disconnected.return_deadlines(self.now)
+        return all_done and not self.aggregator.disconnected.reconnect_deadlines(self.now)
 
     def finish(self, reason: str) -> None:
         self._end(reason)
@@ -545,9 +563,9 @@ class Training(PhaseHandler):
 
     def _end(self, reason: str) -> None:
         """Enter the finished phase and end the stragglers' rounds."""
-        if self._has_final_round and self.server.phase is Phase.RUNNING:
-            self._report_lost_progress(self._lost_progress.on_end())
-        self.server.enter_phase(Phase.FINISHED)
+        if self._has_final_round and self.server.phase is ServerPhase.RUNNING:
+            self._report_lost_progress(self._lost_progress.on_run_finished())
+        self.server.enter_phase(ServerPhase.FINISHED)
         self.aggregator.end()
         self.clock.end(self.now)
         self.server.emit(fx.RunFinished(reason))
@@ -556,22 +574,22 @@ class Training(PhaseHandler):
             return
         self.stragglers.end()  # Without a final round, every worker keeps its local model.
         for straggler in self.stragglers.connected:
-            for message in straggler.open_round_messages(self.elapsed_s(self.now)):
+            for message in straggler.messages_announcing_open_round(self.elapsed_s(self.now)):
                 self.server.send(straggler.member, message)
 
     def tick(self) -> None:
         self.stragglers.remove_expired(self.now)
-        redirect_s = self.quorum.redirect_deadline()
-        if self.server.phase is not Phase.FINISHED and redirect_s is not None and self.now >= redirect_s:
+        redirect_s = self.quorum.failover_redirect_deadline()
+        if self.server.phase is not ServerPhase.FINISHED and redirect_s is not None and self.now >= redirect_s:
             self.quorum.on_redirected(self.now)
             self.server.redirect_workers("the server has lost its quorum; try the other server addresses")
 
     def deadlines(self) -> Iterator[float | None]:
         yield from self.stragglers.disconnected_deadlines().values()
-        if self.server.phase is Phase.FINISHED:
+        if self.server.phase is ServerPhase.FINISHED:
             return
-        yield self.quorum.redirect_deadline()
-        if self.server.phase is Phase.SYNCING:
+        yield self.quorum.failover_redirect_deadline()
+        if self.server.phase is ServerPhase.SYNCING:
             yield from self.server.future_deadlines(self.server.join_deadline(), self._latest_start())
             return
         if (barrier := self.aggregator.barrier) is None:

@@ -14,7 +14,7 @@ A report can be ahead of the majority's state without continuing it, because it 
 between two servers. Such a report makes the server wait while members are missing, and is ignored afterwards. Members
 are missing while there are fewer reports than the last round had members.
 
-The values come from one worker and must match the confirmed checksum. `majority_header` takes all other metadata from
+The values come from one worker and must match the confirmed checksum. `majority_snapshot_metadata` takes all other metadata from
 the majority.
 """
 
@@ -201,7 +201,7 @@ def _best_candidate(
     return max(candidates, key=lambda report: (holding[report.current_state], advancement(report)))
 
 
-def deprioritize_abandoned(reports: list[ReplicaReport], abandoned: Container[StateId]) -> list[ReplicaReport]:
+def deprioritize_discarded_runs(reports: list[ReplicaReport], abandoned: Container[StateId]) -> list[ReplicaReport]:
     """Return the reports, with those of abandoned states reset to round 0 unless they outnumber the other replicas.
 
     This lets the original run win against a run that was started by mistake, however far that run has advanced.
@@ -221,7 +221,9 @@ def deprioritize_abandoned(reports: list[ReplicaReport], abandoned: Container[St
     ]
 
 
-def majority_header(header: SnapshotHeader, reports: list[ReplicaReport], server_config: RunConfig) -> SnapshotHeader:
+def majority_snapshot_metadata(
+    header: SnapshotHeader, reports: list[ReplicaReport], server_config: RunConfig
+) -> SnapshotHeader:
     """Return a snapshot header with the metadata that most of the workers that passed its state agree on.
 
     The inclusion table is the exception: each worker is trusted for its own entries.

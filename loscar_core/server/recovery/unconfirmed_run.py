@@ -5,7 +5,7 @@ from __future__ import annotations
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.history import TERM_CONFIRMATION_S
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
@@ -50,17 +50,18 @@ class UnconfirmedRun:
         self._abandoned = abandoned
         self._conflicts: dict[bytes, float] = {}  # Last join time of each incarnation with a conflict.
 
-    def is_conflicting(self, hello: Hello, state: Replica) -> bool:
+    def is_conflicting(self, hello: Hello, state: GlobalModelReplica) -> bool:
         """Return whether a worker's replica is outside the history of `state` and was not considered in recovery."""
         if state.position.round == 0 or hello.position.round == 0:
             return False
         if (hello.position, hello.digest) in self._considered:
             return False
-        if not state.has_reached(hello.position):
+        if not state.has_reached_position(hello.position):
             return True
         # Two server processes may have used the same term number.
         digest_pairs = [
-            (state.digest_at(position), digest) for position, digest in ReplicaReport.from_hello(0, hello).chain
+            (state.digest_at_position(position), digest)
+            for position, digest in ReplicaReport.from_hello(0, hello).chain
         ]
         return any(ours is not None for ours, _ in digest_pairs) and all(
             ours != theirs for ours, theirs in digest_pairs
@@ -79,13 +80,13 @@ class UnconfirmedRun:
         self._conflicts = {
             incarnation: joined_s for incarnation, joined_s in self._conflicts.items() if joined_s >= since_s
         } | {hello.incarnation: now}
-        num_supporters = 0 if self._started_here else sum(member.hello.has_state for member in workers)
+        num_supporters = 0 if self._started_here else sum(member.hello.has_model_state for member in workers)
         num_supporters = num_supporters or len(workers)
         if len(self._conflicts) < num_supporters:
             raise RejectedError(f"{hello.name} holds a replica that conflicts with that of {num_supporters} workers")
         self._conflicts.clear()
 
-    def abandoned_states(self, state: Replica) -> frozenset[StateId]:
+    def discarded_run_states(self, state: GlobalModelReplica) -> frozenset[StateId]:
         """Return the states of all runs that this server started and abandoned, including this run if it is one."""
         committed = (
             [(entry.position, entry.digest) for entry in state.history.last(HISTORY_ROUNDS)]

@@ -21,19 +21,19 @@ from loscar_core.protocol.messages import (
     SnapshotChunk,
     SnapshotKind,
 )
-from loscar_core.protocol.replica import Replica, positions_within
+from loscar_core.protocol.replica import GlobalModelReplica, selection_offsets_within
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, missed_coordinates
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.effects import Notice, Send, ServerEffect
+from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 
-FAST_DRAIN_S = 0.05
+FAST_OUTBOX_DRAIN_S = 0.05
 """If an outbox drains within this many seconds, the amount of snapshot data that is queued at a time doubles."""
 
-MAX_CHUNK_GROWTH = 4
+MAX_CHUNK_GROWTH_FACTOR = 4
 """Largest factor by which a snapshot message grows. Beyond it, several messages are queued at a time."""
 
 MAX_BACKLOG_FRACTION = 1 / 8
@@ -44,9 +44,9 @@ Loading a very large snapshot takes several rounds, so with a smaller backlog ev
 
 
 def plan_catch_up(
-    state: Replica,
+    state: GlobalModelReplica,
     seed: int,
-    sizes: Sizes,
+    sizes: TransferSizes,
     term_history: TermHistory,
     round_: int | None,
     recent_plans: tuple[RoundPlan, ...] = (),
@@ -76,7 +76,7 @@ def plan_catch_up(
         base = state.term_history.last_common_round(state.position.round, term_history, round_)
         shared = Position(state.term_history.term_of(base), base)
         known = None if digests is None else digests.get(shared)
-        if digests is None or (known is not None and known == state.digest_at(shared)):
+        if digests is None or (known is not None and known == state.digest_at_position(shared)):
             newer = state.history.plans_since(base, state.position.round)
             abandoned = tuple(plan for plan in recent_plans if base < plan.round <= round_)
             if newer is not None and len(abandoned) == round_ - base:
@@ -104,9 +104,9 @@ def plan_catch_up(
 
 
 def resume_transfer(
-    state: Replica,
+    state: GlobalModelReplica,
     seed: int,
-    sizes: Sizes,
+    sizes: TransferSizes,
     catch_up: CatchUp,
     transfer: SnapshotTransfer,
     partial_snapshot: PartialSnapshot,
@@ -128,7 +128,7 @@ def resume_transfer(
     num_parameters = state.vector.size
     if (
         not 0 < partial_snapshot.filled <= num_parameters
-        or state.digest_at(partial_snapshot.position) != partial_snapshot.digest
+        or state.digest_at_position(partial_snapshot.position) != partial_snapshot.digest
     ):
         return catch_up, transfer, None
     newer = state.history.plans_since(partial_snapshot.position.round, state.position.round)
@@ -141,9 +141,9 @@ def resume_transfer(
     return resumed, rest, SnapshotTransfer(patch, patch.size, transfer.chunk_size) if patch.size else None
 
 
-def next_snapshot_chunk(state: Replica, transfer: SnapshotTransfer) -> SnapshotChunk:
+def next_snapshot_chunk(state: GlobalModelReplica, transfer: SnapshotTransfer) -> SnapshotChunk:
     """Return the next chunk of a transfer, with the replica's current values, and advance the transfer."""
-    stop = min(transfer.offset + transfer.chunk_size * min(MAX_CHUNK_GROWTH, transfer.growth), transfer.total)
+    stop = min(transfer.offset + transfer.chunk_size * min(MAX_CHUNK_GROWTH_FACTOR, transfer.growth), transfer.total)
     values = state.snapshot_values(transfer.indices, transfer.offset, stop)
     chunk = SnapshotChunk(
         SnapshotKind.CATCH_UP, transfer.offset, transfer.total, values.astype("<f4", copy=False).tobytes()
@@ -188,9 +188,9 @@ class CatchUpSender:
                 f"{member.name} holds round {worker_round} of this run, but the run was restarted here and is in round "
                 f"{state.position.round}: restart this server to recover the older state"
             )
-        known = state.digest_at(hello.position)
+        known = state.digest_at_position(hello.position)
         if known is not None and known != hello.digest:
-            notice = Notice(f"worker {member.name}: its replica differs at {hello.position}; sending a full snapshot")
+            notice = LogLine(f"worker {member.name}: its replica differs at {hello.position}; sending a full snapshot")
             return [notice, *self._catch_up(member, now, hello.term_history, None)]
         digests = {entry.position: entry.digest for entry in hello.recent_rounds} | {hello.position: hello.digest}
         return self._catch_up(
@@ -204,20 +204,22 @@ class CatchUpSender:
             return []
         effects = self._catch_up(member, now, TermHistory(), None)
         member.replication.on_resync_sent()
-        return [Notice(f"{member.name}: its replica diverged at round {round_}"), *effects]
+        return [LogLine(f"{member.name}: its replica diverged at round {round_}"), *effects]
 
-    def on_drained(self, member: Member, now: float) -> list[ServerEffect]:
+    def on_outbox_empty(self, member: Member, now: float) -> list[ServerEffect]:
         """Refill a member's empty outbox with snapshot chunks, or with a catch-up if the member was paused."""
-        member.replication.on_drained()
+        member.replication.on_outbox_empty()
         if (transfer := member.replication.transfer) is not None:
-            if now - transfer.last_sent_s < FAST_DRAIN_S:
+            if now - transfer.last_sent_s < FAST_OUTBOX_DRAIN_S:
                 transfer.growth = min(self._sizes.max_snapshot_growth, 2 * transfer.growth)
             else:  # Queue less, so that commits do not wait behind the snapshot.
                 transfer.growth = max(1, transfer.growth // 2)
             transfer.last_sent_s = now
-            batches = range(max(1, transfer.growth // MAX_CHUNK_GROWTH))
+            batches = range(max(1, transfer.growth // MAX_CHUNK_GROWTH_FACTOR))
             return [
-                Send((member.peer,), message) for _ in batches for message in self._next_snapshot_messages(member, now)
+                SendToPeers((member.peer,), message)
+                for _ in batches
+                for message in self._next_snapshot_messages(member, now)
             ]
         if member.is_streaming:
             return []
@@ -265,14 +267,14 @@ class CatchUpSender:
         while member.replication.transfer is not None and member.replication.transfer.indices is not None:
             # Queue a sparse catch-up at once, because no commit may interrupt it.
             messages += self._next_snapshot_messages(member, now)
-        opened = aggregator.open_round_messages(self._clock.elapsed_s(now))
+        opened = aggregator.messages_announcing_open_round(self._clock.elapsed_s(now))
         messages += (
             message
             for message in opened
             if not (self._withholds_aggregates(member) and isinstance(message, AggregateChunk))
         )
         messages += self._next_snapshot_messages(member, now)
-        return [Send((member.peer,), message) for message in messages]
+        return [SendToPeers((member.peer,), message) for message in messages]
 
     def _next_snapshot_messages(self, member: Member, now: float) -> list[ServerMessage]:
         """Return the member's next snapshot chunk, if any. After the last chunk, add the withheld aggregates."""
@@ -283,10 +285,10 @@ class CatchUpSender:
             self.last_sent_s = now
         if transfer.offset == transfer.total:
             if self._withholds_aggregates(member) and self._aggregator.open_round is not None:
-                messages += self._aggregator.open_round.closed_chunks()
+                messages += self._aggregator.open_round.aggregated_chunks()
             member.finish_snapshot()
             if transfer.indices is None and self._avoids_snapshots:
-                member.replication.allow_silence_until(now + self._limits.round_timeout_s)
+                member.replication.extend_lease_until(now + self._limits.round_timeout_s)
         return messages
 
     def _withholds_aggregates(self, member: Member) -> bool:
@@ -303,9 +305,9 @@ class CatchUpSender:
         """Send the aggregates of newly closed buckets to the streaming members, except where they are withheld."""
         streaming = self._members.streaming_peers() if chunks else ()
         peers = tuple(peer for peer in streaming if not self._withholds_aggregates(self._members.by_peer[peer]))
-        return [Send(peers, chunk) for chunk in chunks]
+        return [SendToPeers(peers, chunk) for chunk in chunks]
 
-    def send_withheld_chunks(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
+    def send_deferred_aggregates(self, accumulator: RoundAccumulator) -> list[ServerEffect]:
         """Send members that are receiving a full snapshot the aggregates for the coordinates that they already have."""
         transfers = (
             (member.peer, member.replication.transfer)
@@ -313,22 +315,22 @@ class CatchUpSender:
             if member.replication.transfer and self._withholds_aggregates(member)
         )
         num_received = {
-            peer: positions_within(accumulator.indexer, 0, transfer.offset).stop for peer, transfer in transfers
+            peer: selection_offsets_within(accumulator.indexer, 0, transfer.offset).stop for peer, transfer in transfers
         }
         if not num_received:
             return []
         sends = []
-        for chunk in accumulator.closed_chunks():
+        for chunk in accumulator.aggregated_chunks():
             bucket = accumulator.buckets[chunk.bucket]
             sends.append(
-                Send(
+                SendToPeers(
                     tuple(peer for peer, count in num_received.items() if bucket.is_buffer or count > bucket.start),
                     chunk,
                 )
             )
             if not bucket.is_buffer and chunk.offset == 0:
                 sends.append(
-                    Send(
+                    SendToPeers(
                         tuple(peer for peer, count in num_received.items() if count <= bucket.start),
                         replace(chunk, values=b""),
                     )
@@ -339,7 +341,7 @@ class CatchUpSender:
         """Add a committed round to each streaming member's backlog, and pause the members that are too far behind."""
         plan, state = accumulator.plan, self._aggregator.replica
         max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
-        size = sum(len(chunk.values) + len(chunk.indices) for chunk in accumulator.closed_chunks())
+        size = sum(len(chunk.values) + len(chunk.indices) for chunk in accumulator.aggregated_chunks())
         for member in self._members.by_peer.values():
             if member.is_streaming and member.straggler_aggregator is None:
                 member.replication.on_round_queued(plan.round, size)

@@ -10,11 +10,11 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.dtypes import require_finite
 from loscar_core.errors import MalformedMessageError, RejectedError
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotHeader, SnapshotKind
-from loscar_core.protocol.replica import Floats, Replica, as_bytes
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.replica import Floats, GlobalModelReplica, as_bytes
+from loscar_core.protocol.sizes import TransferSizes
 
 
-class DonorTransfer:
+class IncomingWorkerSnapshot:
     """An incoming snapshot: the initial model of a new run, or the replica of a run that is being recovered.
 
     Args:
@@ -32,7 +32,7 @@ class DonorTransfer:
         peer: int,
         num_parameters: int,
         buffer_size: int,
-        sizes: Sizes,
+        sizes: TransferSizes,
         kind: SnapshotKind,
         now: float,
         checksum: int | None = None,
@@ -89,11 +89,11 @@ class DonorTransfer:
         """Return the server time at which the donor counts as too slow, allowing `timeout_s` per chunk (R12)."""
         return math.inf if self.is_complete else self._requested_s + timeout_s * (1 + self._filled // self._chunk_size)
 
-    def to_replica(self) -> Replica:
+    def to_replica(self) -> GlobalModelReplica:
         """Return the complete snapshot as a replica."""
         assert self._values is not None
         vector = self._values[: self._num_parameters]
         buffers = self._values[self._num_parameters :].copy()
         if self.header is None:
-            return Replica.initial(vector, buffers)
-        return Replica.from_snapshot(self.header, vector, buffers)
+            return GlobalModelReplica.initial(vector, buffers)
+        return GlobalModelReplica.from_snapshot(self.header, vector, buffers)

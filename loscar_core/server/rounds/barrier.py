@@ -4,7 +4,7 @@ A bucket closes when every active participant has either sent it or passed its d
 final round also waits for stragglers and for disconnected workers that may return, since no later round could include
 their progress.
 
-`RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record` and then carries it out.
+`RoundBarrier.decide` changes nothing. The caller passes its result to `RoundBarrier.record_decision` and then carries it out.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from loscar_core.server.membership.member import Member, MemberState
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.table import MemberTable
 
-IDLE_GRACE_S = 2.0
+IDLE_WORKER_GRACE_S = 2.0
 """Seconds that the final round waits for an idle worker, whose contribution would have no weight."""
 
 
 @dataclass(frozen=True, slots=True)
-class Close:
+class AggregateBuckets:
     """Close `buckets`, which may be none. Other buckets still wait for the members in `awaited`, slowest last."""
 
     buckets: Sequence[int] = ()
@@ -36,7 +36,7 @@ class Close:
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
+class RestartRound:
     """Reopen the round with the members that are available now, including the `returned` ones."""
 
     returned: Sequence[Member] = ()
@@ -64,7 +64,7 @@ class NoWorkers:
     """Hold the round, because no member is able to contribute."""
 
 
-Decision = Close | Restart | WaitForWorkers | WaitForStragglers | NoQuorum | NoWorkers
+Decision = AggregateBuckets | RestartRound | WaitForWorkers | WaitForStragglers | NoQuorum | NoWorkers
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,15 +125,15 @@ class RoundBarrier:
         return self.timing.first_opened_s + self._limits.round_timeout_s
 
     @property
-    def num_incomplete(self) -> int:
+    def num_awaited_workers(self) -> int:
         """Number of participants with an incomplete contribution, plus the other workers that the round waits for."""
         num_outside = len(self.pending_workers.keys() - self._participant_ids()) if self.pending_workers else 0
         return self._round.num_incomplete + num_outside
 
     @property
-    def is_final_and_unreduced(self) -> bool:
+    def is_final_round_without_aggregates(self) -> bool:
         """Whether this is a final round without closed buckets, which can still include a straggler's progress."""
-        return self._is_final and not self._round.has_closed_buckets
+        return self._is_final and not self._round.has_aggregated_buckets
 
     def active_participants(self) -> list[Member]:
         """Return the members for which the round was opened and that are still active."""
@@ -155,22 +155,22 @@ class RoundBarrier:
             if not self._members.available():
                 return NoWorkers()
             if self._round.is_empty:
-                return Restart()
+                return RestartRound()
         if self._is_final and (decision := self._decide_on_absent_workers(now)) is not None:
             return decision
-        if not self._round.has_closed_buckets and not self._quorum.may_continue(active):
-            return Restart() if self._quorum.may_continue(self._members.available()) else NoQuorum()
+        if not self._round.has_aggregated_buckets and not self._quorum.may_continue(active):
+            return RestartRound() if self._quorum.may_continue(self._members.available()) else NoQuorum()
         if stragglers_pending and self.may_wait_for_stragglers(now):
             return WaitForStragglers()
         # No bucket was checked while the round waited for absent workers.
-        buckets = self._round.open_buckets() if bucket is None or self.pending_workers else [bucket]
+        buckets = self._round.unaggregated_buckets() if bucket is None or self.pending_workers else [bucket]
         return self._decide_on_buckets(buckets, active, now, stopping=stopping)
 
     def may_wait_for_stragglers(self, now: float) -> bool:
         """Return whether a straggler with unsent progress would hold up the round."""
-        return self.is_final_and_unreduced and now < self.hard_deadline_s
+        return self.is_final_round_without_aggregates and now < self.hard_deadline_s
 
-    def is_blocked(self, now: float) -> bool:
+    def is_waiting_for_contributions(self, now: float) -> bool:
         """Return True if the bucket last passed to `on_bucket_received` cannot close, so `decide` can be skipped."""
         return now < self._blocked_until_s or bool(self._awaited)
 
@@ -189,7 +189,7 @@ class RoundBarrier:
         """
         if self.no_workers_since_s is None:
             return None
-        deadline_s = max(self._disconnected.return_deadlines(now).values(), default=now)
+        deadline_s = max(self._disconnected.reconnect_deadlines(now).values(), default=now)
         if self._members.by_peer:
             since_s = max(self.no_workers_since_s, self._members.join_wait_start_s)
             deadline_s = max(deadline_s, since_s + self._limits.round_timeout_s)
@@ -197,7 +197,7 @@ class RoundBarrier:
 
     # Events
 
-    def record(self, decision: Decision, now: float) -> None:
+    def record_decision(self, decision: Decision, now: float) -> None:
         """Remember the decision that the caller is about to carry out."""
         self.pending_workers = decision.deadlines if isinstance(decision, WaitForWorkers) else {}
         self._blocked_until_s = max(self.pending_workers.values(), default=-math.inf)
@@ -205,7 +205,7 @@ class RoundBarrier:
             self.no_workers_since_s = None
         elif self.no_workers_since_s is None:
             self.no_workers_since_s = now
-        if isinstance(decision, Close) and decision.awaited:
+        if isinstance(decision, AggregateBuckets) and decision.awaited:
             self._awaited = list(decision.awaited)
 
     def refresh_deadline(self, now: float) -> None:
@@ -215,7 +215,7 @@ class RoundBarrier:
             self._timeouts = sorted(self._future_timeouts(now), key=itemgetter(0), reverse=True)
 
     def on_bucket_received(self, sender: Member, bucket: int, now: float) -> None:
-        """Update the caches behind `is_blocked` and `next_deadline` after `sender` has completed a bucket."""
+        """Update the caches behind `is_waiting_for_contributions` and `next_deadline` after `sender` has completed a bucket."""
         self._prune_timeouts()
         if sender.state is not MemberState.ACTIVE:
             self._blocked_until_s = -math.inf  # The final round may have been waiting only for this member.
@@ -223,7 +223,7 @@ class RoundBarrier:
             return
         while self._awaited:
             member = self._awaited[-1]
-            is_missing = member.state is MemberState.ACTIVE and not self._round.has_bucket(member.slot, bucket)
+            is_missing = member.state is MemberState.ACTIVE and not self._round.has_received_bucket(member.slot, bucket)
             if is_missing and self._is_participant(member) and now < self._deadline_of(member):
                 return
             self._awaited.pop()
@@ -244,34 +244,34 @@ class RoundBarrier:
     def _participant_ids(self) -> set[bytes]:
         return {worker_id_of(incarnation) for incarnation in self._round.slots.values()}
 
-    def _decide_on_absent_workers(self, now: float) -> Restart | WaitForWorkers | None:
+    def _decide_on_absent_workers(self, now: float) -> RestartRound | WaitForWorkers | None:
         """Return how the final round deals with workers that are not active in it, or None if it can proceed."""
         members = self._members.workers()
         # These workers have nothing more to send, whether or not they are connected.
-        done = {worker_id_of(self._round.slots[slot]) for slot in self._round.complete_slots()}
+        done = {worker_id_of(self._round.slots[slot]) for slot in self._round.fully_contributed_slots()}
         for member in filter(self._is_idle, members):
-            done |= {member.worker_id, *self._disconnected.ids_for(member)}
+            done |= {member.worker_id, *self._disconnected.matching_worker_ids(member)}
         deadlines = self._absent_worker_deadlines(done, now)
-        if self._round.has_closed_buckets:
+        if self._round.has_aggregated_buckets:
             # The round cannot restart anymore, so only its participants can still contribute.
             participants = self._participant_ids()
             deadlines = {worker_id: until_s for worker_id, until_s in deadlines.items() if worker_id in participants}
         elif not any(member.worker_id in deadlines for member in members):
             # A restart makes every worker send again, so it happens once, after all returning workers have caught up.
             outside = [member for member in members if member.is_ready and not self._is_participant(member)]
-            if returned := [member for member in outside if self._disconnected.ids_for(member) - done]:
-                return Restart(returned)
+            if returned := [member for member in outside if self._disconnected.matching_worker_ids(member) - done]:
+                return RestartRound(returned)
         return WaitForWorkers(deadlines) if deadlines else None
 
     def _absent_worker_deadlines(self, done: set[bytes], now: float) -> dict[bytes, float]:
         """Return the future deadlines of the workers outside `done` that may reconnect or are catching up."""
         deadlines = {
             worker_id: min(self.hard_deadline_s, until_s)
-            for worker_id, until_s in self._disconnected.return_deadlines(now).items()
+            for worker_id, until_s in self._disconnected.reconnect_deadlines(now).items()
             if worker_id not in done
         }
         for member in self._members.workers():
-            former_ids = self._disconnected.ids_for(member)
+            former_ids = self._disconnected.matching_worker_ids(member)
             for worker_id in former_ids:
                 deadlines.pop(worker_id, None)
             was_suspended = member.state is MemberState.SUSPENDED and self._is_participant(member)
@@ -280,7 +280,9 @@ class RoundBarrier:
                 deadlines[member.worker_id] = self.hard_deadline_s
         return {worker_id: until_s for worker_id, until_s in deadlines.items() if now < until_s}
 
-    def _decide_on_buckets(self, buckets: Sequence[int], active: list[Member], now: float, *, stopping: bool) -> Close:
+    def _decide_on_buckets(
+        self, buckets: Sequence[int], active: list[Member], now: float, *, stopping: bool
+    ) -> AggregateBuckets:
         within_deadline = {member.slot: member for member in active if now < self._deadline_of(member)}
         closable: list[int] = []
         awaited_slots: set[int] = set()
@@ -290,11 +292,11 @@ class RoundBarrier:
                 awaited_slots = missing_slots
             elif self._has_enough(contributors, active, now, stopping=stopping):
                 # The majority rule (R9) applies only to the first bucket that closes.
-                is_first = not closable and not self._round.has_closed_buckets
-                if not is_first or self._quorum.may_close(contributors):
+                is_first = not closable and not self._round.has_aggregated_buckets
+                if not is_first or self._quorum.may_commit_round(contributors):
                     closable.append(bucket)
         awaited = [within_deadline[slot] for slot in awaited_slots]
-        return Close(closable, sorted(awaited, key=lambda member: (member.stats.latency_s, member.slot)))
+        return AggregateBuckets(closable, sorted(awaited, key=lambda member: (member.stats.latency_s, member.slot)))
 
     def _has_enough(self, contributors: set[int], active: list[Member], now: float, *, stopping: bool) -> bool:
         """Return whether a bucket has contributions from half of the active participants that can still be expected.
@@ -313,7 +315,7 @@ class RoundBarrier:
             return self.timing.pause_end_s + member.deadline_s(self._limits, self.timing.size_ratio)
         # Progress that misses the final round is lost, so this round waits for the full timeout.
         timeout_s = self._limits.round_timeout_s
-        return self.timing.pause_end_s + (min(IDLE_GRACE_S, timeout_s) if self._is_idle(member) else timeout_s)
+        return self.timing.pause_end_s + (min(IDLE_WORKER_GRACE_S, timeout_s) if self._is_idle(member) else timeout_s)
 
     def _give_up_time(self, member: Member) -> float:
         """Return the server time after which a late member is no longer expected, unless it sends something."""
@@ -324,7 +326,7 @@ class RoundBarrier:
 
     def _future_timeouts(self, now: float) -> list[tuple[float, Member]]:
         """Return the deadlines and give-up times after `now` of the participants that are still expected."""
-        complete = self._round.complete_slots()
+        complete = self._round.fully_contributed_slots()
         return [
             (time_s, member)
             for member in self.active_participants()
@@ -334,7 +336,7 @@ class RoundBarrier:
         ]
 
     def _is_expected(self, member: Member) -> bool:
-        return member.state is MemberState.ACTIVE and not self._round.has_all_buckets(member.slot)
+        return member.state is MemberState.ACTIVE and not self._round.has_received_all_buckets(member.slot)
 
     def _prune_timeouts(self) -> None:
         while self._timeouts and not self._is_expected(self._timeouts[-1][1]):

@@ -21,8 +21,8 @@ import numpy as np
 
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
-from loscar_core.protocol.replica import Floats, Replica, slice_indexer
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan, completes_sweep, make_regular_plan
+from loscar_core.protocol.replica import Floats, GlobalModelReplica, slice_indexer
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
 from loscar_core.selection.selectors import TOP_K_SELECTIONS, SelectionKind
 from loscar_core.server.aggregation.accumulator import BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
@@ -41,10 +41,10 @@ MIN_STRAGGLER_DELAY_S = 0.5
 MIN_LATENCY_SAMPLES = 4
 """Minimum number of contributions before a demotion, since the first ones may be slow for other reasons."""
 
-PROMOTION_SAFETY_FACTOR = 2.0
+RETURN_TO_SYNC_LATENCY_MARGIN = 2.0
 """A straggler is promoted only if it would not delay the rounds even with this multiple of its latency."""
 
-MIN_ROUNDS_BEFORE_PROMOTION = 16
+MIN_ASYNC_ROUNDS_BEFORE_RETURN = 16
 """Minimum asynchronous rounds before a promotion, which costs a full snapshot. It doubles with each demotion."""
 
 MAX_ASYNC_FINAL_ROUNDS = 8
@@ -54,7 +54,7 @@ MAX_ASYNC_FINAL_ROUNDS = 8
 def straggler_unsupported_reason(aggregator: SyncAggregator) -> str | None:
     """Return the setting that makes asynchronous rounds impossible in this run, or None if they are possible."""
     config = aggregator.config
-    if config.has_fixed_schedule:
+    if config.has_fixed_sync_schedule:
         return "fixed local or overlap steps ask for rounds in which all workers take part"
     if config.selection in TOP_K_SELECTIONS:
         return "top-k rounds cover only the coordinates that their own workers select"
@@ -121,24 +121,24 @@ class StragglerAggregator(Aggregator):
         """Attach a reconnected member and return True, if it is the same process with a matching replica."""
         reported, previous = hello.partial_snapshot or hello, self.member
         is_same_process = (member.incarnation, member.slot) == (previous.incarnation, previous.slot)
-        if not is_same_process or self.replica.digest_at(reported.position) != reported.digest:
+        if not is_same_process or self.replica.digest_at_position(reported.position) != reported.digest:
             return False
         self.member = member
         return True
 
     @property
-    def can_be_promoted(self) -> bool:
+    def can_return_to_sync_rounds(self) -> bool:
         """Whether the straggler is now fast enough, relative to the other members, for the synchronous rounds."""
         sync, member = self._sync, self.member
         others = sorted(
             member.stats.recent_latency_s for member in sync.members.active() if member.stats.num_latency_samples
         )
-        min_rounds = MIN_ROUNDS_BEFORE_PROMOTION << min(member.stats.num_demotions - 1, 10)
+        min_rounds = MIN_ASYNC_ROUNDS_BEFORE_RETURN << min(member.stats.num_demotions - 1, 10)
         if not others or self.replica.position.round - self._first_round < min_rounds:
             return False
         size_ratio = max(1.0, sync.tuner.round_bytes / self.tuner.round_bytes)
         return not _is_costly(
-            sync, PROMOTION_SAFETY_FACTOR * size_ratio * member.stats.latency_s, others[(len(others) - 1) // 2]
+            sync, RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * member.stats.latency_s, others[(len(others) - 1) // 2]
         )
 
     def _open(self, now: float) -> RoundPlan:
@@ -159,11 +159,13 @@ class StragglerAggregator(Aggregator):
         count = max(tuner.count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
         return RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, sync_round.plan.wire_dtype)
 
-    def open_round_messages(self, elapsed_s: float) -> list[ServerMessage]:
+    def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
-        return [] if self.ended and not self._sync.ended else super().open_round_messages(elapsed_s)
+        return [] if self.ended and not self._sync.ended else super().messages_announcing_open_round(elapsed_s)
 
-    def close_buckets(self, term: int, elapsed_s: float, now: float, message_bytes: int) -> list[ServerMessage]:
+    def aggregate_received_buckets(
+        self, term: int, elapsed_s: float, now: float, message_bytes: int
+    ) -> list[ServerMessage]:
         """Close the buckets that have arrived, and return the messages for the straggler.
 
         After the last bucket, apply the update to the residual, commit the round and open the next one. Call this only
@@ -179,9 +181,11 @@ class StragglerAggregator(Aggregator):
         sync = self._sync
         slot, incarnation = self.member.slot, self.member.incarnation
         assert isinstance(accumulator, _AsyncAccumulator)
-        received = [bucket for bucket in accumulator.open_buckets() if accumulator.has_bucket(slot, bucket)]
+        received = [
+            bucket for bucket in accumulator.unaggregated_buckets() if accumulator.has_received_bucket(slot, bucket)
+        ]
         messages: list[ServerMessage] = [
-            chunk for bucket in received for chunk in accumulator.close_bucket(bucket, message_bytes)
+            chunk for bucket in received for chunk in accumulator.aggregate_bucket(bucket, message_bytes)
         ]
         if not accumulator.is_complete:
             return messages
@@ -193,7 +197,7 @@ class StragglerAggregator(Aggregator):
         accumulator.commit(term, sync.members.roster)
         self.replica.inclusion.record_async(self.async_applied)
         last = [entry.plan for entry in self.replica.history.last(MAX_ASYNC_FINAL_ROUNDS)]
-        if accumulator.plan.kind is RoundKind.ASYNC_FINAL and completes_sweep(last, self.replica.vector.size):
+        if accumulator.plan.kind is RoundKind.ASYNC_FINAL and covers_all_coordinates(last, self.replica.vector.size):
             self.end()  # The straggler gets the final global model when the run ends.
             return messages
         self.tuner.on_commit(accumulator.plan, now - self.opened_s, now)
@@ -205,7 +209,7 @@ class StragglerAggregator(Aggregator):
 class _AsyncAccumulator(RoundAccumulator):
     """The accumulator of one asynchronous round."""
 
-    def __init__(self, plan: RoundPlan, sync: SyncAggregator, replica: Replica, member: Member) -> None:
+    def __init__(self, plan: RoundPlan, sync: SyncAggregator, replica: GlobalModelReplica, member: Member) -> None:
         slots = {member.slot: member.incarnation}
         super().__init__(plan, sync.config.seed, replica, None, slots, sync.limits, sync.make_weight_fn(plan, [member]))
         self.progress = np.zeros_like(self.new_values)
@@ -218,7 +222,7 @@ class _AsyncAccumulator(RoundAccumulator):
         span = slice(bucket.start, bucket.stop)
         indexer = slice_indexer(self.indexer, span)
         self.progress[span] = super()._aggregate(state)
-        return sync.values_with_residual(indexer) + self.progress[span] - self._replica.vector[indexer]
+        return sync.values_with_error_feedback(indexer) + self.progress[span] - self._replica.vector[indexer]
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
         """Return the global model's buffers in this bucket, or None if the straggler's replica already has them."""

@@ -36,7 +36,7 @@ class StragglerTable:
         """Return the member's own aggregator, or None if it is not a straggler."""
         return None if member.straggler_aggregator is None else self._aggregators.get(member.worker_id)
 
-    def demote(self, member: Member, now: float) -> bool:
+    def demote_to_straggler(self, member: Member, now: float) -> bool:
         """Make a member a straggler. Return False if neither memory nor a file can hold its replica."""
         sync = self._sync
         num_parameters, limits = sync.replica.vector.size, sync.limits
@@ -46,7 +46,7 @@ class StragglerTable:
             return False
         aggregator = self._aggregators[member.worker_id] = StragglerAggregator(sync, member, now, storage)
         member.become_straggler(aggregator)
-        member.stats.count_demotion()
+        member.stats.count_switch_to_straggler()
         sync.disconnected.remove(member)
         return True
 
@@ -62,7 +62,7 @@ class StragglerTable:
         self._sync.disconnected.remove(member)
         return True
 
-    def promote(self, member: Member, now: float) -> None:
+    def promote_to_sync_rounds(self, member: Member, now: float) -> None:
         """Return a straggler to the synchronous rounds. The caller must send it a full snapshot."""
         self.remove(member)
         self._sync.disconnected.add(member.worker_id, member.name, self._sync.replica.position.round, now)
@@ -103,10 +103,10 @@ class StragglerTable:
             and not aggregator.ended
         ]
 
-    def end_overdue(self, now: float) -> None:
+    def end_overdue_stragglers(self, now: float) -> None:
         """End the rounds of the stragglers that the final round has stopped waiting for."""
         barrier = self._sync.barrier
-        if barrier is not None and barrier.is_final_and_unreduced and now >= barrier.hard_deadline_s:
+        if barrier is not None and barrier.is_final_round_without_aggregates and now >= barrier.hard_deadline_s:
             for aggregator in self.unfinished:
                 aggregator.end()
 

@@ -20,12 +20,12 @@ from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import DTYPE_EPSILON
 from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
 from loscar_core.protocol.messages import NUM_RECENT_ROUNDS, Contribution
-from loscar_core.protocol.replica import Floats, Replica
+from loscar_core.protocol.replica import Floats, GlobalModelReplica
 from loscar_core.protocol.round_plan import (
     RoundKind,
     RoundPlan,
-    completes_sweep,
-    make_end_plan,
+    covers_all_coordinates,
+    make_end_of_run_plan,
     make_full_sync_plan,
     plan_round,
 )
@@ -34,7 +34,7 @@ from loscar_core.server.aggregation.accumulator import RoundAccumulator, WeightF
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
-from loscar_core.server.aggregation.weighting import Weighting
+from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.disconnected import DisconnectedWorkers
 from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, MemberState
@@ -69,7 +69,7 @@ class SyncAggregator(Aggregator):
 
     def __init__(
         self,
-        replica: Replica,
+        replica: GlobalModelReplica,
         config: RunConfig,
         limits: ServerLimits,
         members: MemberTable,
@@ -89,7 +89,7 @@ class SyncAggregator(Aggregator):
         self.members = members
         self._quorum = quorum
         merge_precision = DTYPE_EPSILON["bfloat16" if self.memory_policy.stages_in_bfloat16 else "float32"]
-        self.weighting = Weighting(
+        self.weighting = ContributionWeighting(
             config.aggregation_rule, limits.divergence_factor, replica.vector.size, merge_precision
         )
         self._spare_values: Floats | None = None  # The last round's array, which the next round reuses.
@@ -111,10 +111,10 @@ class SyncAggregator(Aggregator):
         plans = [entry.plan for entry in recent if entry.position.round > self.config.generation_round]
         if plans and not plans[-1].kind.is_regular:
             last = plans[-1]
-            if not completes_sweep(plans, num_parameters) and (last.kind is RoundKind.FINAL or not stopping):
+            if not covers_all_coordinates(plans, num_parameters) and (last.kind is RoundKind.FINAL or not stopping):
                 return replace(last, round=round_)
             if last.kind is RoundKind.FINAL:
-                return make_end_plan(round_)
+                return make_end_of_run_plan(round_)
         plan = plan_round(
             self.config, num_parameters, sizes, round_, self.tuner.count, self.tuner.wire_dtype, stopping=stopping
         )
@@ -178,17 +178,17 @@ class SyncAggregator(Aggregator):
     def make_weight_fn(self, plan: RoundPlan, contributors: Collection[Member]) -> WeightFn:
         """Return the function that weighs the contributions to each bucket of a round with these contributors."""
         names = {member.slot: member.name for member in contributors}
-        workers = self.counted_workers()
+        workers = self.workers_counted_in_mean()
         workers += sorted(set(names.values()) - set(workers))
         stragglers = {member.name for member in self.members.workers() if member.straggler_aggregator is not None}
 
         def weigh(bucket: Bucket, sizes: Mapping[int, float]) -> BucketWeights:
             sizes_by_name = {names[slot]: size for slot, size in sizes.items()}
-            return self.weighting.weigh(plan, workers, stragglers, bucket, sizes_by_name)
+            return self.weighting.compute_weights(plan, workers, stragglers, bucket, sizes_by_name)
 
         return weigh
 
-    def expect_previous_members(self, elapsed_s: float, now: float) -> None:
+    def wait_for_previous_members(self, elapsed_s: float, now: float) -> None:
         """Record the likely members of the previous server, so that the final round waits for them.
 
         The inclusion table has rounds and no times, so the run's mean rate of rounds converts between the two.
@@ -257,7 +257,7 @@ class SyncAggregator(Aggregator):
             )
         if not accumulator.add(member.slot, message):
             return False
-        if accumulator.has_all_buckets(member.slot):
+        if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 member.stats.record_latency(max(0.0, now - aggregator.pause_end_s))
             member.stats.count_contribution()
@@ -281,7 +281,7 @@ class SyncAggregator(Aggregator):
         """Drop a departed member's incomplete buckets, and expect it back unless it has left permanently."""
         accumulator = self.aggregator_for(member).open_round
         if accumulator is not None and self._is_participant(member):
-            accumulator.drop_incomplete(member.slot)
+            accumulator.drop_partial_contribution(member.slot)
             round_ = self.replica.position.round if member.straggler_aggregator else accumulator.plan.round
             self.disconnected.add(member.worker_id, member.name, round_, now)
         if permanently:
@@ -318,7 +318,7 @@ class SyncAggregator(Aggregator):
         self._update_copies(indexer)
         is_full_sync = plan.selection is SelectionKind.ALL or plan.kind is RoundKind.FULL_SYNC
         self._sent_since_full_sync = 0 if is_full_sync else self._sent_since_full_sync + plan.count
-        complete_slots = accumulator.complete_slots()
+        complete_slots = accumulator.fully_contributed_slots()
         self.late_members = [
             member for member in self.barrier.active_participants() if member.slot not in complete_slots
         ]
@@ -333,18 +333,18 @@ class SyncAggregator(Aggregator):
         """Return a straggler's own aggregator, or this aggregator for any other member."""
         return member.straggler_aggregator or self
 
-    def counted_workers(self) -> list[str]:
+    def workers_counted_in_mean(self) -> list[str]:
         """Return the names of the active members, contributing stragglers and recently disconnected workers."""
         stragglers = [
             member
             for member in self.members.workers()
             if member.straggler_aggregator is not None and member.is_contributing
         ]
-        return [member.name for member in (*self.members.active(), *stragglers)] + self.disconnected.counted_names(
-            self.replica
-        )
+        return [
+            member.name for member in (*self.members.active(), *stragglers)
+        ] + self.disconnected.names_counted_in_mean(self.replica)
 
-    def values_with_residual(self, indexer: Indexer) -> Floats:
+    def values_with_error_feedback(self, indexer: Indexer) -> Floats:
         """Return the global model plus the residual at the given coordinates, as a new float32 array."""
         values = self.replica.vector[indexer]
         return values + (0 if self.residual is None else self.residual[indexer])
@@ -352,7 +352,7 @@ class SyncAggregator(Aggregator):
     @property
     def accepts_async_updates(self) -> bool:
         """Whether a straggler's update can be applied now. A commit overwrites the residual of closed buckets."""
-        return self.open_round is not None and not self.open_round.has_closed_buckets
+        return self.open_round is not None and not self.open_round.has_aggregated_buckets
 
     def apply_async_update(self, indexer: Indexer, update: Floats, incarnation: bytes, entry: InclusionEntry) -> None:
         """Add a straggler's update to the residual, from which later rounds deliver it to the other workers.
@@ -366,7 +366,7 @@ class SyncAggregator(Aggregator):
         if self.residual is None:
             self.residual = self._allocate_residual()
             if self.open_round is not None:
-                self.open_round.attach_residual(self.residual)
+                self.open_round.attach_error_feedback_residual(self.residual)
         self.residual[indexer] += update
         self._update_copies(indexer)
         self.async_applied[incarnation] = entry
@@ -374,7 +374,7 @@ class SyncAggregator(Aggregator):
 
     def copy_incrementally(
         self, vector_out: Floats | None, residual_out: Floats | None
-    ) -> Generator[None, None, tuple[Replica, Floats | None]]:
+    ) -> Generator[None, None, tuple[GlobalModelReplica, Floats | None]]:
         """Copy the replica and the residual, yielding after each block so that rounds can continue.
 
         Args:

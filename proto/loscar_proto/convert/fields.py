@@ -13,7 +13,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position, TermHistory
-from loscar_core.protocol.identity import INCARNATION_BYTES
+from loscar_core.protocol.identity import INCARNATION_ID_BYTES
 from loscar_core.protocol.inclusion import InclusionEntry
 from loscar_core.protocol.layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
@@ -170,7 +170,7 @@ def mask_to_bytes(mask: int) -> bytes:
 
 def inclusion_from_pb(message: pb.InclusionTable) -> dict[bytes, InclusionEntry]:
     packed_ids = message.incarnations
-    size = INCARNATION_BYTES
+    size = INCARNATION_ID_BYTES
     rounds = list(message.rounds)
     mask_indices = list(message.mask_indices) or [0] * len(rounds)
     async_rounds = list(message.async_rounds) or [0] * len(rounds)

@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Contribution, SnapshotHeader
-from loscar_core.protocol.replica import Floats, Replica
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.replica import Floats, GlobalModelReplica
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.worker.checkpoint import SavedWorker
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord, UnconfirmedSum
 from loscar_core.worker.round import make_worker_round
@@ -122,7 +122,7 @@ def encode_worker_state(saved: SavedWorker) -> dict[str, NDArray[Any]]:
     return arrays | {"state": _to_byte_array(message.SerializeToString(deterministic=True))}
 
 
-def decode_worker_state(arrays: NamedArrays, sizes: Sizes = Sizes()) -> SavedWorker:
+def decode_worker_state(arrays: NamedArrays, sizes: TransferSizes = TransferSizes()) -> SavedWorker:
     """Build a worker's state from copies of the given arrays.
 
     Args:
@@ -178,7 +178,7 @@ def _state_to_pb(saved: SavedState) -> pb.SavedState:
 
 def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats | None) -> SavedState:
     header = CONVERTER.from_pb(SnapshotHeader, message.state)
-    replica = Replica.from_snapshot(header, _get_floats(arrays, "vector"), _get_floats(arrays, "buffers"))
+    replica = GlobalModelReplica.from_snapshot(header, _get_floats(arrays, "vector"), _get_floats(arrays, "buffers"))
     return SavedState(
         run_id=message.run_id,
         term=check_at_most(message.term, "term"),
@@ -194,7 +194,9 @@ def _state_from_pb(message: pb.SavedState, arrays: NamedArrays, residual: Floats
     )
 
 
-def _record_from_pb(saved: pb.SavedContribution, data: bytes, state: SavedState, sizes: Sizes) -> ContributionRecord:
+def _record_from_pb(
+    saved: pb.SavedContribution, data: bytes, state: SavedState, sizes: TransferSizes
+) -> ContributionRecord:
     """Rebuild the record of a contribution from its metadata and `data`, the messages that were sent for it."""
     messages = []
     start = 0

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.integers import DIGITS_PER_DTYPE, join_digits
+from loscar_core.compression.integers import FLOATS_PER_INTEGER_DTYPE, join_floats_into_integers
 from loscar_core.protocol.layout import Layout, TensorSpec, tensor_offsets
 from loscar_core.protocol.replica import Floats, as_bytes
 from loscar_proto.system.atomic_files import open_atomic
@@ -78,7 +78,7 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, end_
         for spec, values in tensors:
             chunks = (
                 [values]
-                if spec.dtype in DIGITS_PER_DTYPE
+                if spec.dtype in FLOATS_PER_INTEGER_DTYPE
                 else np.split(values, range(_CHUNK_VALUES, values.size, _CHUNK_VALUES))
             )
             file.writelines(as_bytes(_to_file_values(spec, chunk)) for chunk in chunks)
@@ -115,13 +115,13 @@ def _persistent_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iter
 
 
 def _file_dtype(spec: TensorSpec) -> str:
-    return spec.dtype if spec.dtype in (*DIGITS_PER_DTYPE, "bool") else "float32"
+    return spec.dtype if spec.dtype in (*FLOATS_PER_INTEGER_DTYPE, "bool") else "float32"
 
 
 def _to_file_values(spec: TensorSpec, values: Floats) -> NDArray[Any]:
     """Convert a tensor's flat float32 values to the dtype and precision in which they are saved."""
-    if spec.dtype in DIGITS_PER_DTYPE:
-        return join_digits(values, DIGITS_PER_DTYPE[spec.dtype]).astype(spec.dtype)
+    if spec.dtype in FLOATS_PER_INTEGER_DTYPE:
+        return join_floats_into_integers(values, FLOATS_PER_INTEGER_DTYPE[spec.dtype]).astype(spec.dtype)
     if (wire_dtype := _HALF_PRECISION_DTYPES.get(spec.dtype)) is not None:
         # The server keeps float32 values; round them to the precision of the workers' model.
         return decode(encode(values, wire_dtype), wire_dtype, values.size)

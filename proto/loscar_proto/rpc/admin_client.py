@@ -32,7 +32,7 @@ class FetchedModel:
     buffers: Floats
 
 
-class Client:
+class AdminClient:
     """Makes administrative calls to one server, connecting on first use.
 
     Every call raises `ConnectError` if the server is unreachable, and otherwise any error that the server reports.

@@ -23,7 +23,7 @@ from loscar_core.protocol.buckets import Bucket, chunk_ranges
 from loscar_core.protocol.identity import worker_id_of
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import Indices, as_indices
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 
@@ -150,7 +150,7 @@ class Account:
         sizes: Bucket and message sizes of the run.
     """
 
-    def __init__(self, seed: int, dimension: int, sizes: Sizes) -> None:
+    def __init__(self, seed: int, dimension: int, sizes: TransferSizes) -> None:
         self._sizes = sizes
         self._seed = seed
         self._dimension = dimension

@@ -28,8 +28,8 @@ import numpy as np
 from chaos_run.accounting import Account, Closed, Content, Doubles, FromAside, Taken, UnaccountedError
 from chaos_run.audit_log import read_sent
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.replica import Floats, Replica
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.replica import Floats, GlobalModelReplica
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_server.event_log import plan_from_fields, read_events, weights_from_fields
 
 Event = dict[str, Any]
@@ -169,12 +169,12 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
 def replay(accountant: Account, initial: Floats, rounds: Sequence[tuple[Event, Closed]]) -> Content:
     """Recompute the final state. Raises AccountingError if a round differs from the server's log."""
     content, no_buffers = accountant.initial(initial), np.empty(0, np.float32)
-    digest = Replica.initial(initial, no_buffers).digest
+    digest = GlobalModelReplica.initial(initial, no_buffers).digest
     for event, committed_round in rounds:
         if event["previous"] != digest:
             raise UnaccountedError(f"round {committed_round.plan.round} does not build on the state before it")
         indices = accountant.close(content, committed_round)
-        before = Replica(initial, no_buffers, digest=digest)
+        before = GlobalModelReplica(initial, no_buffers, digest=digest)
         digest = before.next_digest(committed_round.plan, indices, content.vector[indices], None)
         if digest != event["digest"]:
             raise UnaccountedError(f"round {committed_round.plan.round} cannot be computed from what was sent")
@@ -224,7 +224,9 @@ def _largest(contribution: Taken) -> float:
     return float(np.abs(contribution.sent).max(initial=0.0))
 
 
-def audit(records: Evidence, names: Sequence[str], seed: int, initial: Floats, sizes: Sizes = Sizes()) -> Audit:
+def audit(
+    records: Evidence, names: Sequence[str], seed: int, initial: Floats, sizes: TransferSizes = TransferSizes()
+) -> Audit:
     """Audit a finished run.
 
     Args:

@@ -29,7 +29,7 @@ from chaos_run.accounting import Taken
 from loscar.session import Session
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.atomic_files import write_json
 from loscar_server.event_log import plan_from_fields, plan_to_fields
@@ -63,7 +63,7 @@ def write_sent(file: int, record: ContributionRecord, base: int) -> None:
 
 
 class AuditLog:
-    """An `Observer` that sums a worker's steps and writes its contributions to disk.
+    """An `SyncObserver` that sums a worker's steps and writes its contributions to disk.
 
     Args:
         directory: Output directory.
@@ -105,7 +105,7 @@ class AuditLog:
 
     # --- events of the session ------------------------------------------------------------------------------
 
-    def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
+    def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
         if self._file < 0:  # A resumed worker learns its name only when it joins.
             self._file_name = f"{engine.name}.{engine.incarnation.hex()}.{os.getpid()}.sent"
             self._file = os.open(self._directory / self._file_name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)

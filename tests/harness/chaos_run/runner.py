@@ -25,7 +25,7 @@ from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_netem.link_spec import LinkSpec
 from loscar_netem.proxy import LinkProxy
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
 log = logging.getLogger("loscar.chaos")
@@ -124,7 +124,7 @@ class ChaosRun:
         self._links = [LinkProxy("127.0.0.1", self._port, spec, seed=i) for i, spec in enumerate(specs)]
         self._ending = False
         self._killing = asyncio.Lock()
-        self._client = Client(f"127.0.0.1:{self._port}", ClientSecurity())
+        self._client = AdminClient(f"127.0.0.1:{self._port}", ClientSecurity())
 
     async def run(self) -> None:
         """Start the run, inject the faults, wait for recovery, and stop the run and all its processes.
@@ -242,7 +242,7 @@ class ChaosRun:
                 return await self.server.pause(duration_s)
             case "link cut" | "server cut off":
                 for link in links:
-                    link.cut(duration_s, up=fault.up, down=fault.down)
+                    link.start_outage(duration_s, up=fault.up, down=fault.down)
             case "link thin":
                 (link,) = links
                 link.set_conditions(SLOW_LINK)

@@ -23,10 +23,10 @@ from loscar_core.protocol.messages import WorkerMessage, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.checkpoint import export_worker
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.convert.messages import (
     decode_server_message,
     decode_worker_message,
@@ -91,7 +91,9 @@ class WorkerTarget:
     def __init__(self, config_index: int) -> None:
         layout = SERVERS[config_index % len(SERVERS)][0]
         vector, buffers = np.zeros(layout.num_parameters, np.float32), np.zeros(layout.buffer_size, np.float32)
-        self.engine = WorkerEngine(f"w{LISTENER}", bytes([LISTENER + 1]) * 16, layout, vector, buffers, run_id=RUN)
+        self.engine = WorkerStateMachine(
+            f"w{LISTENER}", bytes([LISTENER + 1]) * 16, layout, vector, buffers, run_id=RUN
+        )
         self.opened: we.RoundOpened | None = None
         self.merged = 0
         self.ended = False
@@ -162,7 +164,7 @@ class Target:
     def __init__(self, config_index: int) -> None:
         self.layout, config, limits = SERVERS[config_index % len(SERVERS)]
         self.now = 0.0
-        self.machine = ServerMachine(config, limits, RUN, self.now)
+        self.machine = ServerStateMachine(config, limits, RUN, self.now)
         self.closed: set[int] = set()
         self.sent: dict[int, deque[bytes]] = {peer: deque(maxlen=64) for peer in range(PEERS)}
 
@@ -188,7 +190,7 @@ class Target:
         self.machine.next_wakeup()
 
     def drained(self, peer: int) -> None:
-        self.carry_out(self.machine.on_drained(peer, self.now))
+        self.carry_out(self.machine.on_outbox_empty(peer, self.now))
 
     def stop(self) -> None:
         self.carry_out(self.machine.request_stop("fuzzing", self.now))
@@ -196,11 +198,11 @@ class Target:
     def carry_out(self, effects: list[fx.ServerEffect]) -> None:
         for effect in effects:
             match effect:
-                case fx.Send(peers, message):
+                case fx.SendToPeers(peers, message):
                     payload = encode_server_message(message)
                     for peer in peers:
                         self.sent[peer].append(payload)
-                case fx.Close(peer, _, _):
+                case fx.CloseStream(peer, _, _):
                     self.closed.add(peer)
                 case _:
                     pass

@@ -9,7 +9,7 @@ from conversation import DRAINED, GONE, LISTENER, MESSAGE, RUN, SERVERS, STOP, T
 
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
 from loscar_core.worker import effects as we
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.convert.messages import decode_server_message
 from loscar_proto.convert.messages import encode_worker_message as encode
 
@@ -27,7 +27,7 @@ class Recorder:
         self.target = Target(config_index)
         self.data = bytearray([config_index])
         self.heard = bytearray([config_index + len(SERVERS)])
-        self.engines: dict[int, WorkerEngine] = {}
+        self.engines: dict[int, WorkerStateMachine] = {}
         self.open: dict[int, we.RoundOpened] = {}
         self.rng = np.random.default_rng(config_index)
 
@@ -42,12 +42,12 @@ class Recorder:
         self._frame(MESSAGE, peer, payload)
         self.target.message(peer, payload)
 
-    def join(self, peer: int, engine: WorkerEngine | None = None) -> None:
+    def join(self, peer: int, engine: WorkerStateMachine | None = None) -> None:
         layout = self.target.layout
         if engine is None:
             vector = self.rng.normal(size=layout.num_parameters).astype(np.float32)
             buffers = np.zeros(layout.buffer_size, np.float32)
-            engine = WorkerEngine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, buffers, run_id=RUN)
+            engine = WorkerStateMachine(f"w{peer}", bytes([peer + 1]) * 16, layout, vector, buffers, run_id=RUN)
         self.engines[peer] = engine
         self.up(peer, encode(engine.make_hello()))
         self.settle()
@@ -57,7 +57,7 @@ class Recorder:
         self.target.tick(quarters * 0.25)
         self.settle()
 
-    def lose(self, peer: int) -> WorkerEngine:
+    def lose(self, peer: int) -> WorkerStateMachine:
         self._frame(GONE, peer)
         self._record_worker_input(peer, GONE)
         self.target.gone(peer)
@@ -80,7 +80,7 @@ class Recorder:
                 self._frame(DRAINED, peer)
                 self.target.drained(peer)
 
-    def answered(self, peer: int, engine: WorkerEngine, message: ServerMessage) -> None:
+    def answered(self, peer: int, engine: WorkerStateMachine, message: ServerMessage) -> None:
         for effect in engine.on_message(message):
             match effect:
                 case we.SendMessage(reply):

@@ -19,7 +19,7 @@ from loscar_core.protocol.inclusion import decode_bitmap
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 
 HERE = Path(__file__).parent
 TICK_S, SLOW_LINK_S = 0.1, 1.0
@@ -109,10 +109,10 @@ class Conversation(Cluster):
             self._record([worker.name], "server → {}", worker.stream.down[0])
         super().deliver_down(worker)
 
-    def note(self, server: ServerMachine, effect: fx.ServerEffect) -> None:
+    def note(self, server: ServerStateMachine, effect: fx.ServerEffect) -> None:
         super().note(server, effect)
         match effect:
-            case fx.Notice(text):
+            case fx.LogLine(text):
                 self._record([], "server", text)
             case fx.MemberLeft(member):
                 self._record([], "server", f"{member.name} is gone: {member.detail}")

@@ -26,9 +26,9 @@ from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.status_printer import _print_details
 from loscar_cli.monitor.status_text import COLUMNS, DEPARTURE_REASONS
 from loscar_cli.monitor.terminal import LEGEND, render_state
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
 WORKER = ["worker", "--task", "tiny_task:Tiny", "--step-time", "2ms", "--drain-timeout", "0s"]
@@ -85,7 +85,7 @@ def test_silent_worker_is_marked_silent() -> None:
 
 
 def test_every_departure_reason_has_description() -> None:
-    assert set(DEPARTURE_REASONS) == set(Reason)
+    assert set(DEPARTURE_REASONS) == set(LeaveReason)
 
 
 def test_history_is_bounded_under_churn() -> None:
@@ -182,7 +182,9 @@ def test_terminal_view_shows_every_dashboard_section(history: History) -> None:
     assert re.search(r"loss 2 [▁-█]{10} 0\.2", text)
     assert "w0 active 90 – 0.0% 0.2 22.5% 0 3 12.3 ms 4 2 0 ms ago" in text
     assert re.search(r"traffic 2\.0 MB/s in [▁-█]+, 1\.0 MB/s out [▁-█]+", text)
-    assert f"1.5 s ago: [w1] left: stream-closed, {DEPARTURE_REASONS[Reason.STREAM_CLOSED]} (reset by peer)" in text
+    assert (
+        f"1.5 s ago: [w1] left: stream-closed, {DEPARTURE_REASONS[LeaveReason.STREAM_CLOSED]} (reset by peer)" in text
+    )
     assert "9 s ago: w0 joined at slot 0" in text
 
 
@@ -227,7 +229,7 @@ def test_every_status_field_has_description() -> None:
 
 
 async def _stop(address: str) -> None:
-    client = Client(address, ClientSecurity())
+    client = AdminClient(address, ClientSecurity())
     try:
         await client.stop("enough")
     finally:

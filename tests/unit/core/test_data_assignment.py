@@ -11,9 +11,9 @@ from scripted_server import Desk, incarnation
 
 from loscar_core.data.cursor import DataCursor
 from loscar_core.data.dispatcher import DataDispatcher
-from loscar_core.data.ranges import UNBOUNDED_STOP, DataAssignment, merge_ranges, sample_indices, subtract_ranges
+from loscar_core.data.ranges import UNBOUNDED_RANGE_END, DataAssignment, merge_ranges, sample_indices, subtract_ranges
 from loscar_core.errors import ConfigError, MalformedMessageError
-from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, Reason
+from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, Leave, LeaveReason
 from loscar_proto.convert.fields import assignment_from_pb, assignment_to_pb
 
 LEASE_S = 15.0
@@ -25,7 +25,7 @@ class FakeWorker:
     def __init__(self, name: str, length: int, batch_size: int, prefetch: int) -> None:
         self.name, self.prefetch = name.encode(), prefetch
         self.cursor = DataCursor(DataAssignment("data", length), batch_size)
-        self.cursor.begin_pass()
+        self.cursor.begin_loader_pass()
         self.loaded: list[list[tuple[int, int]]] = []
         self.pending_report: DataAssignment | None = None  # In flight to the server.
         self.pending_reply: DataAssignment | None = None  # In flight to the worker.
@@ -41,7 +41,7 @@ class FakeWorker:
             elif self.loaded:
                 break  # The loaded batches finish this pass.
             else:
-                self.cursor.begin_pass()
+                self.cursor.begin_loader_pass()
         return True
 
 
@@ -74,7 +74,7 @@ class Simulation:
             worker.pending_reply = None
         elif worker.pending_report is not None:
             worker.pending_reply, worker.pending_report = (
-                self.dispatcher.on_report(worker.name, worker.pending_report, self.now),
+                self.dispatcher.on_progress_report(worker.name, worker.pending_report, self.now),
                 None,
             )
         else:
@@ -101,7 +101,7 @@ class Simulation:
         """Check that every sample that the dispatcher considers trained was trained."""
         for dataset in self.dispatcher.datasets.values():
             untrained = dataset.untrained_ranges()
-            assert untrained[-1][1] == UNBOUNDED_STOP
+            assert untrained[-1][1] == UNBOUNDED_RANGE_END
             for start, stop in subtract_ranges([(0, untrained[-1][0])], untrained):
                 assert all(self.trained[n] for n in range(start, stop)), "a sample was lost"
 
@@ -123,7 +123,7 @@ class Simulation:
                     case 4:
                         self.restart(self.saved)
                     case 5:
-                        worker.cursor.assign_offline()
+                        worker.cursor.choose_samples_without_server()
         self.check()
 
 
@@ -167,14 +167,14 @@ def test_each_epoch_is_a_different_permutation() -> None:
 def test_only_the_last_batch_of_an_epoch_is_short() -> None:
     cursor = DataCursor(DataAssignment("data", 100), 32)
     cursor.on_reply(DataAssignment("data", 100, assigned=((0, 40), (60, 130))))
-    cursor.begin_pass()
+    cursor.begin_loader_pass()
     sizes = []
     while batch := cursor.next_batch():
         sizes.append(sum(b - a for a, b in batch))
     assert sizes == [32, 32, 16]
     assert cursor.next_batch() == []
     cursor.mark_trained(3)
-    cursor.begin_pass()
+    cursor.begin_loader_pass()
     assert cursor.next_batch() is None, "the cursor must wait for more samples of the second epoch"
     assert cursor.epoch == 1
 
@@ -194,14 +194,14 @@ def test_gradient_accumulation_reports_only_batches_that_are_certainly_trained()
 def test_cursor_requests_no_more_samples_than_it_needs() -> None:
     """The loader takes one batch before each request and one while the reply is in flight."""
     dispatcher, cursor = DataDispatcher(LEASE_S), DataCursor(DataAssignment("data", 10**6), 4)
-    cursor.begin_pass()
-    cursor.on_reply(dispatcher.on_report(b"w", cursor.make_report(), 0.0))
+    cursor.begin_loader_pass()
+    cursor.on_reply(dispatcher.on_progress_report(b"w", cursor.make_report(), 0.0))
     for _ in range(6):  # The loader starts by prefetching.
         cursor.next_batch()
     for _ in range(200):
         cursor.next_batch()
-        cursor.should_request_more()
-        reply = dispatcher.on_report(b"w", cursor.make_report(), 0.0)
+        cursor.should_request_samples()
+        reply = dispatcher.on_progress_report(b"w", cursor.make_report(), 0.0)
         cursor.next_batch()
         cursor.on_reply(reply)
         cursor.mark_trained(2)
@@ -228,7 +228,7 @@ def test_assignment_of_a_lost_worker_is_reassigned() -> None:
     report = DataAssignment("data", 100, requested=10)
     server = Desk(limits={"worker_timeout_s": LEASE_S}).start(1, 2, 3)
     assert [exchange_assignment(server, peer, report).assigned for peer in (1, 2)] == [((0, 10),), ((10, 20),)]
-    server.send(1, Leave(Reason.LEFT))
+    server.send(1, Leave(LeaveReason.LEFT))
     assert exchange_assignment(server, 3, report).assigned == ((0, 10),)
     server.drop(2)
     assert exchange_assignment(server, 3, DataAssignment("data", 100, assigned=((0, 10),), requested=10)).assigned == (
@@ -276,24 +276,24 @@ def test_dataset_that_differs_from_the_runs_is_rejected(other: DataAssignment, t
 def test_empty_dataset_and_unbounded_ranges_are_rejected() -> None:
     for report in (
         DataAssignment("data", 0),
-        DataAssignment("data", 9, low_watermark=UNBOUNDED_STOP),
-        DataAssignment("data", 9, assigned=((5, UNBOUNDED_STOP),)),
+        DataAssignment("data", 9, low_watermark=UNBOUNDED_RANGE_END),
+        DataAssignment("data", 9, assigned=((5, UNBOUNDED_RANGE_END),)),
     ):
         with pytest.raises(MalformedMessageError):
-            DataDispatcher(LEASE_S).on_report(b"w", report, 0.0)
+            DataDispatcher(LEASE_S).on_progress_report(b"w", report, 0.0)
 
 
 def test_false_report_near_the_maximum_index_does_not_break_other_workers() -> None:
-    for false_index in (UNBOUNDED_STOP - 1, UNBOUNDED_STOP // 2 - 1, UNBOUNDED_STOP // 4 - 1):
+    for false_index in (UNBOUNDED_RANGE_END - 1, UNBOUNDED_RANGE_END // 2 - 1, UNBOUNDED_RANGE_END // 4 - 1):
         dispatcher, cursor = DataDispatcher(LEASE_S), DataCursor(DataAssignment("data", 100), 4)
-        cursor.begin_pass(across_epochs=True)
+        cursor.begin_loader_pass(across_epochs=True)
         for false_report in (
             DataAssignment("data", 100, low_watermark=false_index),
             DataAssignment("data", 100, assigned=((0, false_index),)),
         ) * 3:
             with contextlib.suppress(MalformedMessageError):
-                dispatcher.on_report(b"liar", false_report, 0.0)
-            cursor.on_reply(dispatcher.on_report(b"honest", cursor.make_report(), 0.0))
+                dispatcher.on_progress_report(b"liar", false_report, 0.0)
+            cursor.on_reply(dispatcher.on_progress_report(b"honest", cursor.make_report(), 0.0))
             assert cursor.next_batch()
             cursor.mark_trained(1)
 
@@ -302,21 +302,21 @@ def test_fragmenting_reports_keep_the_checkpoint_readable() -> None:
     dispatcher = DataDispatcher(LEASE_S)
     for first in range(0, 200_000, 8000):
         scattered = tuple((number, number + 1) for number in range(first, first + 8000, 2))
-        dispatcher.on_report(b"liar", DataAssignment("data", 10**9, trained=scattered), 0.0)
+        dispatcher.on_progress_report(b"liar", DataAssignment("data", 10**9, trained=scattered), 0.0)
     [saved] = dispatcher.export_state()
     assert assignment_from_pb(assignment_to_pb(saved)) == saved
 
 
 def test_one_worker_cannot_exhaust_the_datasets_or_block_a_name_after_leaving() -> None:
     dispatcher = DataDispatcher(LEASE_S)
-    dispatcher.on_report(b"wrong", DataAssignment("data", 99, requested=8), 0.0)
+    dispatcher.on_progress_report(b"wrong", DataAssignment("data", 99, requested=8), 0.0)
     for number in range(63):
-        dispatcher.on_report(b"wrong", DataAssignment(f"set {number}", 1), 0.0)
+        dispatcher.on_progress_report(b"wrong", DataAssignment(f"set {number}", 1), 0.0)
     with pytest.raises(ConfigError, match="at most 64 datasets"):
-        dispatcher.on_report(b"wrong", DataAssignment("one more", 1), 0.0)
-    assert dispatcher.on_report(b"honest", DataAssignment("other", 10, requested=1), 0.0).assigned
+        dispatcher.on_progress_report(b"wrong", DataAssignment("one more", 1), 0.0)
+    assert dispatcher.on_progress_report(b"honest", DataAssignment("other", 10, requested=1), 0.0).assigned
     dispatcher.on_leave(b"wrong")
-    assert dispatcher.on_report(b"honest", DataAssignment("data", 100, requested=1), 0.0).assigned == ((0, 1),)
+    assert dispatcher.on_progress_report(b"honest", DataAssignment("data", 100, requested=1), 0.0).assigned == ((0, 1),)
 
 
 @pytest.mark.parametrize("num_paused", [1, 2])
@@ -326,7 +326,7 @@ def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_p
     cursors = {bytes([number]): DataCursor(DataAssignment("data", 10**7), 4) for number in range(4)}
     paused = list(cursors)[:num_paused]
     for cursor in cursors.values():
-        cursor.begin_pass()
+        cursor.begin_loader_pass()
     for tick in range(700):
         if tick == 600:
             for worker in paused:
@@ -336,7 +336,7 @@ def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_p
             if (worker not in paused or tick < 5) and (batch := cursor.next_batch()):
                 cursor.on_step()
                 trained.update(number for first, stop in batch for number in range(first, stop))
-            cursor.on_reply(dispatcher.on_report(worker, cursor.make_report(), 0.0))
+            cursor.on_reply(dispatcher.on_progress_report(worker, cursor.make_report(), 0.0))
     assert max(trained.values()) == 1
     assert set(range(1000)) <= trained.keys()
 
@@ -344,8 +344,8 @@ def test_samples_of_workers_that_leave_after_a_long_pause_are_trained_once(num_p
 def test_batch_size_may_change_between_passes() -> None:
     cursor = DataCursor(DataAssignment("data", 100), 4)
     cursor.on_reply(DataAssignment("data", 100, assigned=((0, 100),)))
-    cursor.begin_pass()
+    cursor.begin_loader_pass()
     assert cursor.next_batch() == [(0, 4)]
     cursor.mark_trained(1)
-    cursor.begin_pass(batch_size=16)
+    cursor.begin_loader_pass(batch_size=16)
     assert cursor.next_batch() == [(4, 20)]

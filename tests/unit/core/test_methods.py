@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, MergeInput, apply_method_config, parse_method
-from loscar_core.methods.dppf import Dppf, PushSchedule
+from loscar_core.methods.dppf import Dppf, PushStrengthSchedule
 from loscar_core.methods.merge import MergeKind
 from loscar_core.protocol.config import RunConfig
-from loscar_core.selection.selectors import SelectionKind, count_for_density
+from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
 
 Vector = NDArray[np.float32]
 
@@ -30,8 +30,8 @@ def test_method_round_trips_through_its_spec(name: str) -> None:
     assert method.source
 
 
-@given(st.floats(1e-6, 1.0), st.floats(0, 1.0), st.sampled_from(PushSchedule))
-def test_dppf_options_round_trip_through_the_spec(alpha: float, push: float, schedule: PushSchedule) -> None:
+@given(st.floats(1e-6, 1.0), st.floats(0, 1.0), st.sampled_from(PushStrengthSchedule))
+def test_dppf_options_round_trip_through_the_spec(alpha: float, push: float, schedule: PushStrengthSchedule) -> None:
     method = Dppf(alpha, push, schedule)
     assert parse_method(method.to_spec()) == method
     assert method.settings() == {"alpha": alpha, "lambda": push, "schedule": schedule}
@@ -162,7 +162,7 @@ def test_dppf_valley_width_converges_to_lambda_over_alpha(width: float, density:
     weights = rng.normal(size=(4, d)).astype(np.float32)
     anchor = np.zeros(d, np.float32)
     for _ in range(int(60 / density)):
-        selection = np.sort(rng.choice(d, count_for_density(density, d), replace=False))
+        selection = np.sort(rng.choice(d, num_coordinates_for_density(density, d), replace=False))
         weights = run_round(method, weights, np.zeros_like(weights), selection, anchor)
     distances = np.linalg.norm(weights - weights.mean(0), axis=1)
     np.testing.assert_allclose(distances.mean(), width, rtol=0.001 if density == 1 else 0.06)
@@ -184,11 +184,15 @@ def test_dppf_does_not_push_identical_workers_apart() -> None:
 
 @pytest.mark.parametrize(
     ("schedule", "pushes"),
-    [(PushSchedule.CONSTANT, (2, 2, 2)), (PushSchedule.INCREASING, (0, 1, 2)), (PushSchedule.DECREASING, (2, 1, 0))],
+    [
+        (PushStrengthSchedule.CONSTANT, (2, 2, 2)),
+        (PushStrengthSchedule.INCREASING, (0, 1, 2)),
+        (PushStrengthSchedule.DECREASING, (2, 1, 0)),
+    ],
 )
-def test_dppf_push_follows_its_schedule(schedule: PushSchedule, pushes: tuple[float, float, float]) -> None:
+def test_dppf_push_follows_its_schedule(schedule: PushStrengthSchedule, pushes: tuple[float, float, float]) -> None:
     method = Dppf(0.5, 2.0, schedule)
-    assert tuple(method.push_at(s) for s in (0.0, 0.5, 1.0)) == pushes
+    assert tuple(method.push_strength_at(s) for s in (0.0, 0.5, 1.0)) == pushes
     average = np.random.default_rng(2).normal(size=(3, 10)).astype(np.float32)
     actual, expected = (
         method.merge(MergeInput(*average.copy(), progress=0.5)),

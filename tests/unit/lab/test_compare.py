@@ -141,7 +141,7 @@ def test_speedup_is_relative_to_fastest_single_machine(comparison: Comparison, t
 
 def test_single_machine_baseline_uses_fastest_worker() -> None:
     common = Namespace(workers="3", slowdown="4,2,3", device="cpu,cuda,cpu", batch_size="8,16,32")
-    [case] = c.make_cases(common, ["1"], [f"none;{SLOW};none"], [c.ALONE], [0], 1, Path("o"))
+    [case] = c.make_cases(common, ["1"], [f"none;{SLOW};none"], [c.SINGLE_MACHINE_VARIANT], [0], 1, Path("o"))
     args = case.args
     assert (args.workers, args.slowdown, args.device, args.batch_size, args.link) == ("1", "2", "cuda", "16", SLOW)
 
@@ -379,12 +379,14 @@ def test_interrupted_comparison_keeps_finished_runs(
     assert "Traceback" not in capsys.readouterr().err
 
 
-def make_case(directory: Path) -> c.Case:
-    return c.Case("overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(output=directory))
+def make_case(directory: Path) -> c.ComparisonCase:
+    return c.ComparisonCase(
+        "overlapped", "1", "none", 0, "link1-density1-seed0-overlapped", Namespace(output=directory)
+    )
 
 
 def test_failing_run_is_named_in_error(tmp_path: Path) -> None:
-    def failing(case: c.Case) -> dict[str, Any]:
+    def failing(case: c.ComparisonCase) -> dict[str, Any]:
         raise ConfigError("something is wrong")
 
     with pytest.raises(ConfigError, match=r"^link1-density1-seed0-overlapped: something is wrong\n"):
@@ -399,7 +401,7 @@ def test_interrupted_run_raises_error(tmp_path: Path) -> None:
 def test_diverged_run_with_only_config_file_yields_row(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("")
 
-    def diverging(case: c.Case) -> dict[str, Any]:
+    def diverging(case: c.ComparisonCase) -> dict[str, Any]:
         raise NonFiniteError("w0 holds NaN")
 
     (row,) = c.run_all([make_case(tmp_path)], diverging, 0.1)
@@ -421,9 +423,9 @@ def test_variant_order_rotates_between_seeds() -> None:
         assert blocks == (case.variant == "blocking")
 
 
-def row(variant: str, seed: int, seconds: float | None, loss: float | None) -> c.Row:
+def row(variant: str, seed: int, seconds: float | None, loss: float | None) -> c.ComparisonRow:
     metrics = c.RunMetrics(seconds, seconds, None, 9.0, 3, 30.0, loss, loss, 100, 200, 0.5, 0.25)
-    return c.Row(variant, "1", "none", seed, metrics, 0, c.DIVERGED if loss is None else "", "directory")
+    return c.ComparisonRow(variant, "1", "none", seed, metrics, 0, c.DIVERGED if loss is None else "", "directory")
 
 
 def test_ratios_are_computed_per_seed() -> None:

@@ -21,15 +21,22 @@ from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.buckets import chunk_ranges, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import Contribution, Heartbeat, HeartbeatReply, WorkerReport
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.config import ServerLimits
 from loscar_lab.commands.plan import read_scenario
-from loscar_lab.plan.planner import HEARTBEAT_BYTES_PER_DAY, Plan, RoundProfile, Scenario, WorkerGroup, make_plan
+from loscar_lab.plan.planner import (
+    HEARTBEAT_BYTES_PER_DAY,
+    ClusterScenario,
+    RoundProfile,
+    RunEstimate,
+    WorkerGroup,
+    estimate_run,
+)
 from loscar_lab.plan.report import round_timeout_s
 from loscar_lab.simulator.network import FRAME_BYTES
 from loscar_lab.speedup import expected_speedup
@@ -40,9 +47,9 @@ MODEL = ["plan", "--params", "124e6", "--step-time", "350ms", "--link", "4g", "-
 SLOW = LinkSpec.parse("rtt=60ms,rate=400kbit")
 
 
-def plan_for_link(link: str, **config: Any) -> Plan:
+def plan_for_link(link: str, **config: Any) -> RunEstimate:
     """Return the plan for a million parameters, steps of 200 ms and 4 workers."""
-    return make_plan(Scenario(1_000_000, (WorkerGroup(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
+    return estimate_run(ClusterScenario(1_000_000, (WorkerGroup(0.2, LinkSpec.parse(link), 4),), RunConfig(**config)))
 
 
 # --- choice of settings -------------------------------------------------------------------------------------
@@ -111,8 +118,8 @@ def test_explicit_settings_are_kept() -> None:
 
 @pytest.mark.slow
 def test_start_and_final_round_transfer_full_model() -> None:
-    plan = make_plan(
-        Scenario(100_000_000, (WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1))
+    plan = estimate_run(
+        ClusterScenario(100_000_000, (WorkerGroup(0.05, LinkSpec.parse("rate=8mbit"), 4),), RunConfig(local_steps=1))
     )
     assert plan.start_s == pytest.approx(800, rel=0.1), "an upload followed by a download"
     assert plan.final_s == pytest.approx(400 * 9 / 8, rel=0.15), "the buckets are pipelined"
@@ -129,11 +136,11 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
     payloads = {
         size: encode(np.ones(size, np.float32), wire_dtype)
         for p in make_buckets(plan.size(0, dimension))
-        for _, size in chunk_ranges(p, int(Sizes().message_bytes / wire_dtype.itemsize))
+        for _, size in chunk_ranges(p, int(TransferSizes().message_bytes / wire_dtype.itemsize))
     }
     tracemalloc.start()
     try:
-        replica = Replica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))
+        replica = GlobalModelReplica.initial(np.zeros(dimension, np.float32), np.empty(0, np.float32))
         fetched = replica.vector.copy()  # `FetchModel` makes such a copy.
         residual = None if wire_dtype is WireDtype.FLOAT32 else np.zeros(dimension, np.float32)
         slots = {i: bytes([i]) * 16 for i in range(workers)}
@@ -141,17 +148,19 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
         accumulator = RoundAccumulator(plan, 0, replica, residual, slots, ServerLimits(), lambda *_: weights)
         for slot in reversed(range(workers)):
             for bucket in accumulator.buckets:
-                for offset, size in chunk_ranges(bucket, int(Sizes().message_bytes / wire_dtype.itemsize)):
+                for offset, size in chunk_ranges(bucket, int(TransferSizes().message_bytes / wire_dtype.itemsize)):
                     values = bytes(bytearray(payloads[size]))
                     accumulator.add(slot, Contribution(1, 1, bucket.index, offset, values, accumulator.checksum))
-        aggregates = [accumulator.close_bucket(bucket.index, Sizes().message_bytes) for bucket in accumulator.buckets]
+        aggregates = [
+            accumulator.aggregate_bucket(bucket.index, TransferSizes().message_bytes) for bucket in accumulator.buckets
+        ]
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert len(aggregates) == len(accumulator.buckets)
     assert fetched.size == dimension
     config = RunConfig(wire_dtype=wire_dtype, final_round=FinalRound.NONE)
-    scenario = Scenario(dimension, (WorkerGroup(1.0, SLOW, workers),), config)
+    scenario = ClusterScenario(dimension, (WorkerGroup(1.0, SLOW, workers),), config)
     profile = RoundProfile(
         steps=1.0,
         overlap_steps=1.0,
@@ -162,7 +171,7 @@ def test_predicted_server_memory_matches_allocations(wire_dtype: WireDtype) -> N
         downlink_utilization=0.0,
         round_s=1.0,
     )
-    _, expected = Plan(scenario, count, wire_dtype, 0.0, 1.0, 1.0, (profile,), 0.0, 0.0).memory()
+    _, expected = RunEstimate(scenario, count, wire_dtype, 0.0, 1.0, 1.0, (profile,), 0.0, 0.0).memory()
     assert 0.7 * expected < peak <= 1.05 * expected
 
 
@@ -211,8 +220,10 @@ def test_simulated_run_matches_plan(setting: str, capsys: pytest.CaptureFixture[
 
 def test_round_timeout_is_raised_for_long_rounds() -> None:
     config = RunConfig(density=0.5)
-    scenario = Scenario(1_000_000, (WorkerGroup(1.0, SLOW, 2),), config)
-    plans = [Plan(scenario, 500_000, WireDtype.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)]
+    scenario = ClusterScenario(1_000_000, (WorkerGroup(1.0, SLOW, 2),), config)
+    plans = [
+        RunEstimate(scenario, 500_000, WireDtype.INT8, 0.0, round_s, 1.0, (), 0.0, 0.0) for round_s in (79.0, 200.0)
+    ]
     assert [round_timeout_s(plan) for plan in plans] == [None, 400]
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from loscar.tasks.base import ArrayDataset, Task
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, DataMissingError
-from loscar_lab.sharpness import Landscape, plot_surface
+from loscar_lab.sharpness import LossLandscape, plot_surface
 
 
 class Bowl(Task):
@@ -41,19 +41,21 @@ class Bowl(Task):
         return outputs.mean()
 
 
-def make_landscape(directory: Path, *positions: tuple[float, float, float]) -> Landscape:
+def make_landscape(directory: Path, *positions: tuple[float, float, float]) -> LossLandscape:
     models = []
     for i, position in enumerate(positions):
         models.append(directory / f"w{i}.safetensors")
         save_file({"x": np.array(position, np.float32)}, models[-1])
     save_file({"x": np.mean(positions, axis=0).astype(np.float32)}, directory / "model.safetensors")
-    return Landscape.load(Bowl(), directory / "model.safetensors", models)
+    return LossLandscape.load(Bowl(), directory / "model.safetensors", models)
 
 
 @pytest.mark.parametrize("distance", [0.01, 0.7, 30.0])
 def test_width_is_distance_at_which_loss_doubles(tmp_path: Path, distance: float) -> None:
     """The width does not depend on the distance of the workers from the average."""
-    valley = make_landscape(tmp_path, (distance, 0, 0), (-distance, 0, 0), (0, distance, 0), (0, -distance, 0)).valley()
+    valley = make_landscape(
+        tmp_path, (distance, 0, 0), (-distance, 0, 0), (0, distance, 0), (0, -distance, 0)
+    ).measure_valley_width()
     assert valley.training_loss == pytest.approx(1.0)
     assert valley.distances == pytest.approx([distance] * 4)
     assert valley.widths == pytest.approx([1.0, 1.0, 0.5, 0.5], rel=2e-3)
@@ -62,7 +64,7 @@ def test_width_is_distance_at_which_loss_doubles(tmp_path: Path, distance: float
 
 
 def test_flat_direction_and_worker_at_average_have_no_width(tmp_path: Path) -> None:
-    valley = make_landscape(tmp_path, (0, 0, 1), (0, 0, -1), (0, 0, 0)).valley()
+    valley = make_landscape(tmp_path, (0, 0, 1), (0, 0, -1), (0, 0, 0)).measure_valley_width()
     assert valley.widths == [None, None, None]
     assert valley.mean_width is None
     assert valley.sharpness is None
@@ -70,7 +72,7 @@ def test_flat_direction_and_worker_at_average_have_no_width(tmp_path: Path) -> N
 
 def test_surface_passes_through_average_and_two_workers(tmp_path: Path) -> None:
     landscape = make_landscape(tmp_path, (1, 0, 0), (0, 1, 0), (-1, -1, 0))
-    surface = landscape.surface(0, 1)
+    surface = landscape.compute_loss_surface(0, 1)
     for (x, y), position in zip(surface.points, (landscape.average, *landscape.points[:2]), strict=True):
         assert np.hypot(x, y) == pytest.approx(float(np.linalg.norm(position - landscape.average)))
     # The axes of the plane are those of the bowl, so the losses on the grid are known.
@@ -83,16 +85,16 @@ def test_surface_passes_through_average_and_two_workers(tmp_path: Path) -> None:
 def test_degenerate_plane_and_unusable_models_are_rejected(tmp_path: Path) -> None:
     landscape = make_landscape(tmp_path, (1, 0, 0), (-1, 0, 0))
     with pytest.raises(ConfigError, match="on a line"):
-        landscape.surface(0, 1)
+        landscape.compute_loss_surface(0, 1)
     for pair in ((0, 0), (0, 2), (-1, 0)):
         with pytest.raises(ConfigError, match="two of the 2 workers"):
-            landscape.surface(*pair)
+            landscape.compute_loss_surface(*pair)
     with pytest.raises(DataMissingError, match="no workers' models") as missing:
-        Landscape.load(Bowl(), tmp_path / "model.safetensors", [])
+        LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [])
     assert "--keep-models" in missing.value.hint
     save_file({"y": np.zeros(3, np.float32)}, tmp_path / "other.safetensors")
     with pytest.raises(ConfigError, match="not a model of this task"):
-        Landscape.load(Bowl(), tmp_path / "model.safetensors", [tmp_path / "other.safetensors"])
+        LossLandscape.load(Bowl(), tmp_path / "model.safetensors", [tmp_path / "other.safetensors"])
 
 
 @pytest.mark.slow

@@ -10,13 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from loscar_core.errors import ConfigError
-from loscar_netem.link_spec import DirectionSpec, LinkSpec, parse_links
+from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec, parse_links
 
 DISTRIBUTIONS = ["uniform", "normal", "exponential", "pareto"]
 durations = st.floats(0, 60, allow_nan=False) | st.integers(0, 60_000).map(lambda ms: ms / 1000)
 times = st.floats(0, 86_400, allow_nan=False)
 rates = st.none() | st.floats(1, 1e12) | st.integers(1, 10_000).map(lambda mbit: mbit * 125_000.0)
-directions = st.builds(DirectionSpec, durations, durations, rates, st.sampled_from(DISTRIBUTIONS))
+directions = st.builds(OneWayLinkSpec, durations, durations, rates, st.sampled_from(DISTRIBUTIONS))
 links = st.builds(
     LinkSpec,
     directions,
@@ -36,7 +36,7 @@ def test_spec_round_trips_through_text(link: LinkSpec) -> None:
 
 @given(directions)
 @settings(max_examples=50, deadline=None)
-def test_equal_directions_are_written_once(direction: DirectionSpec) -> None:
+def test_equal_directions_are_written_once(direction: OneWayLinkSpec) -> None:
     link = LinkSpec(direction, direction)
     assert LinkSpec.parse(str(link)) == link
     assert "-up" not in str(link)
@@ -69,16 +69,16 @@ def test_full_syntax_is_parsed() -> None:
     link = LinkSpec.parse(
         " RTT=200ms, jitter=20ms ,rate=10mbit,up=1mbit,dist=Normal,reset@50s,outage=5s@1m,outage=500ms@2,reset@250us"
     )
-    assert link.up == DirectionSpec(0.1, 0.02, 125_000.0, "normal")
-    assert link.down == DirectionSpec(0.1, 0.02, 1_250_000.0, "normal")
+    assert link.up == OneWayLinkSpec(0.1, 0.02, 125_000.0, "normal")
+    assert link.down == OneWayLinkSpec(0.1, 0.02, 1_250_000.0, "normal")
     assert link.outages == ((2.0, 0.5), (60.0, 5.0))
     assert link.resets == (0.00025, 50.0)
 
 
 def test_directions_can_differ_in_everything() -> None:
     link = LinkSpec.parse("rtt=1s,delay-up=10ms,jitter=1ms,jitter-down=2ms,dist-up=pareto,up=1mbit,down=unlimited")
-    assert link.up == DirectionSpec(0.01, 0.001, 125_000.0, "pareto")
-    assert link.down == DirectionSpec(0.5, 0.002, None, "uniform")
+    assert link.up == OneWayLinkSpec(0.01, 0.001, 125_000.0, "pareto")
+    assert link.down == OneWayLinkSpec(0.5, 0.002, None, "uniform")
     assert LinkSpec.parse(str(link)) == link
 
 
@@ -173,7 +173,7 @@ def test_any_text_parses_or_raises_config_error(text: str) -> None:
 )
 def test_invalid_direction_values_are_rejected(values: dict[str, float]) -> None:
     with pytest.raises(ConfigError):
-        DirectionSpec(**values)  # type: ignore[arg-type]
+        OneWayLinkSpec(**values)  # type: ignore[arg-type]
 
 
 def test_single_spec_applies_to_all_workers() -> None:
@@ -203,7 +203,7 @@ def test_a_wrong_number_of_specs_names_both_numbers() -> None:
 def test_delay_distributions_have_expected_mean_and_range(
     distribution: str, mean_s: float, low_s: float, high_s: float
 ) -> None:
-    direction = DirectionSpec(0.1, 0.01, None, distribution)
+    direction = OneWayLinkSpec(0.1, 0.01, None, distribution)
     rng = random.Random(1)
     samples = [direction.sample_delay_s(rng) for _ in range(20_000)]
     assert statistics.fmean(samples) == pytest.approx(mean_s, abs=0.0005)
@@ -213,6 +213,6 @@ def test_delay_distributions_have_expected_mean_and_range(
 
 
 def test_delays_are_never_negative() -> None:
-    direction = DirectionSpec(0.001, 0.05, None, "normal")
+    direction = OneWayLinkSpec(0.001, 0.05, None, "normal")
     rng = random.Random(1)
     assert min(direction.sample_delay_s(rng) for _ in range(1000)) == 0.0

@@ -30,9 +30,9 @@ from hypothesis import strategies as st
 
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_lab.link_process import run_link
-from loscar_netem.link_model import DirectionModel
-from loscar_netem.link_spec import DirectionSpec, LinkSpec
-from loscar_netem.proxy import LinkFarm, LinkProxy
+from loscar_netem.link_model import OneWayLinkModel
+from loscar_netem.link_spec import LinkSpec, OneWayLinkSpec
+from loscar_netem.proxy import LinkProxy, LinkProxyGroup
 from loscar_proto.rpc.address import parse_address
 
 T = TypeVar("T")
@@ -112,27 +112,33 @@ async def connect(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter
 
 
 def test_bytes_are_serialized_then_delayed() -> None:
-    model = DirectionModel(DirectionSpec(0.1, 0.0, 1000.0), (), random.Random(1))
-    assert model.transit(5.0, 500) == pytest.approx(5.6)
-    assert model.transit(5.0, 500) == pytest.approx(6.1)  # Queued behind the first transfer.
-    assert model.transit(5.0, 0) == pytest.approx(6.1)  # Keeps its place in the queue but uses no bandwidth.
-    assert model.transit(9.0, 500) == pytest.approx(9.6)  # Idle time earns no credit.
+    model = OneWayLinkModel(OneWayLinkSpec(0.1, 0.0, 1000.0), (), random.Random(1))
+    assert model.compute_arrival_time(5.0, 500) == pytest.approx(5.6)
+    assert model.compute_arrival_time(5.0, 500) == pytest.approx(6.1)  # Queued behind the first transfer.
+    assert model.compute_arrival_time(5.0, 0) == pytest.approx(
+        6.1
+    )  # Keeps its place in the queue but uses no bandwidth.
+    assert model.compute_arrival_time(9.0, 500) == pytest.approx(9.6)  # Idle time earns no credit.
 
 
 def test_outage_pauses_serialization_and_holds_arrivals() -> None:
-    model = DirectionModel(DirectionSpec(0.1, 0.0, 1000.0), [(10.0, 12.0), (11.0, 13.0)], random.Random(1))
-    assert model.transit(9.95, 10) == pytest.approx(13.0)  # Sent before the outage, but would arrive during it.
-    assert model.transit(9.97, 100) == pytest.approx(13.17)  # 30 ms are sent before the outage and the rest after it.
-    assert model.transit(11.0, 0) == pytest.approx(13.17)
-    assert model.transit(14.0, 100) == pytest.approx(14.2)
+    model = OneWayLinkModel(OneWayLinkSpec(0.1, 0.0, 1000.0), [(10.0, 12.0), (11.0, 13.0)], random.Random(1))
+    assert model.compute_arrival_time(9.95, 10) == pytest.approx(
+        13.0
+    )  # Sent before the outage, but would arrive during it.
+    assert model.compute_arrival_time(9.97, 100) == pytest.approx(
+        13.17
+    )  # 30 ms are sent before the outage and the rest after it.
+    assert model.compute_arrival_time(11.0, 0) == pytest.approx(13.17)
+    assert model.compute_arrival_time(14.0, 100) == pytest.approx(14.2)
 
 
 def test_the_same_seed_gives_the_same_jitter() -> None:
-    spec = DirectionSpec(0.1, 0.05)
-    one, same, other = (DirectionModel(spec, (), random.Random(seed)) for seed in (1, 1, 2))
-    samples = [one.transit(0.0, 1) for _ in range(10)]
-    assert samples == [same.transit(0.0, 1) for _ in range(10)]
-    assert samples != [other.transit(0.0, 1) for _ in range(10)]
+    spec = OneWayLinkSpec(0.1, 0.05)
+    one, same, other = (OneWayLinkModel(spec, (), random.Random(seed)) for seed in (1, 1, 2))
+    samples = [one.compute_arrival_time(0.0, 1) for _ in range(10)]
+    assert samples == [same.compute_arrival_time(0.0, 1) for _ in range(10)]
+    assert samples != [other.compute_arrival_time(0.0, 1) for _ in range(10)]
 
 
 @given(
@@ -142,11 +148,11 @@ def test_the_same_seed_gives_the_same_jitter() -> None:
 @settings(max_examples=100, deadline=None)
 def test_the_rate_is_never_exceeded(sends: list[tuple[float, int]], outages: list[tuple[float, float]]) -> None:
     windows = [(begin_s, begin_s + length_s) for begin_s, length_s in outages]
-    model = DirectionModel(DirectionSpec(0.0, 0.0, 10_000.0), windows, random.Random(1))
+    model = OneWayLinkModel(OneWayLinkSpec(0.0, 0.0, 10_000.0), windows, random.Random(1))
     now_s = previous_s = 0.0
     for wait_s, n_bytes in sends:
         now_s += wait_s
-        arrival_s = model.transit(now_s, n_bytes)
+        arrival_s = model.compute_arrival_time(now_s, n_bytes)
         assert arrival_s >= now_s + n_bytes / 10_000 - 1e-9
         assert arrival_s >= previous_s - 1e-9
         assert not any(begin_s <= arrival_s < end_s for begin_s, end_s in windows)
@@ -462,7 +468,7 @@ def test_cut_affects_only_one_direction(direction: str, loop: Loop) -> None:
             assert await reader.readexactly(1) == b"a"
             passed = (link.bytes_up, link.bytes_down)
             cut_at = time.monotonic()
-            link.cut(0.2, up=direction == "up", down=direction == "down")
+            link.start_outage(0.2, up=direction == "up", down=direction == "down")
             writer.write(b"b")
             if direction == "down":
                 await until(lambda: link.bytes_up == passed[0] + 1)
@@ -766,7 +772,7 @@ def test_link_farm_gives_each_worker_its_own_link(loop: Loop) -> None:
     specs = [LinkSpec.parse(f"rtt={ms}ms") for ms in (10, 40, 80)]
 
     async def main() -> None:
-        async with serving(reply_with_time) as port, LinkFarm("127.0.0.1", port, specs) as farm:
+        async with serving(reply_with_time) as port, LinkProxyGroup("127.0.0.1", port, specs) as farm:
             trips = await asyncio.gather(*(delays_s(link.address[1], [], 12) for link in farm.links))
             for trip, spec in zip(trips, specs, strict=True):
                 assert trip[2] == pytest.approx(spec.rtt_s, abs=0.006)

@@ -27,14 +27,14 @@ from loscar_core.protocol.history import Position, TermHistory
 from loscar_core.protocol.inclusion import InclusionEntry, InclusionTable
 from loscar_core.protocol.layout import Layout, Shard, TensorSpec
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_core.worker import effects as we
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import config_from_pb, config_to_pb
 from loscar_proto.convert.messages import (
@@ -229,7 +229,7 @@ def test_every_protobuf_body_has_message_class() -> None:
 
 
 def test_long_detail_text_is_truncated() -> None:
-    long = m.Leave(m.Reason.FAILED, "x" * 5000)
+    long = m.Leave(m.LeaveReason.FAILED, "x" * 5000)
     decoded = decode_worker_message(encode_worker_message(long))
     assert isinstance(decoded, m.Leave)
     assert len(decoded.detail) == 500
@@ -338,7 +338,7 @@ class MeteredRun:
         limits = ServerLimits(
             min_workers=workers, worker_timeout_s=1e6, round_timeout_s=1e6, max_workers=max(workers, 1)
         )
-        self.machine = ServerMachine(config, limits, b"r" * 16, 0.0)
+        self.machine = ServerStateMachine(config, limits, b"r" * 16, 0.0)
         layout = Layout(
             (TensorSpec("w", (dimension,), "float32"),),
             (TensorSpec("s", (num_buffer_values,), "float32"),) if num_buffer_values else (),
@@ -348,11 +348,11 @@ class MeteredRun:
         self.commit = 0
         self.opened: dict[int, we.RoundOpened] = {}
         self._queue: deque[tuple[int, bytes]] = deque()
-        self.engines: list[WorkerEngine] = []
+        self.engines: list[WorkerStateMachine] = []
         for slot in range(workers):
             start = np.zeros(dimension, np.float32)
             buffers = np.ones(num_buffer_values, np.float32)
-            engine = WorkerEngine(f"w{slot}", (slot + 1).to_bytes(16, "big"), layout, start, buffers, slot=slot)
+            engine = WorkerStateMachine(f"w{slot}", (slot + 1).to_bytes(16, "big"), layout, start, buffers, slot=slot)
             if late:
                 anchor = engine.anchor
                 anchor.position, anchor.members = Position(LATE, LATE), workers
@@ -364,7 +364,7 @@ class MeteredRun:
         for slot, engine in enumerate(self.engines):
             self._send(slot, engine.make_hello())
         self.deliver_all()
-        assert self.machine.phase is Phase.RUNNING
+        assert self.machine.phase is ServerPhase.RUNNING
         assert len(self.opened) == workers
 
     def _send(self, slot: int, message: m.WorkerMessage) -> None:
@@ -378,11 +378,11 @@ class MeteredRun:
         while self._queue:
             slot, raw = self._queue.popleft()
             for effect in self.machine.on_message(slot, decode_worker_message(raw), 1e7):
-                assert not isinstance(effect, fx.Close), effect
-                if isinstance(effect, fx.Send):
+                assert not isinstance(effect, fx.CloseStream), effect
+                if isinstance(effect, fx.SendToPeers):
                     self._deliver(effect)
 
-    def _deliver(self, send: fx.Send) -> None:
+    def _deliver(self, send: fx.SendToPeers) -> None:
         raw = encode_server_message(send.message)
         message = decode_server_message(raw)
         if isinstance(message, m.AggregateChunk):
@@ -422,9 +422,9 @@ SIZES = [
     (64, 1000, 1),
     (64, 20000, 1000),
     (300, 1000, 10),
-    (2, Sizes().max_bucket_size * 3, Sizes().max_bucket_size),
-    (3, Sizes().max_bucket_size * 3, Sizes().max_bucket_size + 1),
-    (2, Sizes().max_bucket_size * 3, Sizes().max_bucket_size * 2 + 12345),
+    (2, TransferSizes().max_bucket_size * 3, TransferSizes().max_bucket_size),
+    (3, TransferSizes().max_bucket_size * 3, TransferSizes().max_bucket_size + 1),
+    (2, TransferSizes().max_bucket_size * 3, TransferSizes().max_bucket_size * 2 + 12345),
 ]
 
 
@@ -499,7 +499,7 @@ def test_top_k_round_costs_little_more_than_values_and_indices(
     run.round()
     choices = math.lgamma(dimension + 1) - math.lgamma(coordinates + 1) - math.lgamma(dimension - coordinates + 1)
     values, indices = payload_size(wire_dtype, coordinates), choices / math.log(2) / 8
-    num_buckets = -(-dimension // Sizes().top_k_bucket_size)
+    num_buckets = -(-dimension // TransferSizes().top_k_bucket_size)
     limit = 1.01 * values + 1.1 * indices + num_buckets * (64 + math.ceil(workers / 8))
     for slot in range(workers):
         sent = sum(run.up[slot, bucket] for bucket in range(num_buckets))

@@ -40,13 +40,13 @@ from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import AggregateChunk
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
-from loscar_core.server.phases.handler import Phase
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.server.phases.handler import ServerPhase
 from loscar_proto.formats.checkpoint import encode_server_state
-from loscar_proto.rpc.admin_client import Client
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_server.checkpoint import CheckpointStore, PartialCheckpoint, read_checkpoint
 from loscar_server.config import ServerOptions
@@ -71,12 +71,12 @@ def contribute(server: Desk, rounds: int) -> Desk:
     return server
 
 
-def trained_server(rounds: int = 5, sizes: Sizes = Sizes()) -> Desk:
+def trained_server(rounds: int = 5, sizes: TransferSizes = TransferSizes()) -> Desk:
     """Return a server in the middle of a run whose aggregates are quantized."""
     return contribute(Desk(dimension=40, statistics=3, config=SPARSE, sizes=sizes).start(1, 2), rounds)
 
 
-def state_of(machine: ServerMachine) -> SavedState:
+def state_of(machine: ServerStateMachine) -> SavedState:
     *_, saved = machine.iter_saved_state()
     assert saved is not None
     return saved
@@ -194,7 +194,7 @@ def test_full_disk_evicts_oldest_checkpoint(
 
 def test_incremental_copy_is_consistent_with_one_commit() -> None:
     """Each step copies one block, and the result includes the rounds that were committed in between."""
-    server = trained_server(5, Sizes(checkpoint_block_size=4))
+    server = trained_server(5, TransferSizes(checkpoint_block_size=4))
     copying = server.machine.iter_saved_state()
     for _ in range(10):
         assert next(copying) is None
@@ -219,7 +219,7 @@ def test_copy_of_large_model_uses_no_anonymous_memory(tmp_path: Path) -> None:
 
     with open_store(tmp_path) as checkpoints:
         before, files = anonymous_bytes(), list(tmp_path.iterdir())
-        copy = checkpoints.allocate_copy(1 << 25)
+        copy = checkpoints.allocate_file_backed_array(1 << 25)
         assert copy is not None
         copy[:] = 1
         assert anonymous_bytes() - before < copy.nbytes / 10
@@ -256,7 +256,7 @@ def test_allocate_copy_falls_back_to_memory_without_directory(tmp_path: Path) ->
     """Fetching the model must still work, because it may be the only way to save the run."""
     with open_store(tmp_path / "gone") as checkpoints:
         shutil.rmtree(checkpoints.directory)
-        assert checkpoints.allocate_copy(1 << 25) is None  # The caller then copies it in memory.
+        assert checkpoints.allocate_file_backed_array(1 << 25) is None  # The caller then copies it in memory.
 
 
 def test_truncation_at_any_offset_is_detected(tmp_path: Path, two_states: list[SavedState]) -> None:
@@ -325,12 +325,12 @@ def test_final_ranges_are_written_ahead_of_last_checkpoint(tmp_path: Path, two_s
     vector = newer.replica.vector
     with open_store(tmp_path) as checkpoints:
         for index_range in slice(14, 21), slice(0, 7), slice(35, 40):
-            checkpoints.write_final_range(vector, index_range)
+            checkpoints.write_final_parameter_range(vector, index_range)
         assert states_equal(read_checkpoint(checkpoints.write(older)), older)
         path = checkpoints.write(newer)
         assert states_equal(read_checkpoint(path), newer)
         assert states_equal(read_checkpoint(checkpoints.write(newer)), newer)
-        checkpoints.write_final_range(vector, slice(0, 7))
+        checkpoints.write_final_parameter_range(vector, slice(0, 7))
     assert not list(tmp_path.glob("*.part"))
 
 
@@ -344,9 +344,9 @@ def test_last_checkpoint_is_written_in_full_if_writing_ahead_fails(
     with open_store(tmp_path) as checkpoints:
         for name in "write_range", "write_remaining":
             with monkeypatch.context() as patch:
-                checkpoints.write_final_range(state.replica.vector, slice(0, 7))
+                checkpoints.write_final_parameter_range(state.replica.vector, slice(0, 7))
                 patch.setattr(PartialCheckpoint, name, full)
-                checkpoints.write_final_range(state.replica.vector, slice(7, 14))
+                checkpoints.write_final_parameter_range(state.replica.vector, slice(7, 14))
                 assert states_equal(read_checkpoint(checkpoints.write(state)), state)
     assert not list(tmp_path.glob("*.part"))
 
@@ -433,7 +433,7 @@ def test_kill_during_write_leaves_intact_checkpoint(
 
 def resumed_server(saved: SavedState, **limits: Any) -> Desk:
     server = Desk(dimension=40, statistics=3, config=SPARSE, limits=limits)
-    server.machine = ServerMachine(RunConfig(), server.machine.limits, b"x" * 16, server.now, saved)
+    server.machine = ServerStateMachine(RunConfig(), server.machine.limits, b"x" * 16, server.now, saved)
     return server
 
 
@@ -458,14 +458,14 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     with open_store(tmp_path) as checkpoints:
         server = resumed_server(read_checkpoint(checkpoints.write(state_of(original.machine))))
     assert server.machine.run_id == original.machine.run_id
-    assert server.machine.phase is Phase.RECOVERING
+    assert server.machine.phase is ServerPhase.RECOVERING
     for peer in (1, 2):
         server.hello(peer)
     server.tick(server.now + 5)
     assert server.position == original.position
     server.ready(1, 2)
     server.tick(server.now + 5)
-    assert server.machine.phase is Phase.RUNNING
+    assert server.machine.phase is ServerPhase.RUNNING
     assert server.machine.term == original.machine.term + 1
     before = [len(d.got(1, AggregateChunk)) for d in (original, server)]
     for target in (original, server):
@@ -504,8 +504,8 @@ def test_resume_restores_run_time_and_config_but_allows_new_end() -> None:
     server.tick(server.now + 5)
     assert server.machine.elapsed_s(server.now) == pytest.approx(saved.elapsed_s)
     contribute(server, 2)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.plan.kind is RoundKind.FINAL
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.plan.kind is RoundKind.FINAL
 
 
 def test_newer_worker_state_takes_precedence_over_checkpoint() -> None:
@@ -544,7 +544,7 @@ def test_recovery_waits_if_single_worker_is_ahead_of_checkpoint() -> None:
     join_with_state(server, 1, newer)
     server.tick(server.now + 30)
     assert server.machine.replica is None
-    assert server.machine.phase is Phase.RECOVERING
+    assert server.machine.phase is ServerPhase.RECOVERING
 
 
 def test_new_term_exceeds_term_of_unreadable_checkpoint(tmp_path: Path, two_states: list[SavedState]) -> None:
@@ -589,7 +589,7 @@ def test_contributions_are_counted_once_after_resume(ahead: bool) -> None:
         assert any(w.engine.anchor.position.round < saved.replica.position.round for w in cluster.workers)
     kept = saved.replica.position.round
     cluster.kill_server()
-    machine = cluster.server = ServerMachine(config, limits, RUN, cluster.now, saved)
+    machine = cluster.server = ServerStateMachine(config, limits, RUN, cluster.now, saved)
     cluster.connect_all()
     cluster.run()
     cluster.check_end()
@@ -651,7 +651,7 @@ def test_slow_write_does_not_block_server_and_writes_never_overlap(
         process = running_process(tmp_path, 0.05)
         address = await process.start()
         assert await asyncio.to_thread(writing.wait, DEADLINE_S)
-        client = Client(address, ClientSecurity())
+        client = AdminClient(address, ClientSecurity())
         assert (await client.status()).round == 2
         contribute(scripted_driver(process), 3)
         assert (await client.status()).round == 5
@@ -730,13 +730,13 @@ def test_periodic_checkpoint_is_skipped_during_final_rounds(tmp_path: Path, writ
 
 def test_final_state_of_large_model_is_saved_range_by_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     final_ranges: list[slice] = []
-    real = CheckpointStore.write_final_range
+    real = CheckpointStore.write_final_parameter_range
 
     def record_range(self: CheckpointStore, vector: np.ndarray, index_range: slice) -> None:
         final_ranges.append(index_range)
         real(self, vector, index_range)
 
-    monkeypatch.setattr(CheckpointStore, "write_final_range", record_range)
+    monkeypatch.setattr(CheckpointStore, "write_final_parameter_range", record_range)
     limits = ServerLimits(worker_timeout_s=1e6, sizes=SMALL)
 
     async def scenario() -> SavedState:
@@ -745,9 +745,11 @@ def test_final_state_of_large_model_is_saved_range_by_range(tmp_path: Path, monk
         server = scripted_driver(process)
         server.start(1, 2)
         process.service._apply_effects(process.service.machine.request_stop("enough", server.now))
-        while process.service.machine.phase is not Phase.FINISHED:
+        while process.service.machine.phase is not ServerPhase.FINISHED:
             for peer in 1, 2:
-                for message in [server.contribution(part=p.index) for p in process.service.machine.open_round.buckets]:  # type: ignore[union-attr]
+                for message in [
+                    server.contribution(part=p.index) for p in process.service.machine.current_round.buckets
+                ]:  # type: ignore[union-attr]
                     process.service._apply_effects(process.service.machine.on_message(peer, message, server.now))
         await asyncio.wait_for(process.service.finished.wait(), DEADLINE_S)
         await process.close()
@@ -908,7 +910,7 @@ def test_run_finishes_only_after_final_checkpoint_is_written(tmp_path: Path, mon
         for _ in range(3):
             before = worker.session.rtt_s
             await asyncio.to_thread(wait_until, lambda b=before: worker.session.rtt_s != b, "a heartbeat reply arrives")
-        client = Client(address, ClientSecurity())
+        client = AdminClient(address, ClientSecurity())
         assert not training.done()
         assert (await client.status()).phase == "running"
         live = process.service.machine.replica

@@ -19,7 +19,7 @@ from scraping import Scrape, check_conventions
 from scripted_server import Desk
 
 from loscar_core.errors import MalformedMessageError, RejectedError
-from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
+from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
@@ -40,7 +40,7 @@ class MeteredServer(Desk):
     def _carry(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
         result = super()._carry(effects)
         for effect in effects:
-            if not isinstance(effect, (fx.Send, fx.Close)):
+            if not isinstance(effect, (fx.SendToPeers, fx.CloseStream)):
                 self.metrics.record(effect)
         return result
 
@@ -86,7 +86,7 @@ def test_every_contribution_has_exactly_one_outcome() -> None:
         server.send(6, server.contribution(part=0))
         server.drop(6)
         server.send(7, server.contribution(values=np.full(8, np.nan, np.float32).tobytes()))
-        server.send(8, Leave(Reason.FAILED, "worker error"))
+        server.send(8, Leave(LeaveReason.FAILED, "worker error"))
         assert server.contributions() == {}, "nothing is counted while the round is open"
         server.tick(opened + 100)  # Worker 9 has sent nothing.
         assert server.round == 1
@@ -140,11 +140,11 @@ def test_reopened_round_counts_only_its_new_members() -> None:
             server.ready(newcomer)
         server.drop(1)
         server.drop(2)
-        assert server.machine.open_round is not None
-        assert server.machine.open_round.reopened
-        assert server.machine.open_round.members == 2
+        assert server.machine.current_round is not None
+        assert server.machine.current_round.reopened
+        assert server.machine.current_round.members == 2
         server.contribute(3)
-        server.send(4, Leave(Reason.LEFT))
+        server.send(4, Leave(LeaveReason.LEFT))
         assert server.round == 1
         assert server.contributions() == {("included", "complete"): 1, ("missed", "left"): 1}
 
@@ -176,7 +176,7 @@ def test_outcomes_add_up_under_random_events(seed: int) -> None:
                 ["bucket"] * 6 + ["all"] * 4 + ["join", "ready", "ready", "drop", "leave", "break", "late"]
             )
             peer = rng.choice(sorted(peers)) if peers else 0
-            current = server.machine.open_round
+            current = server.machine.current_round
             assert current is not None
             if action == "join" or not peers:
                 peer = next(names)
@@ -194,7 +194,7 @@ def test_outcomes_add_up_under_random_events(seed: int) -> None:
             elif action == "drop":
                 server.drop(peer)
             elif action == "leave":
-                server.send(peer, Leave(rng.choice([Reason.LEFT, Reason.FAILED])))
+                server.send(peer, Leave(rng.choice([LeaveReason.LEFT, LeaveReason.FAILED])))
             elif action == "break":
                 server.send(peer, server.contribution(checksum=0))
             else:
@@ -249,7 +249,7 @@ def test_gauges_match_server_machine_state() -> None:
         assert metrics.value("loscar_server_round") == 1
         assert metrics.value("loscar_server_term") == 1
         assert metrics.value("loscar_server_num_parameters") == 100
-        assert metrics.value("loscar_server_round_coordinates") == server.machine.config.requested_count(100)
+        assert metrics.value("loscar_server_round_coordinates") == server.machine.config.requested_num_coordinates(100)
         assert metrics.value("loscar_server_max_deadline_seconds") == 100
         assert metrics.value("loscar_server_round_open_seconds") >= 0
         assert metrics.value("loscar_server_mean_loss") == 2
@@ -261,7 +261,7 @@ def test_gauges_match_server_machine_state() -> None:
 def test_rounds_are_counted_by_kind() -> None:
     with metered_server(config={"rounds": 3}) as server:
         server.start(1)
-        while server.machine.open_round is not None:
+        while server.machine.current_round is not None:
             server.contribute(1)
         metrics = server.scrape()
         kinds = {dict(labels)["kind"]: n for labels, n in metrics.nonzero("loscar_server_rounds_total").items()}
@@ -288,7 +288,7 @@ def test_number_of_series_does_not_depend_on_peers() -> None:
         server.contribute(1)
         server.contribute(2)
         running = server.scrape().series
-        reasons = [r for r in Reason if r is not Reason.FINISHED]
+        reasons = [r for r in LeaveReason if r is not LeaveReason.FINISHED]
         for peer in range(10, 310):
             server.hello(peer, name=f"worker-{peer}-{'x' * (peer % 50)}")
             server.send(peer, Leave(reasons[peer % len(reasons)], f"detail {peer}"))
@@ -319,7 +319,7 @@ def test_labels_come_from_fixed_lists() -> None:
     kinds = {dict(labels)["kind"] for name, labels in metrics.series if name == "loscar_server_rejections_total"}
     assert kinds == set(ERROR_LABELS)
     left = {dict(labels)["reason"] for name, labels in metrics.series if name == "loscar_server_departures_total"}
-    assert left == {reason.value for reason in Reason}
+    assert left == {reason.value for reason in LeaveReason}
 
 
 def test_nothing_is_collected_after_event_loop_closes() -> None:

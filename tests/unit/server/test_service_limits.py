@@ -18,7 +18,7 @@ from raw_client import PREFACE, HandWorker, Http2, RawStream, engine_of
 from short_timeouts import FETCHES
 
 from loscar_core.errors import RejectedError
-from loscar_core.protocol.messages import Goodbye, Heartbeat, Reason, Welcome
+from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, Welcome
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_worker_message
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
@@ -143,7 +143,7 @@ def test_silent_member_loses_its_lease(run: LiveRun) -> None:
         assert isinstance(stream.read(), Welcome)
         while not isinstance(message := stream.read(), Goodbye):
             pass
-        assert message.reason is Reason.LEASE_EXPIRED
+        assert message.reason is LeaveReason.LEASE_EXPIRED
         code, _ = stream.status()
         assert code is grpc.StatusCode.OK
     assert "silent" not in run.members()

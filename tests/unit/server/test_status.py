@@ -13,7 +13,7 @@ from loscar_cli.monitor.dashboard.history import History
 from loscar_cli.monitor.progress_table import status_table
 from loscar_cli.monitor.trackers import status_scalars
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.messages import Heartbeat, Leave, Reason, WorkerReport
+from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
 from loscar_core.server.status import MemberStatus, RunStatus, build_status
 from loscar_proto.convert.status_json import from_json, to_json
 
@@ -26,7 +26,7 @@ def test_status_reflects_server_state_and_round_trips_through_json() -> None:
         server.tick(server.now + 2.0)
         server.send(1, Heartbeat(0, 0, report))
     server.contribute(1)
-    server.send(3, Leave(Reason.LEFT, "enough"))
+    server.send(3, Leave(LeaveReason.LEFT, "enough"))
     status = build_status(server.machine, server.now, bytes_in=1 << 40)
     assert from_json(to_json(status)) == status
     first, second = status.members

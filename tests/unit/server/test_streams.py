@@ -12,7 +12,7 @@ from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.layout import Layout, TensorSpec
 from loscar_core.protocol.messages import Hello
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.machine import ServerMachine
+from loscar_core.server.machine import ServerStateMachine
 from loscar_proto.convert.messages import encode_worker_message
 from loscar_server.service import ParameterService
 
@@ -59,10 +59,10 @@ def test_cancellation_during_stream_shutdown_leaves_no_member(turns: int) -> Non
     """The peer half-closes the stream and cancels the call `turns` iterations of the event loop later."""
 
     async def scenario() -> None:
-        machine = ServerMachine(RunConfig(), ServerLimits(), b"r" * 16, time.monotonic())
+        machine = ServerStateMachine(RunConfig(), ServerLimits(), b"r" * 16, time.monotonic())
         service = ParameterService(machine, None, lambda _: None)
         peer = FakePeer()
-        handler = asyncio.create_task(service.train(peer, peer))  # type: ignore[arg-type]
+        handler = asyncio.create_task(service.handle_train_stream(peer, peer))  # type: ignore[arg-type]
         writing = asyncio.create_task(peer.writing.wait())
         await asyncio.wait({handler, writing}, return_when=asyncio.FIRST_COMPLETED)
         assert not handler.done(), handler.exception()

@@ -26,7 +26,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
 aten = torch.ops.aten
@@ -81,7 +81,7 @@ def make_worker(view: FlatModel) -> SimulatedSync:
         np.zeros(view.layout.num_parameters, np.float32),
         np.zeros(view.layout.buffer_size, np.float32),
     )
-    engine = WorkerEngine("w", b"w" * 16, view.layout, values, buffer_values)
+    engine = WorkerStateMachine("w", b"w" * 16, view.layout, values, buffer_values)
     engine._run.config = RunConfig()
     return SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
 
@@ -97,7 +97,7 @@ def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, size, WireDtype.FLOAT32)
     zeros, buffer_values = np.zeros(size, np.float32), np.ones(view.layout.buffer_size, np.float32)
     accelerator.waits.clear()
-    worker.communicator.deliver(
+    worker.communicator.deliver_to_training_thread(
         [AggregateUpdate(plan, None, zeros, zeros + 1, None, buffer_values, contributed=False, fully_included=False)]
     )
     worker.primary.merge_pending()
@@ -114,7 +114,7 @@ def test_catch_up_works_on_a_device_without_float64() -> None:
     """After a long absence, the worker compares its progress with that of the others."""
     view = FlatModel(make_model())
     worker, zeros = make_worker(view), np.zeros(view.layout.num_parameters, np.float32)
-    worker.communicator.deliver([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
+    worker.communicator.deliver_to_training_thread([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
     worker.primary.merge_pending()
     assert not worker.mailbox.updates
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError, ModelMismatchError
 from loscar_core.protocol.layout import require_same_layout
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 
 
 class Buffers(nn.Module):
@@ -131,10 +131,10 @@ def test_keras_non_trainable_variable_is_a_buffer() -> None:
 
 
 def test_buffers_above_the_size_limits_are_compared_as_frozen() -> None:
-    layout = FlatModel(Buffers(), sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70))).layout
+    layout = FlatModel(Buffers(), sizes=TransferSizes(memory=MemoryLimits(synced_buffer_budget=70))).layout
     assert {spec.name for spec in layout.frozen} == {"places"}
     layout = FlatModel(
-        Buffers(), sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70, max_integer_buffer_size=4))
+        Buffers(), sizes=TransferSizes(memory=MemoryLimits(synced_buffer_budget=70, max_integer_buffer_size=4))
     ).layout
     assert {spec.name for spec in layout.frozen} >= {"order"}
 
@@ -162,13 +162,13 @@ def test_default_dtype_and_device_do_not_affect_the_flat_model() -> None:
     """Scripts set these defaults to build a model in bfloat16 or on a GPU."""
     model = frozen(torch.randn(5000))
     usual, values = (
-        FlatModel(model, sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70))).layout,
+        FlatModel(model, sizes=TransferSizes(memory=MemoryLimits(synced_buffer_budget=70))).layout,
         FlatModel(model).read_parameters(),
     )
     try:
         torch.set_default_dtype(torch.bfloat16)
         torch.set_default_device("meta")
-        view = FlatModel(model, sizes=Sizes(memory=MemoryLimits(synced_buffer_budget=70)))
+        view = FlatModel(model, sizes=TransferSizes(memory=MemoryLimits(synced_buffer_budget=70)))
         assert view.layout == usual
         assert np.array_equal(view.read_parameters(), values)
         view.load_parameters(np.arange(6, dtype=np.float32))

@@ -21,7 +21,7 @@ from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection, SweepIndex
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.memory_policy import MAX_FULL_SYNC_ROUNDS
-from loscar_core.worker.effects import RoundResolved
+from loscar_core.worker.effects import ContributionsResolved
 
 NUM_PARAMETERS, MAX_OVERHEAD = 124_000_000, 0.05
 
@@ -74,7 +74,7 @@ def test_merging_copying_and_loading_need_little_device_memory(dtype: torch.dtyp
             view.update_values(
                 selection,
                 PreparedUpdate(
-                    RoundResolved(0), 0.0, selection, view.split_by_storage(selection, values), keep
+                    ContributionsResolved(0), 0.0, selection, view.group_indices_by_flat_tensor(selection, values), keep
                 ).apply_to,
             )
         assert bool(keep) <= merging.peak_bytes <= MAX_OVERHEAD * model[0].nbytes

@@ -14,7 +14,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, ModelChangedError
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 
 
 class Mixed(nn.Module):
@@ -82,7 +82,7 @@ def test_gather_and_update_match_plain_indexing(module: Mixed, count: int | None
     assert np.array_equal(view.gather(selected).values(), expected[indexer].numpy())
 
     values = rng.normal(size=dimension if count is None else count).astype(np.float32)
-    per_storage = view.split_by_storage(selected, values)
+    per_storage = view.group_indices_by_flat_tensor(selected, values)
     view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
     expected[indexer] = torch.from_numpy(values)
     # Values are rounded once, when they are stored.
@@ -139,7 +139,7 @@ def test_reassigned_parameter_data_is_reattached_with_its_values(module: Mixed) 
         for p in module.parameters():
             p.data = p.data + 1
 
-    view = FlatModel(module, sizes=Sizes(merge_block_size=4, gather_block_size=4))
+    view = FlatModel(module, sizes=TransferSizes(merge_block_size=4, gather_block_size=4))
     before = plain_vector(module).numpy()
     for _ in view.update_incrementally(view.select(None), lambda live, *_: live * 1, lambda: True):
         reassign_data()
@@ -187,7 +187,7 @@ def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch
     size = 1000 // len(dtypes)
     for i, dtype in enumerate(dtypes):
         module.register_parameter(f"w{i}", nn.Parameter(torch.randn(size, dtype=dtype)))
-    view = FlatModel(module, sizes=Sizes(merge_block_size=block_size))
+    view = FlatModel(module, sizes=TransferSizes(merge_block_size=block_size))
     indices = dict(selections(1000))[kind]
     positions = np.arange(1000) if indices is None else np.array(indices)
     plain = plain_vector(module).numpy()
@@ -196,7 +196,7 @@ def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch
     assert np.array_equal(view.gather(selected).values(), plain[positions])
     copied = view.gather(selected)
     values = np.random.default_rng(1).normal(size=positions.size).astype(np.float32)
-    per_storage = view.split_by_storage(selected, values)
+    per_storage = view.group_indices_by_flat_tensor(selected, values)
     block_sizes: list[int] = []
 
     def add_values(live: Tensor, storage: int, block: slice) -> Tensor:
@@ -213,7 +213,7 @@ def test_all_selection_types_read_and_update_the_same_values(dtypes: tuple[torch
     assert sum(block_sizes) == positions.size
     assert max(block_sizes) <= block_size
     assert np.array_equal(copied.values(), plain[positions]), "the copy changed with the model"
-    per_storage = view.split_by_storage(selected, plain[positions])
+    per_storage = view.group_indices_by_flat_tensor(selected, plain[positions])
     view.update_values(selected, lambda _, storage, block: per_storage[storage][block])
     assert np.array_equal(view.read_parameters(), plain)
 

@@ -11,17 +11,17 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._sync.model_sync import MIN_TIME_SLICE_S
+from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S
 from loscar._sync.round_reporter import SessionHooks
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, CorrectionUpdate, ModelUpdate
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE = 200
@@ -32,7 +32,7 @@ BLOCK_SIZE, BLOCKS_PER_SLICE = 8, 4
 def ticking_clock() -> Callable[[], float]:
     """Return a clock that advances by a fraction of a time slice whenever it is read."""
     ticks = count()
-    return lambda: next(ticks) * MIN_TIME_SLICE_S / BLOCKS_PER_SLICE
+    return lambda: next(ticks) * MIN_MERGE_TIME_BUDGET_S / BLOCKS_PER_SLICE
 
 
 class Worker(SimulatedSync):
@@ -45,8 +45,8 @@ class Worker(SimulatedSync):
     def __init__(self, clock: Callable[[], float]) -> None:
         self.model = nn.ParameterList(torch.zeros(SIZE // 2, dtype=dtype) for dtype in (torch.float32, torch.float64))
         self.records: list[RoundRecord] = []
-        view = FlatModel(self.model, sizes=Sizes(merge_block_size=BLOCK_SIZE))
-        engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
+        view = FlatModel(self.model, sizes=TransferSizes(merge_block_size=BLOCK_SIZE))
+        engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
         super().__init__(view, engine, lambda _: None, clock=clock, hooks=SessionHooks(self.records.append))
 
     def current_values(self) -> Floats:
@@ -81,7 +81,7 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
             updates += [CorrectionUpdate(None, values)]
             update = updates[rng.integers(len(updates))]
             for worker in (at_once, sliced):
-                worker.communicator.deliver([deepcopy(update)])
+                worker.communicator.deliver_to_training_thread([deepcopy(update)])
         for worker in (at_once, sliced):
             assert worker.advance_until_trainable()
         partial_merges += not np.array_equal(at_once.current_values(), sliced.current_values())
@@ -98,7 +98,7 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
 def test_slices_are_small_and_the_round_counts_after_the_last_one() -> None:
     worker, update = Worker(ticking_clock()), make_aggregate(1, SIZE, np.random.default_rng(0))
     update.new_anchor[:] = update.anchor + update.sent + 1  # Each coordinate changes by 1.
-    worker.communicator.deliver([update])
+    worker.communicator.deliver_to_training_thread([update])
     merged = []
     while worker.round == 0:
         assert not worker.records
@@ -113,6 +113,6 @@ def test_slices_are_small_and_the_round_counts_after_the_last_one() -> None:
 def test_merges_keep_up_with_rounds_that_follow_quickly() -> None:
     worker, rng = Worker(ticking_clock()), np.random.default_rng(0)
     for round_ in range(1, 300):
-        worker.communicator.deliver([make_aggregate(round_, SIZE, rng)])
+        worker.communicator.deliver_to_training_thread([make_aggregate(round_, SIZE, rng)])
         worker.advance_until_trainable()
         assert len(worker.mailbox.updates) < 20

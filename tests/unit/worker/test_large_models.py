@@ -21,10 +21,10 @@ from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
@@ -33,7 +33,7 @@ from loscar_server.checkpoint import CheckpointStore, read_checkpoint
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spilling to disk needs Linux")
 
 SIZE = 1 << 20
-SIZES = Sizes(
+SIZES = TransferSizes(
     max_partial_catch_up=0,
     snapshot_chunk_size=1 << 12,
     max_snapshot_growth=1,
@@ -63,7 +63,9 @@ class Pair:
         self.driver.layout, self.driver.vector = view.layout, np.linspace(1, 2, SIZE, dtype=np.float32)
         self.driver.start(1)
         state = view.layout, view.read_parameters(), view.read_buffers()
-        engine = WorkerEngine("w", b"w" * 16, *state, sizes=SIZES, array_pool=ArrayPool(allocate_in_temp_file_or_warn))
+        engine = WorkerStateMachine(
+            "w", b"w" * 16, *state, sizes=SIZES, array_pool=ArrayPool(allocate_in_temp_file_or_warn)
+        )
         self.worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
         self.peer = 1
         self.connect()
@@ -132,10 +134,10 @@ def test_aggregates_are_spilled_to_disk_during_a_long_step(
 
 
 def test_contributions_stay_encoded_while_waiting_for_a_late_worker() -> None:
-    def global_model(sizes: Sizes, models: float) -> bytes:
+    def global_model(sizes: TransferSizes, models: float) -> bytes:
         driver = Desk(dimension=SIZE, config=RANGES, sizes=sizes).start(*range(16))
-        assert driver.machine.open_round is not None
-        buckets, rng = driver.machine.open_round.buckets, np.random.default_rng(0)
+        assert driver.machine.current_round is not None
+        buckets, rng = driver.machine.current_round.buckets, np.random.default_rng(0)
         with assert_peak_memory(models * 4 * SIZE):
             for peer in reversed(range(16)):
                 for bucket in buckets:
@@ -161,7 +163,7 @@ def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> No
     path = checkpoints.write(state)
     checkpoints.close()
     with assert_peak_memory(0.1 * driver.vector.nbytes):
-        driver.machine = ServerMachine(RunConfig(), driver.machine.limits, RUN, driver.now, read_checkpoint(path))
+        driver.machine = ServerStateMachine(RunConfig(), driver.machine.limits, RUN, driver.now, read_checkpoint(path))
     driver.hello(2)
     while driver.member(2).replication.transfer is not None:
         driver.drained(2)

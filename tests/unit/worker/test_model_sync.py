@@ -1,4 +1,4 @@
-"""Tests of `ModelSync` with real models and a `ServerMachine`, without threads, sockets or real time."""
+"""Tests of `ModelSync` with real models and a `ServerStateMachine`, without threads, sockets or real time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torch import nn
 
 from loscar._sync import communicator
 from loscar._sync.communicator import make_status
-from loscar._sync.model_sync import MIN_TIME_SLICE_S, SyncOverrides
+from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S, SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
@@ -34,12 +34,12 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.messages import StopRun, WorkerMessage
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import MemoryLimits, Sizes
+from loscar_core.protocol.sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.effects import Close, Send
-from loscar_core.server.machine import ServerMachine
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.server.effects import CloseStream, SendToPeers
+from loscar_core.server.machine import ServerStateMachine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 
@@ -67,21 +67,21 @@ class Worker(SimulatedSync):
         send: Callable[[WorkerMessage], None],
         call_later: Callable[[float, Callable[[], None]], None],
         clock: Callable[[], float],
-        sizes: Sizes,
+        sizes: TransferSizes,
     ) -> None:
         self.model = nn.ParameterList(torch.ones(size, dtype=dtype) for dtype in dtypes)
         self.trained_slice = slice(0, 0)
         self.total_change = np.zeros(size * len(dtypes))
         view = FlatModel(self.model, sizes=sizes)
         state = view.layout, view.read_parameters(), view.read_buffers()
-        engine = WorkerEngine(
+        engine = WorkerStateMachine(
             name,
             name.encode().ljust(16, b"."),
             *state,
             sizes=sizes,
             array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )
-        overrides = SyncOverrides(sync_interval_s=1.0)
+        overrides = SyncScheduleOverrides(sync_interval_s=1.0)
         self.records: list[RoundRecord] = []
         hooks = SessionHooks(self.records.append)
         super().__init__(view, engine, send, overrides, clock=clock, call_later=call_later, hooks=hooks)
@@ -109,7 +109,7 @@ class Bench:
         size: int = 40,
         dtypes: Sequence[torch.dtype] = (torch.float32,),
         tick_s: float = 0.0,
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         **config: Any,
     ) -> None:
         self.now_s, self.tick_s = 0.0, tick_s
@@ -145,7 +145,7 @@ class Bench:
     def start_server(self) -> None:
         """Start a new server and connect all workers to it."""
         self.to_server.clear()
-        self.machine = ServerMachine(self.config, self.limits, RUN_ID, 0.0)
+        self.machine = ServerStateMachine(self.config, self.limits, RUN_ID, 0.0)
         for peer, worker in enumerate(self.workers):
             worker.on_disconnect()
             self.to_server.append((peer, worker.engine.make_hello()))
@@ -166,9 +166,9 @@ class Bench:
                 self.timers.append((due_s, callback))
         while self.to_server:
             peer, message = self.to_server.popleft()
-            for effect in [*self.machine.on_message(peer, message, 0.0), *self.machine.on_drained(peer, 0.0)]:
-                assert not isinstance(effect, Close), effect
-                for to in effect.peers if isinstance(effect, Send) else ():
+            for effect in [*self.machine.on_message(peer, message, 0.0), *self.machine.on_outbox_empty(peer, 0.0)]:
+                assert not isinstance(effect, CloseStream), effect
+                for to in effect.peers if isinstance(effect, SendToPeers) else ():
                     self.workers[to].receive(effect.message)
         for worker in self.workers:
             worker.has_joined or worker.try_join()
@@ -232,7 +232,9 @@ def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
     training.draining = True
     for index in (0, 1):
         shard = Shard(index, 2)
-        engine = WorkerEngine("w", bytes(16), view.layout, view.read_parameters(), view.read_buffers(), shard=shard)
+        engine = WorkerStateMachine(
+            "w", bytes(16), view.layout, view.read_parameters(), view.read_buffers(), shard=shard
+        )
         assert training.make_report(make_status(engine), is_primary=index == 0).done == (index == 0)
 
 
@@ -326,7 +328,7 @@ def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
     assert np.shares_memory(replaced[1], InPlaceMethod.given[-1].anchor)
     assert anchor.checksums()[1] is not None
     view = InPlaceMethod.given[-1].anchor
-    (merged,) = FlatModel.split_by_storage(worker.flat_model.select(slice(0, view.size)), view)
+    (merged,) = FlatModel.group_indices_by_flat_tensor(worker.flat_model.select(slice(0, view.size)), view)
     assert not np.shares_memory(merged.numpy(), view), "pending aggregates are summed in place"
 
 
@@ -334,7 +336,9 @@ def test_method_cannot_modify_arrays_that_the_worker_still_needs() -> None:
 def test_workers_learn_with_incremental_copies_and_merges() -> None:
     """Many steps pass between the first and the last coordinate of each copy and each merge."""
     config = {"density": 0.5, "local_steps": None, "rounds": 100, "wire_dtype": WireDtype.FLOAT32}
-    bench = Bench(3, tick_s=MIN_TIME_SLICE_S, sizes=Sizes(merge_block_size=3, gather_block_size=3), **config)
+    bench = Bench(
+        3, tick_s=MIN_MERGE_TIME_BUDGET_S, sizes=TransferSizes(merge_block_size=3, gather_block_size=3), **config
+    )
     for i, worker in enumerate(bench.workers):
         worker.trained_slice = slice(10 * i, 10 * i + 10)
     bench.deliver()
@@ -467,7 +471,7 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
 
 def test_low_precision_weights_merge_without_an_extra_copy_of_the_anchor() -> None:
     def peak(dtype: torch.dtype) -> int:
-        sizes = Sizes(max_bucket_size=1 << 12, memory=MemoryLimits(very_large_model_size=1))
+        sizes = TransferSizes(max_bucket_size=1 << 12, memory=MemoryLimits(very_large_model_size=1))
         bench = Bench(1, size=1 << 19, dtypes=[dtype], sizes=sizes, selection=SelectionKind.RANGE, density=0.25)
         (worker,) = bench.workers
         bench.deliver()
@@ -478,7 +482,7 @@ def test_low_precision_weights_merge_without_an_extra_copy_of_the_anchor() -> No
         tracemalloc.start()
         try:
             for effect in effects:
-                if isinstance(effect, Send):
+                if isinstance(effect, SendToPeers):
                     worker.receive(effect.message)
             assert worker.position.round == 1
             return tracemalloc.get_traced_memory()[1]

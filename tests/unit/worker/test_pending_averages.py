@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._sync.model_sync import SyncOverrides
+from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.round_reporter import SessionHooks
 from loscar._sync.shards import ShardedSync
 from loscar._torch.flat_model import FlatModel
@@ -21,7 +21,7 @@ from loscar_core.protocol.layout import Shard
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, ResetUpdate
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE, SWEEP_LENGTH = 40, 4
@@ -30,7 +30,7 @@ SIZE, SWEEP_LENGTH = 40, 4
 def make_worker(**config: Any) -> SimulatedSync:
     """Create a worker with a model of zeros that contributes to rounds without waiting for its steps."""
     view = FlatModel(nn.ParameterList([nn.Parameter(torch.zeros(SIZE))]))
-    engine = WorkerEngine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
+    engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     engine._run.config = RunConfig(selection=SelectionKind.SWEEP, density=1 / SWEEP_LENGTH, **config)
     worker = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
     worker.communicator.enable_prefetch(None)
@@ -66,7 +66,7 @@ def merged_values(worker: SimulatedSync, round_: int) -> set[float]:
 def test_aggregates_of_the_same_coordinates_are_combined() -> None:
     worker = make_worker()
     for round_ in range(1, 3 * SWEEP_LENGTH + 1):
-        worker.communicator.deliver([make_aggregate(round_, round_, 2, sent=0.5)])
+        worker.communicator.deliver_to_training_thread([make_aggregate(round_, round_, 2, sent=0.5)])
     assert sum(waiting.selection.size for waiting in worker.mailbox.updates) == SIZE
     assert merged_values(worker, 1) == {3 * 1.5}
     assert worker.round == 3 * SWEEP_LENGTH
@@ -76,7 +76,7 @@ def test_aggregates_are_not_combined_across_another_update() -> None:
     worker = make_worker()
     global_model = np.full(SIZE, 10, np.float32)
     for update in (make_aggregate(1, 0, 1), ResetUpdate(None, global_model), make_aggregate(1 + SWEEP_LENGTH, 10, 1)):
-        worker.communicator.deliver([update])
+        worker.communicator.deliver_to_training_thread([update])
     assert merged_values(worker, 1) == {11}
     assert merged_values(worker, 2) == {10}
 
@@ -84,18 +84,18 @@ def test_aggregates_are_not_combined_across_another_update() -> None:
 def test_aggregate_that_does_not_move_the_worker_is_not_combined() -> None:
     worker = make_worker(method="dppf:alpha=0.5,lambda=0")
     for update in (make_aggregate(1, 0, 2, sent=1), make_aggregate(1 + SWEEP_LENGTH, 2, 2)):
-        worker.communicator.deliver([update])
+        worker.communicator.deliver_to_training_thread([update])
     assert merged_values(worker, 1) == {0.5}
 
 
 def test_all_shards_use_the_progress_of_shard_0(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only shard 0 knows when the run ends."""
     seen = []
-    monkeypatch.setattr(Dppf, "push_at", lambda _, progress: seen.append(progress) or 0.0)
+    monkeypatch.setattr(Dppf, "push_strength_at", lambda _, progress: seen.append(progress) or 0.0)
     first, second = make_worker(method="dppf", rounds=100), make_worker(method="dppf", shard=Shard(1, 2))
     first.engine.anchor.position = Position(1, 90)
     shards = [(worker.flat_model, worker.communicator) for worker in (first, second)]
-    ShardedSync(first.flat_model, shards, SyncOverrides(), first.stats, SessionHooks())
+    ShardedSync(first.flat_model, shards, SyncScheduleOverrides(), first.stats, SessionHooks())
     for worker in (first, second):
-        worker.communicator.deliver([make_aggregate(90, 0, 1, sent=1)])
+        worker.communicator.deliver_to_training_thread([make_aggregate(90, 0, 1, sent=1)])
     assert seen == [0.9, 0.9]

@@ -32,7 +32,7 @@ from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
 
-SPLIT_CHECK_STEP = 100
+DATA_SPLIT_WARNING_STEP = 100
 """The step at which `split_data` logs a warning if no loader has read assigned samples yet."""
 
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
@@ -125,7 +125,7 @@ class AttachContext:
             self._on_other_optimizer(optimizer, self.session)
         if optimizer is self._step_optimizer:
             self._data.on_optimizer_step()
-            if self._splitter is not None and self.session.steps == SPLIT_CHECK_STEP:
+            if self._splitter is not None and self.session.steps == DATA_SPLIT_WARNING_STEP:
                 self._splitter.warn_if_unused()
             if self._exit_on_finish and self.session.finished:
                 raise RunFinishedExit

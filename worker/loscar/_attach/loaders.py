@@ -43,7 +43,7 @@ class _Assignment:
     batches_before_step: int = 0
 
 
-class AssignedSampler(Sampler[int]):
+class ServerAssignedSampler(Sampler[int]):
     """Replaces a loader's `RandomSampler`.
 
     A training pass has as many batches as before, wherever the run's epochs end, so that the library's own counts stay
@@ -67,7 +67,7 @@ class AssignedSampler(Sampler[int]):
         return self._num_batches * self._batch_size
 
     def __iter__(self) -> Iterator[int]:
-        with self._splitter.reserve_assignment(len(self.original_sampler.data_source)) as assignment:
+        with self._splitter.reserve_dataset_name(len(self.original_sampler.data_source)) as assignment:
             yield from self._iter_pass(assignment)
 
     def _iter_pass(self, assignment: _Assignment) -> Iterator[int]:
@@ -75,14 +75,14 @@ class AssignedSampler(Sampler[int]):
         first_step = splitter.steps
         # If earlier passes trained, this one probably does too, so its first batches are assigned ones already. Until
         # a step confirms that, no index is repeated: an evaluation can then continue with all the other indices.
-        num_early = assignment.batches_before_step if splitter.is_active else 0
+        num_early = assignment.batches_before_step if splitter.is_run_training else 0
         assigned = self._assigned_indices(assignment, self._num_batches, 0)
         yielded: set[int] = set()
         postponed: deque[int] = deque()
         shuffled = (index for index in self.original_sampler if index not in yielded)
         for batch_index in range(self._num_batches):
             has_stepped = splitter.steps > first_step
-            if splitter.is_active and (has_stepped or splitter.assume_training):
+            if splitter.is_run_training and (has_stepped or splitter.assume_training):
                 assignment.batches_before_step = batch_index
                 remaining = self._num_batches - batch_index
                 if batch_index > num_early:  # Do not count steps on earlier batches as assigned.
@@ -114,7 +114,7 @@ class AssignedSampler(Sampler[int]):
 
 
 class DataLoaderSplitter:
-    """Gives shuffled loaders an `AssignedSampler`.
+    """Gives shuffled loaders an `ServerAssignedSampler`.
 
     Args:
         get_session: Returns the session, or None before the first optimizer step.
@@ -139,13 +139,13 @@ class DataLoaderSplitter:
         return 0 if session is None else session.steps
 
     @property
-    def is_active(self) -> bool:
+    def is_run_training(self) -> bool:
         """Whether a batch that is read now may be trained in the run."""
         session = self.get_session()
         return session is not None and not (session.finished or session.closed) and torch.is_grad_enabled()
 
     @contextmanager
-    def reserve_assignment(self, length: int) -> Iterator[_Assignment]:
+    def reserve_dataset_name(self, length: int) -> Iterator[_Assignment]:
         """Reserve the first assignment for datasets of this length that no other pass is reading."""
         candidates = self._assignments.setdefault(length, [])
         if all(candidate.in_use for candidate in candidates):
@@ -162,10 +162,10 @@ class DataLoaderSplitter:
         """If this loader shuffles a dataset, let it read assigned samples from its next pass on."""
         batches: Any = loader.batch_sampler
         sampler = getattr(batches, "sampler", None)
-        if isinstance(sampler, AssignedSampler):  # perhaps of an earlier run
+        if isinstance(sampler, ServerAssignedSampler):  # perhaps of an earlier run
             sampler = sampler.original_sampler
         if isinstance(sampler, RandomSampler) and not sampler.replacement:
-            batches.sampler = AssignedSampler(sampler, batches, self)
+            batches.sampler = ServerAssignedSampler(sampler, batches, self)
             self._has_loader = True
 
     @contextmanager

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import torch
 
-from loscar._sync.observer import Observer
+from loscar._sync.observer import SyncObserver
 from loscar.session import Session
 from loscar.tasks.partition import BatchIterator
 from loscar_core.errors import ConfigError
@@ -20,7 +20,7 @@ from loscar_proto.system.atomic_files import open_atomic
 log = logging.getLogger("loscar.worker")
 
 
-class StatefulObserver(Observer, Protocol):
+class StatefulObserver(SyncObserver, Protocol):
     """An observer, such as an audit log, whose records are saved in the worker's checkpoint."""
 
     def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from loscar_proto.system.atomic_files import open_atomic
 
 _HEADER = struct.Struct("<QdQI4x")  # round, run time in s, steps, CRC-32 of the values
 _VALUES_OFFSET = 64  # offset of the values in a slot; aligned
-NUM_FILE_SLOTS = 2
+NUM_SNAPSHOTS_PER_FILE = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,16 +55,16 @@ class EvalSnapshotWriter:
     def __init__(self, path: Path, size: int) -> None:
         self._slot_bytes = _VALUES_OFFSET + 4 * size
         with open_atomic(path) as file:
-            file.truncate(NUM_FILE_SLOTS * self._slot_bytes)
+            file.truncate(NUM_SNAPSHOTS_PER_FILE * self._slot_bytes)
             if hasattr(os, "posix_fallocate"):  # Otherwise a full disk would later kill the process with SIGBUS.
-                os.posix_fallocate(file.fileno(), 0, NUM_FILE_SLOTS * self._slot_bytes)
+                os.posix_fallocate(file.fileno(), 0, NUM_SNAPSHOTS_PER_FILE * self._slot_bytes)
         self._map = np.memmap(path, np.uint8, "r+")
         self._next_slot = 0
 
     def write(self, snapshot: EvalSnapshot) -> None:
         """Overwrite the older of the two slots with `snapshot`."""
         slot = self._map[self._next_slot * self._slot_bytes :][: self._slot_bytes]
-        self._next_slot = (self._next_slot + 1) % NUM_FILE_SLOTS
+        self._next_slot = (self._next_slot + 1) % NUM_SNAPSHOTS_PER_FILE
         values = np.ascontiguousarray(snapshot.values, "<f4")
         data = values.view(np.uint8)
         slot[: _HEADER.size] = 0  # invalid until it is complete
@@ -78,11 +78,11 @@ def read_rounds(path: Path) -> dict[int, float]:
     elapsed_by_round: dict[int, float] = {}
     try:
         size = path.stat().st_size
-        if size == 0 or size % NUM_FILE_SLOTS:
+        if size == 0 or size % NUM_SNAPSHOTS_PER_FILE:
             return elapsed_by_round
         with path.open("rb") as file:
-            for slot in range(NUM_FILE_SLOTS):
-                file.seek(slot * (size // NUM_FILE_SLOTS))
+            for slot in range(NUM_SNAPSHOTS_PER_FILE):
+                file.seek(slot * (size // NUM_SNAPSHOTS_PER_FILE))
                 round_, elapsed_s, _, _ = _HEADER.unpack(file.read(_HEADER.size))
                 if round_:
                     elapsed_by_round[round_] = elapsed_s
@@ -97,8 +97,8 @@ def read_round(path: Path, round_: int) -> EvalSnapshot | None:
         data = path.read_bytes()
     except OSError:
         return None
-    slot_bytes = len(data) // NUM_FILE_SLOTS
-    for slot in range(NUM_FILE_SLOTS):
+    slot_bytes = len(data) // NUM_SNAPSHOTS_PER_FILE
+    for slot in range(NUM_SNAPSHOTS_PER_FILE):
         slot_data = data[slot * slot_bytes : (slot + 1) * slot_bytes]
         if len(slot_data) < _VALUES_OFFSET:
             return None

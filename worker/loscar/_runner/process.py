@@ -27,7 +27,7 @@ from loscar._runner.checkpoint import (
 from loscar._runner.config import WorkerOptions, parse_metadata
 from loscar._runner.eval_snapshots import EvalSnapshot, EvalSnapshotWriter
 from loscar._runner.trainer import Trainer
-from loscar._sync.observer import Observer
+from loscar._sync.observer import SyncObserver
 from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -54,7 +54,7 @@ log = logging.getLogger("loscar.worker")
 
 MAX_STEP_DURATIONS = 8192
 
-EXTENSION_TIMEOUT_S = 3.0
+FINISHED_RUN_CONNECT_TIMEOUT_S = 3.0
 """Seconds that a worker whose run has finished tries to connect, in case a server has extended the run."""
 
 HYPERPARAMETERS = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "betas", "eps")
@@ -192,7 +192,7 @@ def run_worker(
         end_marker = bytes.fromhex(read_end_marker(options.save_model))
     has_seen_end = bool(options.run_id) and end_marker.startswith(options.run_id)
     if has_seen_end:  # Only a server that has extended the run has work for this worker.
-        options = replace(options, connect_timeout_s=min(options.connect_timeout_s, EXTENSION_TIMEOUT_S))
+        options = replace(options, connect_timeout_s=min(options.connect_timeout_s, FINISHED_RUN_CONNECT_TIMEOUT_S))
     shutdown = GracefulShutdown()
     shutdown.install()
     task = load_task(options.task, options.data_dir, batch_size=options.batch_size, lr=options.lr)
@@ -331,7 +331,7 @@ def _join(
     saved: dict[str, Any] | None,
     end_marker: bytes,
     metrics: WorkerMetrics | None,
-    observer: Observer | None,
+    observer: SyncObserver | None,
 ) -> Session:
     """Join the run with the callbacks that the options ask for."""
     round_callbacks: list[Callable[[RoundRecord], None]] = [] if metrics is None else [metrics.record_round]

@@ -16,17 +16,17 @@ from loscar._sync.allreduce import AllReduce
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar._sync.event_loop import get_shared_loop
-from loscar._sync.observer import Observer
+from loscar._sync.observer import SyncObserver
 from loscar._sync.status import WorkerStatus
 from loscar._torch.flat_model import FlatModel
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.allreduce import AllReduceChunk
 from loscar_core.protocol.layout import Shard, require_same_layout
-from loscar_core.protocol.messages import Reason, WorkerReport
+from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.replica import Floats
 from loscar_core.worker.checkpoint import export_worker, import_worker
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 
@@ -76,7 +76,7 @@ class ConnectionRunner:
         make_report: Builds the report for a heartbeat. Called on the I/O thread.
         condition: The lock of the mailbox.
         observer: Receives every contribution before it is sent.
-        withhold_ready: Whether the server must not wait for this worker until `Communicator.announce_ready`.
+        withhold_ready: Whether the server must not wait for this worker until `Communicator.send_ready_message`.
     """
 
     def __init__(
@@ -87,11 +87,11 @@ class ConnectionRunner:
         options: ConnectionOptions,
         make_report: Callable[[WorkerStatus], WorkerReport],
         condition: threading.Condition,
-        observer: Observer | None,
+        observer: SyncObserver | None,
         *,
         withhold_ready: bool,
     ) -> None:
-        self._engine = WorkerEngine(
+        self._engine = WorkerStateMachine(
             request.name,
             request.incarnation,
             flat_model.layout,
@@ -105,7 +105,7 @@ class ConnectionRunner:
             array_pool=ArrayPool(allocate_in_temp_file_or_warn),
         )
         if withhold_ready:
-            self._engine.withhold_ready()
+            self._engine.delay_ready_message()
         self._loop = get_shared_loop()
         self.connection: Connection = Connection(
             self._engine, options, lambda: make_report(self.communicator.publish_status())
@@ -160,7 +160,7 @@ class ConnectionRunner:
         """
         if same_member_as is not None:
             engine = self._engine
-            engine.pin_run(same_member_as.run_id, same_member_as.slot)
+            engine.restrict_to_run(same_member_as.run_id, same_member_as.slot)
         self._task = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
 
     # --- Afterward ------------------------------------------------------------------------------------------
@@ -204,7 +204,7 @@ class ConnectionRunner:
         """Whether the connection has ended permanently, normally or with an error."""
         return self._task is not None and self._task.done()
 
-    def close(self, reason: Reason, detail: str) -> None:
+    def close(self, reason: LeaveReason, detail: str) -> None:
         """Leave the run, and wait until the connection has closed."""
         if self._task is None:
             return
@@ -217,7 +217,7 @@ class ConnectionRunner:
 
     async def _run(self) -> None:
         try:
-            await self.connection.run(self.communicator.deliver)
+            await self.connection.run(self.communicator.deliver_to_training_thread)
         except BaseException as error:
             if not isinstance(error, LoscarError):
                 log.debug("the background task failed", exc_info=error)
@@ -245,4 +245,4 @@ class ConnectionRunner:
             callback()
         except Exception as error:
             self.communicator.fail(error)
-            self.connection.leave(Reason.FAILED, str(error))
+            self.connection.leave(LeaveReason.FAILED, str(error))

@@ -18,10 +18,10 @@ from typing import TypeGuard
 import numpy as np
 import torch
 
-from loscar._sync.mailbox import CopyRequest, Mailbox, PendingRound, PreparedUpdate, Snapshot, StagedSnapshot
-from loscar._sync.observer import Observer
-from loscar._sync.prefetch import SnapshotPrefetcher, can_prefetch, canonical_sweep_plan
-from loscar._sync.status import Traffic, WorkerStatus
+from loscar._sync.mailbox import CopyRequest, Mailbox, ModelSnapshot, PendingRound, PreparedUpdate, StagedSnapshot
+from loscar._sync.observer import SyncObserver
+from loscar._sync.prefetch import SnapshotPrefetcher, can_prefetch, canonical_round_plan
+from loscar._sync.status import TrafficCounters, WorkerStatus
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, empty_bfloat16
 from loscar._torch.indexing import PreparedSelection
@@ -35,23 +35,23 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
+    ContributionsResolved,
     CorrectionUpdate,
     InitializeModel,
     InitialModelRequested,
     ModelUpdate,
     ResetUpdate,
     RoundOpened,
-    RoundResolved,
     RunEnded,
     WorkerEffect,
 )
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())
 EMPTY_ARRAY = np.empty(0, np.float32)
 
-MAX_PENDING_FRACTION = 1 / 6
+MAX_UNMERGED_MODEL_FRACTION = 1 / 6
 """Fraction of the model for which unmerged aggregates stay in memory, if the memory policy spills the rest to disk.
 
 A worker that is as fast as the fastest one needs at most 1/8, so only a slow step or an evaluation causes spilling.
@@ -82,13 +82,13 @@ class Communicator:
 
     def __init__(
         self,
-        engine: WorkerEngine,
+        engine: WorkerStateMachine,
         flat_model: FlatModel,
         send: Callable[[Iterable[WorkerMessage]], None],
         call_soon: Callable[[Callable[[], None]], None],
         call_later: Callable[[float, Callable[[], None]], object],
         clock: Callable[[], float] = time.monotonic,
-        observer: Observer | None = None,
+        observer: SyncObserver | None = None,
         condition: threading.Condition | None = None,
     ) -> None:
         self.mailbox = Mailbox(condition)
@@ -104,7 +104,7 @@ class Communicator:
         self._last_selection: tuple[int, PreparedSelection] | None = None  # With the number of its round.
         self._prefetcher: SnapshotPrefetcher | None = None
         self._awaiting_copies: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
-        self._compactor = UpdateCompactor(engine, self.mailbox)
+        self._compactor = PendingUpdateCompactor(engine, self.mailbox)
 
     # --- Called by the training thread ----------------------------------------------------------------------
 
@@ -120,7 +120,7 @@ class Communicator:
         prefetcher = self._prefetcher
         return {} if prefetcher is None else prefetcher.prefetch_requests
 
-    def submit_snapshot(self, snapshot: Snapshot) -> None:
+    def submit_snapshot(self, snapshot: ModelSnapshot) -> None:
         """Hand a snapshot to the I/O thread, which encodes and sends it. Returns immediately."""
 
         def on_rejected() -> None:
@@ -172,9 +172,9 @@ class Communicator:
         if self._prefetcher is not None:
             self._call_soon(stop)
 
-    def announce_ready(self) -> None:
+    def send_ready_message(self) -> None:
         """Notify the server that rounds may now wait for this worker."""
-        self._call_soon(lambda: self._send(self._engine.announce_ready()))
+        self._call_soon(lambda: self._send(self._engine.send_ready_message()))
 
     def stop_run(self, reason: str) -> None:
         """Ask the server to end the run."""
@@ -191,7 +191,7 @@ class Communicator:
         self.status = make_status(self._engine)
         return self.status
 
-    def deliver(self, effects: Sequence[WorkerEffect]) -> None:
+    def deliver_to_training_thread(self, effects: Sequence[WorkerEffect]) -> None:
         """Publish the engine's status, and queue the effects of one message for the training thread.
 
         The effects are queued atomically: the training thread must not see an open round before the update that the
@@ -248,7 +248,7 @@ class Communicator:
         with self.mailbox.modify():
             self.mailbox.pending_round = pending
 
-    def _contribute(self, snapshot: Snapshot, on_rejected: Callable[[], None] = lambda: None) -> None:
+    def _contribute(self, snapshot: ModelSnapshot, on_rejected: Callable[[], None] = lambda: None) -> None:
         """Encode and send a snapshot once it is on the host. Call `on_rejected` if its round has closed by then."""
 
         def encode_and_send() -> None:
@@ -295,17 +295,19 @@ class Communicator:
                     effect if effect.long_absence else _without_arrays(effect),
                     now,
                     selection,
-                    old_anchor=model.split_by_storage(selection, anchor),
-                    values=model.split_by_storage(selection, new_anchor),
+                    old_anchor=model.group_indices_by_flat_tensor(selection, anchor),
+                    values=model.group_indices_by_flat_tensor(selection, new_anchor),
                     dtypes=[model.storages[number].dtype for number, _, _ in selection.storage_indexers],
                 )
             case ResetUpdate(indices, values):
                 selection = model.select(indices)
-                return PreparedUpdate(effect, now, selection, model.split_by_storage(selection, values), keep=0.0)
+                return PreparedUpdate(
+                    effect, now, selection, model.group_indices_by_flat_tensor(selection, values), keep=0.0
+                )
             case CorrectionUpdate(indices, values):
                 selection = model.select(indices)
-                return PreparedUpdate(effect, now, selection, model.split_by_storage(selection, values))
-            case RoundResolved():
+                return PreparedUpdate(effect, now, selection, model.group_indices_by_flat_tensor(selection, values))
+            case ContributionsResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
             case InitializeModel():
                 # Load the values now, before later rounds change them. The training thread is still waiting in `join`.
@@ -346,7 +348,7 @@ class Communicator:
         staged = None if self._prefetcher is None else self._prefetcher.used_snapshots.get(round_number)
         if merge is None:
             return PreparedUpdate(update, now, EMPTY_SELECTION, staged_snapshot=staged)
-        values = self._flat_model.split_by_storage(selection, merge.values)
+        values = self._flat_model.group_indices_by_flat_tensor(selection, merge.values)
         if merge.keep and self._engine.memory_policy.stages_in_bfloat16:
             # The rounding error is not lost: it becomes part of the worker's unsent progress.
             values = [empty_bfloat16(tensor.numel(), self._engine.array_pool).copy_(tensor) for tensor in values]
@@ -381,14 +383,14 @@ class Communicator:
         return None if merge is None else replace(merge, values=new_anchor)
 
 
-class UpdateCompactor:
+class PendingUpdateCompactor:
     """Limits the memory of the aggregates that pile up in a mailbox during a long step. Runs on the I/O thread.
 
     Aggregates of the same coordinates are combined, so at most one sweep over the model is queued. If the memory policy
-    allows it, aggregates beyond `MAX_PENDING_FRACTION` of the model are moved to memory-mapped files.
+    allows it, aggregates beyond `MAX_UNMERGED_MODEL_FRACTION` of the model are moved to memory-mapped files.
     """
 
-    def __init__(self, engine: WorkerEngine, mailbox: Mailbox) -> None:
+    def __init__(self, engine: WorkerStateMachine, mailbox: Mailbox) -> None:
         self._engine = engine
         self._updates = mailbox.updates
         self._free_file_space = EMPTY_ARRAY  # Aggregates share a file, because each file holds a descriptor open.
@@ -402,12 +404,12 @@ class UpdateCompactor:
         if not _is_sweep_aggregate(new.update) or not new.selection.size:
             return new
         num_parameters = self._engine.layout.num_parameters
-        sweep_plan = canonical_sweep_plan(new.update.plan, num_parameters)
+        sweep_plan = canonical_round_plan(new.update.plan, num_parameters)
         for index in reversed(range(len(self._updates))):
             old = self._updates[index]
             if not _is_sweep_aggregate(old.update):
                 break  # This update may change the same coordinates, so the order matters.
-            if old.selection.size and canonical_sweep_plan(old.update.plan, num_parameters) == sweep_plan:
+            if old.selection.size and canonical_round_plan(old.update.plan, num_parameters) == sweep_plan:
                 self._updates[index] = replace(old, selection=EMPTY_SELECTION, values=())
                 # A bfloat16 sum stops growing at 256 times its terms, and the worker would send the error as progress.
                 totals = [self._as_float32(values) for values in old.values]
@@ -418,7 +420,7 @@ class UpdateCompactor:
 
     @property
     def _max_values_in_memory(self) -> int:
-        return int(MAX_PENDING_FRACTION * self._engine.layout.num_parameters)
+        return int(MAX_UNMERGED_MODEL_FRACTION * self._engine.layout.num_parameters)
 
     def _spill_if_full(self, new: PreparedUpdate) -> PreparedUpdate:
         if sum(update.selection.size for update in (*self._updates, new)) <= self._max_values_in_memory:
@@ -440,7 +442,7 @@ class UpdateCompactor:
         return torch.from_numpy(storage).view(dtype)[: values.numel()].copy_(values)
 
 
-def make_status(engine: WorkerEngine) -> WorkerStatus:
+def make_status(engine: WorkerStateMachine) -> WorkerStatus:
     """Copy the state that the training thread needs out of the engine."""
     counts = engine.contribution_log
     return WorkerStatus(
@@ -456,7 +458,7 @@ def make_status(engine: WorkerEngine) -> WorkerStatus:
         elapsed_s=engine.elapsed_s,
         global_steps=engine.global_steps,
         pending_workers=engine.pending_workers,
-        traffic=Traffic(engine.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred),
+        traffic=TrafficCounters(engine.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred),
     )
 
 

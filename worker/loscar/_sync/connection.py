@@ -44,7 +44,7 @@ from loscar_core.protocol.messages import (
     Goodbye,
     Heartbeat,
     Leave,
-    Reason,
+    LeaveReason,
     SnapshotChunk,
     StopRun,
     Welcome,
@@ -61,7 +61,7 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import position_from_pb
 from loscar_proto.convert.messages import decode_server_messages, encode_worker_message
@@ -187,7 +187,7 @@ class Connection:
     """
 
     def __init__(
-        self, engine: WorkerEngine, options: ConnectionOptions, make_report: Callable[[], WorkerReport]
+        self, engine: WorkerStateMachine, options: ConnectionOptions, make_report: Callable[[], WorkerReport]
     ) -> None:
         self.engine = engine
         self.servers = options.servers
@@ -247,7 +247,7 @@ class Connection:
             if self._all_reduce.future.done():
                 self._all_reduce = None
 
-    def leave(self, reason: Reason, detail: str = "") -> None:
+    def leave(self, reason: LeaveReason, detail: str = "") -> None:
         """Notify the server that the worker is leaving, and make `run` return."""
         if self._outbox is not None and not self._outbox.closing:
             self.data_cursors.on_disconnect()  # Lets the last heartbeat report all trained samples.
@@ -364,7 +364,7 @@ class Connection:
 
         async def probe_and_connect() -> ChannelAndMetadata:
             must_probe = self.engine.has_never_contributed and len(self.servers) > 1
-            self.engine.set_probed_position(await self._probe_other_servers(target) if must_probe else None)
+            self.engine.set_position_of_other_servers(await self._probe_other_servers(target) if must_probe else None)
             return await connect(target, self._security)
 
         connecting = asyncio.create_task(probe_and_connect(), name="connect")
@@ -484,7 +484,7 @@ class Connection:
 
     async def _leave_with_error(self, error: LoscarError, call: Any) -> None:
         """Leave explicitly, because after a mere disconnect the server would wait for this worker to return."""
-        reason = Reason.DIVERGED if isinstance(error, ReplicaDivergedError) else Reason.FAILED
+        reason = LeaveReason.DIVERGED if isinstance(error, ReplicaDivergedError) else LeaveReason.FAILED
         if self._outbox is not None:
             self._send(Leave(reason, str(error)))
             self._outbox.close(None)
@@ -499,9 +499,9 @@ class Connection:
     def _on_goodbye(self, goodbye: Goodbye) -> None:
         if goodbye.reason in RECONNECT_REASONS:
             raise ConnectError(goodbye.detail or goodbye.reason.value)
-        if goodbye.reason is Reason.SUPERSEDED:
+        if goodbye.reason is LeaveReason.SUPERSEDED:
             raise SupersededError(goodbye.detail)
-        if goodbye.reason is Reason.FINISHED and not self._run_ended:
+        if goodbye.reason is LeaveReason.FINISHED and not self._run_ended:
             raise InterruptedRunError(f"the run was ended before it began: {goodbye.detail}")
 
     async def _write(self, call: Any, outbox: Outbox) -> None:

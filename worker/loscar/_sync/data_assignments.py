@@ -26,7 +26,7 @@ class DataCursorTable:
         self.by_name: dict[str, DataCursor] = {}
         self._pending_heartbeat_ns = 0  # Timestamp of the report that awaits its reply, or 0.
 
-    def get_cursor(self, spec: DataAssignment, batch_size: int) -> DataCursor:
+    def cursor_for_dataset(self, spec: DataAssignment, batch_size: int) -> DataCursor:
         """Return the cursor for a dataset, creating it on first use. Raises ConfigError if the name is taken."""
         with self.condition:
             cursor = self.by_name.setdefault(spec.name, DataCursor(spec, batch_size))
@@ -43,11 +43,11 @@ class DataCursorTable:
                 if not cursor.spec.is_itemized:
                     cursor.on_step()
 
-    def release_all(self) -> None:
+    def release_untrained_samples(self) -> None:
         """Give all untrained samples back to the server, because this worker takes no more steps."""
         with self.condition:
             for cursor in self.by_name.values():
-                cursor.release()
+                cursor.release_untrained_samples()
 
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 
@@ -68,7 +68,7 @@ class DataCursorTable:
             for reply in replies:
                 self.by_name[reply.name].on_reply(reply)
             self.condition.notify_all()
-            return any(cursor.should_request_more() for cursor in self.by_name.values())
+            return any(cursor.should_request_samples() for cursor in self.by_name.values())
 
     def on_disconnect(self) -> None:
         """Stop expecting a reply to the pending report."""

@@ -46,7 +46,7 @@ class PendingRound:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class ModelSnapshot:
     """The values that the worker contributes to one round. A GPU may still be copying them to the host.
 
     Attributes:
@@ -76,7 +76,7 @@ class StagedSnapshot:
     """Model values that were copied between two steps for rounds that may not be open yet.
 
     Attributes:
-        values: The copies, keyed by `canonical_sweep_plan`. An entry becomes None once it was contributed.
+        values: The copies, keyed by `canonical_round_plan`. An entry becomes None once it was contributed.
         buffers: The model's buffers, float32.
         num_merged: Number of updates that the model had merged when copying began.
         steps: Total number of optimizer steps taken.

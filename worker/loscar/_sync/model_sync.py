@@ -24,31 +24,31 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import copy_to_device
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
-from loscar_core.methods.merge import projection
+from loscar_core.methods.merge import rejoin_projection_factor
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import Indexer
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
+    ContributionsResolved,
     CorrectionUpdate,
     ResetUpdate,
-    RoundResolved,
     RunEnded,
 )
-from loscar_core.worker.sync_schedule import Action, SyncSchedule
+from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
 
 log = logging.getLogger("loscar.worker")
 
-MIN_TIME_SLICE_S = 0.01
+MIN_MERGE_TIME_BUDGET_S = 0.01
 """Seconds for which a merge, and then a prefetch, may always run before pausing for the next optimizer step."""
 
-TIME_SLICE_STEP_FRACTION = 0.05
+MERGE_BUDGET_STEP_FRACTION = 0.05
 """Length of that time slice as a fraction of the last step's duration, if this is longer than the minimum."""
 
 
 @dataclass(frozen=True, slots=True)
-class SyncOverrides:
+class SyncScheduleOverrides:
     """A worker's own settings for its sync schedule. A value of None means that the server's setting applies.
 
     Attributes:
@@ -62,7 +62,7 @@ class SyncOverrides:
     overlap_steps: int | str | None = None
 
 
-class TimeSlicer:
+class MergeTimeBudget:
     """Limits how long a merge may delay the next optimizer step.
 
     Attributes:
@@ -77,17 +77,17 @@ class TimeSlicer:
         self.deadline_s = math.inf
         self._clock = clock
 
-    def slice_s(self, schedule: SyncSchedule) -> float:
+    def budget_s(self, schedule: SyncSchedule) -> float:
         """Return the length of a time slice. It is unlimited in the final round and with fixed overlap steps."""
         if not self.enabled or schedule.overlap_steps is not None or schedule.in_final_round:
             return math.inf
-        return max(MIN_TIME_SLICE_S, TIME_SLICE_STEP_FRACTION * (self._clock() - self.step_started_s))
+        return max(MIN_MERGE_TIME_BUDGET_S, MERGE_BUDGET_STEP_FRACTION * (self._clock() - self.step_started_s))
 
-    def is_past_deadline(self) -> bool:
+    def is_exhausted(self) -> bool:
         return self._clock() >= self.deadline_s
 
 
-class DrainTracker:
+class UnsentProgressTracker:
     """Tracks which coordinates still hold unsent progress after a worker has taken its last step.
 
     Attributes:
@@ -138,7 +138,7 @@ class ModelSync:
         self.communicator = communicator
         self.mailbox = communicator.mailbox
         self.copier = SnapshotCopier(flat_model, communicator, stats)
-        self.time_slicer = TimeSlicer(stats.clock)
+        self.time_slicer = MergeTimeBudget(stats.clock)
         self.round = 0
         self.finished = False
         self.run_end: RunEnded | None = None
@@ -146,7 +146,7 @@ class ModelSync:
         self._stats = stats
         self._reporter = reporter
         self._schedule = SyncSchedule(1, 1.0, None, 0.0)  # Replaced in `start_training`.
-        self._drain: DrainTracker | None = None
+        self._drain: UnsentProgressTracker | None = None
         self._merge_in_progress: Iterator[None] | None = None
 
     @property
@@ -176,7 +176,7 @@ class ModelSync:
 
     # --- Start and end --------------------------------------------------------------------------------------
 
-    def start_training(self, overrides: SyncOverrides) -> None:
+    def start_training(self, overrides: SyncScheduleOverrides) -> None:
         """Start the sync schedule. Raises ConfigError if the run's method is unknown or forbids the overrides."""
         config = self.communicator.status.config
         assert config is not None
@@ -200,7 +200,9 @@ class ModelSync:
                 connected, because rounds would wait for it.
         """
         self.stop_stepping()
-        self._drain = DrainTracker(self._flat_model.layout.num_parameters, leave_when_drained=leave_when_drained)
+        self._drain = UnsentProgressTracker(
+            self._flat_model.layout.num_parameters, leave_when_drained=leave_when_drained
+        )
 
     def load_final_model(self) -> None:
         """Load the final global model, unless the run lets each worker keep its own."""
@@ -221,7 +223,7 @@ class ModelSync:
         self._schedule.on_step()
         self.copier.on_step()
 
-    def advance(self) -> tuple[Action, int]:
+    def advance(self) -> tuple[TrainingAction, int]:
         """Merge the updates and take the snapshots that are due before the next step.
 
         Returns:
@@ -231,7 +233,7 @@ class ModelSync:
         mailbox = self.mailbox
         schedule = self._schedule
         clock = self._stats.clock
-        slice_s = self.time_slicer.slice_s(schedule)
+        slice_s = self.time_slicer.budget_s(schedule)
         # Allow one time slice per waiting update, so that merging keeps up with the rounds.
         backlog = len(mailbox.updates) + (self._merge_in_progress is not None)
         deadline_s = clock() + slice_s * max(1, backlog)
@@ -255,22 +257,22 @@ class ModelSync:
             if rejected_round is not None:
                 schedule.on_snapshot_rejected(rejected_round)
             if prepared is None and self.communicator.status.run_finished:
-                return Action.WAIT, version  # The final model is on its way and would overwrite further steps.
+                return TrainingAction.WAIT, version  # The final model is on its way and would overwrite further steps.
             update = None if prepared is None else prepared.update
             announcement = None if pending is None else pending.announcement
             match schedule.next_action(update, announcement, clock()):
-                case Action.TRAIN:
+                case TrainingAction.TRAIN:
                     self.copier.prefetch(slice_s, schedule, is_merging=False)
                     break
-                case Action.MERGE:
+                case TrainingAction.MERGE:
                     self._merge_in_progress = self._merge_next_update()
-                case Action.SNAPSHOT:
+                case TrainingAction.SNAPSHOT:
                     assert pending is not None
                     self._snapshot(pending)
-                case Action.WAIT:
-                    return Action.WAIT, version
+                case TrainingAction.WAIT:
+                    return TrainingAction.WAIT, version
         self.time_slicer.step_started_s = clock()
-        return Action.TRAIN, mailbox.version
+        return TrainingAction.TRAIN, mailbox.version
 
     def continue_merge(self, deadline_s: float = math.inf) -> bool:
         """Run the merge in progress until `deadline_s`, for at least one block, and return whether it is complete."""
@@ -334,7 +336,7 @@ class ModelSync:
                     "twice",
                     self.communicator.status.name,
                 )
-            case RoundResolved(round_number):
+            case ContributionsResolved(round_number):
                 self._resolve_snapshot(round_number)
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
             self.copier.save_buffers()
@@ -349,7 +351,7 @@ class ModelSync:
         update = prepared.update
         model = self._flat_model
         if isinstance(update, CatchUpUpdate) and update.long_absence:
-            beta = rejoin_by_projection(model, prepared)
+            beta = project_local_progress_after_catch_up(model, prepared)
             log.info("%s is back after a long absence (projection beta %.3f)", self.communicator.status.name, beta)
             return
         if isinstance(update, CatchUpUpdate | CorrectionUpdate) and self.communicator.method.ignores_catch_up:
@@ -358,7 +360,7 @@ class ModelSync:
         overwrites = is_final or isinstance(update, ResetUpdate)
         # Never pause while overwriting, because a step in between would be partially lost.
         yield from model.update_incrementally(
-            prepared.selection, prepared.apply_to, lambda: not overwrites and self.time_slicer.is_past_deadline()
+            prepared.selection, prepared.apply_to, lambda: not overwrites and self.time_slicer.is_exhausted()
         )
         if overwrites:
             model.shadow_weights.reset_to_model(model.storages)
@@ -382,7 +384,7 @@ class ModelSync:
         self._reporter.report(prepared, self.communicator.status, overlap_steps, merge_s)
 
 
-def rejoin_by_projection(flat_model: FlatModel, catch_up: PreparedUpdate) -> float:
+def project_local_progress_after_catch_up(flat_model: FlatModel, catch_up: PreparedUpdate) -> float:
     """Merge the global model after a long absence without counting twice what other workers have learned as well.
 
     With the old global model a, the new global model c and the unsent local progress u, the model becomes
@@ -397,7 +399,7 @@ def rejoin_by_projection(flat_model: FlatModel, catch_up: PreparedUpdate) -> flo
         delta = delta.double()  # On the host, because some devices do not support float64.
         dot_product += float(((local_values.cpu() - anchor).double() * delta).sum())
         squared_norm += float(delta.square().sum())
-    beta = projection(dot_product, squared_norm)
+    beta = rejoin_projection_factor(dot_product, squared_norm)
 
     def rejoin(local_values: Tensor, indexer_number: int, chunk: slice) -> Tensor:
         anchor, delta = catch_up.anchor_and_delta(indexer_number, chunk)
@@ -409,7 +411,7 @@ def rejoin_by_projection(flat_model: FlatModel, catch_up: PreparedUpdate) -> flo
     return beta
 
 
-def check_sync_overrides(method: Method, overrides: SyncOverrides) -> None:
+def check_sync_overrides(method: Method, overrides: SyncScheduleOverrides) -> None:
     """Raise ConfigError if an override contradicts a setting that the method requires."""
     required = method.required_config()
     for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
@@ -418,7 +420,7 @@ def check_sync_overrides(method: Method, overrides: SyncOverrides) -> None:
 
 
 def make_sync_schedule(
-    overrides: SyncOverrides,
+    overrides: SyncScheduleOverrides,
     local_steps: int | None,
     sync_interval_s: float | None,
     overlap_steps: int | None,

@@ -6,13 +6,13 @@ from typing import Protocol
 
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import ModelUpdate
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 
 
-class Observer(Protocol):
+class SyncObserver(Protocol):
     """Observes a worker. The worker waits until each method returns."""
 
-    def on_contribution(self, engine: WorkerEngine, record: ContributionRecord) -> None:
+    def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
         """Called on the I/O thread after a contribution was encoded, and before any of it is sent."""
 
     def before_merge(self, update: ModelUpdate) -> None:

@@ -30,8 +30,8 @@ from loscar_core.errors import (
     StopDeniedError,
 )
 from loscar_core.protocol.config import FinalRound
-from loscar_core.protocol.messages import Reason
-from loscar_core.worker.sync_schedule import Action
+from loscar_core.protocol.messages import LeaveReason
+from loscar_core.worker.sync_schedule import TrainingAction
 
 log = logging.getLogger("loscar.worker")
 
@@ -102,11 +102,11 @@ class Participant:
         """Do the merges and snapshots that are due, and block while the sync schedule forbids the next step."""
         while True:
             action, versions = self._advance()
-            if action is Action.TRAIN or self._should_stop_waiting:
+            if action is TrainingAction.TRAIN or self._should_stop_waiting:
                 return
             self._wait(versions)
 
-    def _advance(self) -> tuple[Action, MailboxVersions]:
+    def _advance(self) -> tuple[TrainingAction, MailboxVersions]:
         """Call `ShardedSync.advance`, and reapply the weight constraints if it changed the model."""
         model_versions = self._flat_model.versions
         result = self.client.advance()
@@ -264,7 +264,7 @@ class Participant:
         if config is not None and config.final_round is FinalRound.NONE:
             self._wait_until_drained()  # No final round will collect the remaining progress.
         client.stats.draining = True
-        self._data_cursors.release_all()
+        self._data_cursors.release_untrained_samples()
         if not client.stop_requested:  # Otherwise the run ends anyway, and the heartbeat would overtake the reason.
             client.primary_runner.send_heartbeat()
         self._synchronize()
@@ -285,21 +285,21 @@ class Participant:
         )
         self.drain(DRAIN_TIMEOUT_S)
 
-    def disconnect(self, reason: Reason | None = None, detail: str = "") -> None:
+    def disconnect(self, reason: LeaveReason | None = None, detail: str = "") -> None:
         """Leave the run without touching the model. Does nothing if already closed, or in a forked child."""
         if not self.is_open:
             return
         self.closed = True
         client = self.client
         if reason is None:
-            reason = Reason.FINISHED if client.finished else Reason.LEFT
+            reason = LeaveReason.FINISHED if client.finished else LeaveReason.LEFT
             if client.started and not client.finished:
                 log.warning(
                     "%s has left before the run's end: it keeps its local model, not the global one", client.name
                 )
         client.disconnect(reason, detail)
 
-    def close(self, reason: Reason | None, detail: str) -> None:
+    def close(self, reason: LeaveReason | None, detail: str) -> None:
         if self.closed:
             return
         self.disconnect(reason, detail)

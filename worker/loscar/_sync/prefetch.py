@@ -10,13 +10,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 
-from loscar._sync.mailbox import CopyRequest, PendingRound, Snapshot, StagedSnapshot
+from loscar._sync.mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan
-from loscar_core.selection.selectors import Indexer, sweep_length
-from loscar_core.worker.effects import AggregateUpdate, ModelUpdate, RoundOpened, RoundResolved
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.selection.selectors import Indexer, rounds_to_cover_model
+from loscar_core.worker.effects import AggregateUpdate, ContributionsResolved, ModelUpdate, RoundOpened
+from loscar_core.worker.machine import WorkerStateMachine
 
 MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.25
 """Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""
@@ -37,12 +37,12 @@ def can_prefetch(plan: RoundPlan) -> bool:
 
 
 @lru_cache(maxsize=64)
-def canonical_sweep_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int = 0) -> RoundPlan:
+def canonical_round_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int = 0) -> RoundPlan:
     """Return the plan of the round in the first sweep that selects the same coordinates as `plan.round + rounds_ahead`.
 
     The result serves as a key that is equal for all rounds with the same coordinates.
     """
-    round_in_sweep = (plan.round + rounds_ahead - 1) % sweep_length(num_parameters, plan.count) + 1
+    round_in_sweep = (plan.round + rounds_ahead - 1) % rounds_to_cover_model(num_parameters, plan.count) + 1
     return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN)
 
 
@@ -94,9 +94,9 @@ class SnapshotPrefetcher:
 
     def __init__(
         self,
-        engine: WorkerEngine,
+        engine: WorkerStateMachine,
         flat_model: FlatModel,
-        contribute: Callable[[Snapshot], None],
+        contribute: Callable[[ModelSnapshot], None],
         defer_to_training_thread: Callable[[PendingRound], None],
         call_later: Callable[[float, Callable[[], None]], object],
         sync_interval_s: float | None,
@@ -123,7 +123,7 @@ class SnapshotPrefetcher:
 
     def prepare_selection(self, plan: RoundPlan, indices: Indexer | None = None) -> PreparedSelection:
         """Return the cached selection for a round's coordinates. Pass `indices` if they are already known."""
-        plan = canonical_sweep_plan(plan, self._num_parameters)
+        plan = canonical_round_plan(plan, self._num_parameters)
         selection = self._selections.get(plan)
         if selection is None:
             if not plan.equals_except_round(next(iter(self._selections), plan)):
@@ -160,10 +160,10 @@ class SnapshotPrefetcher:
             update: The queued update.
         """
         if isinstance(update, AggregateUpdate) and can_prefetch(update.plan):
-            plan = canonical_sweep_plan(update.plan, self._num_parameters)
+            plan = canonical_round_plan(update.plan, self._num_parameters)
             self._missed_updates = [missed for missed in self._missed_updates if missed[1] != plan]
             self._missed_updates.append((sequence_number, plan))
-        elif not isinstance(update, RoundResolved):
+        elif not isinstance(update, ContributionsResolved):
             self._missed_updates.append((sequence_number, None))
         self.cancel_round()
 
@@ -204,10 +204,10 @@ class SnapshotPrefetcher:
         self._awaiting_copy = None
         staged = self._staged
         if staged is None:
-            self._contribute(Snapshot(announcement, None, None, local_steps=0, overlap_steps=0, total_steps=0))
+            self._contribute(ModelSnapshot(announcement, None, None, local_steps=0, overlap_steps=0, total_steps=0))
             return
         self.used_snapshots[announcement.plan.round] = replace(staged, values={})
-        self._contribute(Snapshot(announcement, None, staged.buffers, 0, staged.overlap_steps, staged.steps))
+        self._contribute(ModelSnapshot(announcement, None, staged.buffers, 0, staged.overlap_steps, staged.steps))
 
     def _contribute_if_staged(self) -> None:
         """Contribute to the waiting round if a usable copy of its coordinates is staged."""
@@ -215,7 +215,7 @@ class SnapshotPrefetcher:
         staged = self._staged
         if announcement is None or staged is None:
             return
-        plan = canonical_sweep_plan(announcement.plan, self._num_parameters)
+        plan = canonical_round_plan(announcement.plan, self._num_parameters)
         missed_plans = [missed for _, missed in self._missed_updates]
         is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in missed_plans)
         if is_outdated or plan not in staged.values:
@@ -228,7 +228,7 @@ class SnapshotPrefetcher:
         staged.values[plan] = None  # The contribution takes over the memory.
         local_steps = staged.steps - previous_steps
         self._contribute(
-            Snapshot(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
+            ModelSnapshot(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
         )
 
     def _request_copies(self, plan: RoundPlan) -> None:
@@ -238,9 +238,11 @@ class SnapshotPrefetcher:
         rounds_ahead = self._rate.rounds_to_prefetch
         limits_prefetch = engine.memory_policy.limits_prefetch
         if limits_prefetch:
-            rounds_ahead = min(rounds_ahead, int(MAX_COPY_FRACTION_PER_STEP * sweep_length(num_parameters, plan.count)))
+            rounds_ahead = min(
+                rounds_ahead, int(MAX_COPY_FRACTION_PER_STEP * rounds_to_cover_model(num_parameters, plan.count))
+            )
         first = 1 if self._awaiting_copy is None else 0
-        plans = [canonical_sweep_plan(plan, num_parameters, offset) for offset in range(first, rounds_ahead + 1)]
+        plans = [canonical_round_plan(plan, num_parameters, offset) for offset in range(first, rounds_ahead + 1)]
         self.prefetch_requests = {
             key: CopyRequest(self.prepare_selection(key), engine.array_pool, engine.anchor_reader(key)) for key in plans
         }

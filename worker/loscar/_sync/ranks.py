@@ -153,7 +153,7 @@ class RankBroadcast:
         def join_as_leader() -> None:
             self.participant = join_run()
             self.participant.unflattens_on_close = False  # The model may be broadcast until `close`.
-            self.participant.client.disable_time_slicing()  # Every time slice would cost a broadcast of the model.
+            self.participant.client.disable_merge_time_budget()  # Every time slice would cost a broadcast of the model.
 
         self._run_on_leader("join", join_as_leader)
 
@@ -273,7 +273,9 @@ class RankBroadcast:
     def _broadcast_model(self) -> None:
         model = self._flat_model
         model.reattach_parameters()
-        model.shadow_weights.scan(model.storages, wait=True)  # Waiting makes the result equal on all ranks.
+        model.shadow_weights.find_shadow_weights(
+            model.storages, wait=True
+        )  # Waiting makes the result equal on all ranks.
         for storage in (*model.storages, *model.shadow_weights.tensors):
             self._broadcast_tensor(storage)
         model.broadcast_buffers(self._broadcast_tensor)

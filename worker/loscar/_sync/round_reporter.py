@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from loscar._sync.mailbox import PreparedUpdate, StagedSnapshot
-from loscar._sync.observer import Observer
+from loscar._sync.observer import SyncObserver
 from loscar._sync.status import WorkerStatus
 from loscar._sync.training_stats import TrainingStats
 from loscar.round_record import RoundRecord
@@ -25,7 +25,7 @@ class SessionHooks:
 
     on_round: Callable[[RoundRecord], None] | None = None
     on_evaluation: Callable[[int], None] | None = None
-    observer: Observer | None = None
+    observer: SyncObserver | None = None
 
 
 class RoundReporter:

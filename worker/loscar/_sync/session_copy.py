@@ -9,7 +9,7 @@ from loscar_core.errors import SessionFailedError
 
 
 @dataclass(frozen=True, slots=True)
-class DetachedSession:
+class PickledSessionStub:
     """A few properties of a `Session` at the time it was copied or pickled, without its connection or model.
 
     Training libraries copy and pickle their callbacks, which may hold a session.

@@ -23,7 +23,7 @@ from loscar._sync.background import ConnectionRunner, JoinRequest
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.mailbox import MailboxVersions, wait_for_change
-from loscar._sync.model_sync import ModelSync, SyncOverrides
+from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.round_reporter import RoundReporter, SessionHooks
 from loscar._sync.status import WorkerStatus
 from loscar._sync.training_stats import TrainingStats
@@ -33,9 +33,9 @@ from loscar_core.methods import Method
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.layout import Shard
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.replica import Floats
-from loscar_core.worker.sync_schedule import Action
+from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.system.memory import release_freed_memory
 
@@ -71,7 +71,7 @@ class ShardedSync:
         self,
         flat_model: FlatModel,
         shards: Sequence[tuple[FlatModel, Communicator]],
-        overrides: SyncOverrides,
+        overrides: SyncScheduleOverrides,
         stats: TrainingStats,
         hooks: SessionHooks,
     ) -> None:
@@ -115,7 +115,7 @@ class ShardedSync:
     def record_wait(self, waited_s: float) -> None:
         self.stats.record_wait(waited_s)
 
-    def advance(self) -> tuple[Action, MailboxVersions]:
+    def advance(self) -> tuple[TrainingAction, MailboxVersions]:
         """Merge the updates and take the snapshots that are due before the next step, on all shards.
 
         Returns:
@@ -130,22 +130,22 @@ class ShardedSync:
                 sync.stop_stepping()
             shard_action, version = sync.advance()
             versions.append((sync.mailbox, version))
-            if shard_action is Action.WAIT:
-                action = Action.WAIT
+            if shard_action is TrainingAction.WAIT:
+                action = TrainingAction.WAIT
         if not primary.finished or self.finished:
             return action, versions
         unfinished = [sync for sync in self._secondaries if not sync.finished]
         for sync in unfinished:  # Repeat the request, because a restarted server may have lost it (R16).
             sync.communicator.stop_run("the run is over at shard 0")
         if unfinished:
-            return Action.WAIT, versions
+            return TrainingAction.WAIT, versions
         for sync in self.model_syncs:
             sync.load_final_model()
         self.stats.end_training()
         self.finished = True
-        return Action.TRAIN, versions
+        return TrainingAction.TRAIN, versions
 
-    def disable_time_slicing(self) -> None:
+    def disable_merge_time_budget(self) -> None:
         """Complete every merge at once instead of spreading it over several steps."""
         for sync in self.model_syncs:
             sync.time_slicer.enabled = False
@@ -302,7 +302,7 @@ class ShardedClient(ShardedSync):
         flat_model: FlatModel,
         request: JoinRequest,
         servers: Sequence[ConnectionOptions],
-        overrides: SyncOverrides,
+        overrides: SyncScheduleOverrides,
         hooks: SessionHooks,
     ) -> None:
         condition = threading.Condition()
@@ -359,7 +359,7 @@ class ShardedClient(ShardedSync):
             wait_until(lambda: all(mailbox.initialized for mailbox in mailboxes))
         release_freed_memory()
         for sync in self.model_syncs:
-            sync.communicator.announce_ready()
+            sync.communicator.send_ready_message()
         wait_until(lambda: all(box.pending_round is not None or box.run_end is not None for box in mailboxes))
         if accepts_any_run:
             self._raise_if_already_finished()
@@ -378,7 +378,7 @@ class ShardedClient(ShardedSync):
                 "its server only serves the final model"
             )
 
-    def disconnect(self, reason: Reason, detail: str) -> None:
+    def disconnect(self, reason: LeaveReason, detail: str) -> None:
         """Leave all servers, the primary last."""
         for runner in reversed(self._runners):
             # `Session.step` has already reported a failure of the I/O side. Closing must not hide that error.
@@ -409,7 +409,7 @@ class ShardedClient(ShardedSync):
             "shards": shards,
             "local_parameters": torch.from_numpy(model.read_parameters()),
             "local_buffers": torch.from_numpy(model.read_buffers()),
-            "frozen": [list(spec.fingerprint) for spec in model.fingerprint_frozen()],
+            "frozen": [list(spec.fingerprint) for spec in model.fingerprint_frozen_tensors()],
             "steps": self.steps,
         }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.mailbox import CopyRequest, PendingRound, Snapshot, StagedSnapshot
+from loscar._sync.mailbox import CopyRequest, ModelSnapshot, PendingRound, StagedSnapshot
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
@@ -58,7 +58,7 @@ class SnapshotCopier:
         if is_first_final_round and self.capture_local_values is not None:
             self.last_local_values = self.capture_local_values()
         request = pending.request
-        snapshot = Snapshot(
+        snapshot = ModelSnapshot(
             pending.announcement,
             values=self._flat_model.gather(request.selection, request.array_pool, request.read_anchor),
             buffers=self._take_buffers(),

@@ -10,7 +10,7 @@ from loscar_core.protocol.messages import Welcome
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 
 
-class Traffic(NamedTuple):
+class TrafficCounters(NamedTuple):
     """What a worker has exchanged with one server so far.
 
     Attributes:
@@ -59,7 +59,7 @@ class WorkerStatus(NamedTuple):
     elapsed_s: float
     global_steps: int
     pending_workers: int
-    traffic: Traffic
+    traffic: TrafficCounters
 
     @property
     def run_finished(self) -> bool:

@@ -20,11 +20,15 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from loscar._torch.indexing import copy_to_device
-from loscar_core.compression.integers import DIGITS_PER_DTYPE, join_digits, split_digits
+from loscar_core.compression.integers import (
+    FLOATS_PER_INTEGER_DTYPE,
+    join_floats_into_integers,
+    split_integers_into_floats,
+)
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.layout import TensorSpec, tensor_offsets
 from loscar_core.protocol.replica import Floats
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 
 log = logging.getLogger("loscar.worker")
 
@@ -77,7 +81,7 @@ class BufferSync:
         for group, digits in self._group_tensors(self._entries):
             flat = _concatenate(group, digits)
             if digits > 1:
-                flat = torch.stack(split_digits(flat, digits), -1).reshape(-1).float()
+                flat = torch.stack(split_integers_into_floats(flat, digits), -1).reshape(-1).float()
             add(flat, slice(start, start + flat.numel()))
             start += flat.numel()
 
@@ -99,7 +103,7 @@ class BufferSync:
         spans = {id(ref): span for ref, span in self._entries if not (only_changed and is_unchanged(span))}
         for group, digits in self._group_tensors([entry for entry in self._entries if id(entry[0]) in spans]):
             group_values = np.concatenate([values[spans[id(ref)]] for ref, _ in group])
-            host = torch.from_numpy(group_values if digits == 1 else join_digits(group_values, digits))
+            host = torch.from_numpy(group_values if digits == 1 else join_floats_into_integers(group_values, digits))
             _write(group, copy_to_device(host, group[0][1].device))
 
     def broadcast(self, broadcast: Callable[[Tensor], None]) -> None:
@@ -118,7 +122,7 @@ class BufferSync:
         """
         resolved = []
         for ref, span in entries:
-            tensor, digits = ref.tensor, DIGITS_PER_DTYPE.get(ref.spec.dtype, 1)
+            tensor, digits = ref.tensor, FLOATS_PER_INTEGER_DTYPE.get(ref.spec.dtype, 1)
             if tensor is None:
                 self._warn_if_reshaped(ref)
                 tensor, digits = torch.from_numpy(self._global_values[span].copy()), 1
@@ -164,7 +168,7 @@ def _write(group: Sequence[tuple[TensorRef, Tensor]], values: Tensor) -> None:
 
 
 def classify_tensors(
-    module: nn.Module, extra_buffers: set[str], sizes: Sizes, *, sync_frozen: bool = True
+    module: nn.Module, extra_buffers: set[str], sizes: TransferSizes, *, sync_frozen: bool = True
 ) -> tuple[list[TensorRef], list[TensorRef]]:
     """Decide which untrained tensors are synchronized and which are only compared between workers.
 
@@ -231,7 +235,7 @@ def _iter_untrained(module: nn.Module) -> Iterator[tuple[nn.Module, str, str, Te
                 continue
             seen.add(id(tensor))
             # Quantized weights are integers too, but their dtypes are small enough for one digit.
-            is_counter = tensor.dim() < 2 and DIGITS_PER_DTYPE.get(_dtype_name(tensor), 0) > 1
+            is_counter = tensor.dim() < 2 and FLOATS_PER_INTEGER_DTYPE.get(_dtype_name(tensor), 0) > 1
             is_state = key in owner._buffers or id(tensor) in variables or is_counter
             yield owner, key, f"{prefix}.{key}".lstrip("."), tensor, is_state
 

@@ -31,7 +31,7 @@ from loscar._torch.indexing import (
     SweepIndex,
     copy_to_device,
     index_for_chunk,
-    iter_chunks,
+    iter_index_chunks,
     read_at,
     write_at,
 )
@@ -41,8 +41,8 @@ from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.layout import Layout, Shard, TensorSpec
 from loscar_core.protocol.replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sizes import Sizes
-from loscar_core.selection.selectors import Indices, SelectionKind, sweep_length
+from loscar_core.protocol.sizes import TransferSizes
+from loscar_core.selection.selectors import Indices, SelectionKind, rounds_to_cover_model
 from loscar_proto.system.memory import release_freed_memory
 
 FLOAT_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
@@ -106,7 +106,7 @@ class FlatModel:
         self,
         module: nn.Module,
         extra_buffers: Iterable[str] = (),
-        sizes: Sizes = Sizes(),
+        sizes: TransferSizes = TransferSizes(),
         *,
         sync_frozen: bool = True,
         metadata: tuple[tuple[str, str], ...] = (),
@@ -211,7 +211,7 @@ class FlatModel:
                 coordinates = range(offset + coordinates.start, offset + coordinates.stop)
             else:
                 coordinates = offset + coordinates
-        if self.is_contiguous:
+        if self.is_single_flat_tensor:
             if isinstance(coordinates, range):
                 return PreparedSelection(len(coordinates), ((0, slice(coordinates.start, coordinates.stop), None),))
             return PreparedSelection(coordinates.size, ((0, torch.from_numpy(coordinates), None),))
@@ -240,10 +240,10 @@ class FlatModel:
         If the model is one contiguous GPU storage, the GPU computes the indices of a sweep from `seed` itself, so that
         they need not be copied to it.
         """
-        on_gpu = self.is_contiguous and self.storages[0].device.type in GPU_DEVICE_TYPES
+        on_gpu = self.is_single_flat_tensor and self.storages[0].device.type in GPU_DEVICE_TYPES
         if isinstance(indices, slice) or plan.selection is not SelectionKind.SWEEP or not on_gpu:
             return self.select(indices)
-        length = sweep_length(self.layout.num_parameters, plan.count)
+        length = rounds_to_cover_model(self.layout.num_parameters, plan.count)
         sweep = SweepIndex(range(indices.size), length, seed, plan.round, self._shard_start)
         return PreparedSelection(indices.size, ((0, sweep, None),))
 
@@ -264,7 +264,7 @@ class FlatModel:
         return PreparedSelection(len(coordinates), tuple(indexers))
 
     @property
-    def is_contiguous(self) -> bool:
+    def is_single_flat_tensor(self) -> bool:
         """Whether a single storage holds all coordinates in order, without padding."""
         return len(self._storage_map.span_storage) == 1
 
@@ -294,12 +294,12 @@ class FlatModel:
         Args:
             selection: The coordinates to copy.
             out: The destination.
-            should_pause: Returns whether to yield. It is called after every `Sizes.gather_block_size` coordinates.
+            should_pause: Returns whether to yield. It is called after every `TransferSizes.gather_block_size` coordinates.
         """
         self.reattach_parameters()
         for indexer_id, (storage_index, indexer, positions) in enumerate(selection.storage_indexers):
             storage = self.storages[storage_index]
-            for chunk in iter_chunks(storage, indexer, self._sizes.gather_block_size):
+            for chunk in iter_index_chunks(storage, indexer, self._sizes.gather_block_size):
                 if (indexer_id or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
@@ -307,7 +307,7 @@ class FlatModel:
                 out.add(values, chunk if positions is None else index_for_chunk(positions, chunk))
 
     @staticmethod
-    def split_by_storage(selection: PreparedSelection, values: Floats) -> list[Tensor]:
+    def group_indices_by_flat_tensor(selection: PreparedSelection, values: Floats) -> list[Tensor]:
         """Split a selection's float32 values into one tensor for each entry of `selection.storage_indexers`.
 
         The tensors stay in host memory, because many merges can be pending and GPU memory is scarce.
@@ -324,7 +324,7 @@ class FlatModel:
         return any(storage.dtype is torch.float64 for storage in self.storages)
 
     def read_chunks(self, selection: PreparedSelection) -> Iterator[tuple[Tensor, int, slice]]:
-        """Yield the selected values in chunks of `Sizes.merge_block_size` coordinates.
+        """Yield the selected values in chunks of `TransferSizes.merge_block_size` coordinates.
 
         Yields:
             The float32 values on their device, the index of their entry in `selection.storage_indexers`, and their
@@ -333,7 +333,7 @@ class FlatModel:
         self.reattach_parameters()
         for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
             storage = self.storages[storage_index]
-            for chunk in iter_chunks(storage, indexer, self._sizes.merge_block_size):
+            for chunk in iter_index_chunks(storage, indexer, self._sizes.merge_block_size):
                 yield read_at(storage, index_for_chunk(indexer, chunk, storage.device)).float(), indexer_id, chunk
 
     def update_values(self, selection: PreparedSelection, update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
@@ -357,18 +357,18 @@ class FlatModel:
         Args:
             selection: The coordinates to update.
             update_fn: Takes the three items that `read_chunks` yields, and returns the new values on any device.
-            should_pause: Returns whether to yield. It is called after every `Sizes.merge_block_size` coordinates.
+            should_pause: Returns whether to yield. It is called after every `TransferSizes.merge_block_size` coordinates.
                 Resuming checks all parameters, which costs more than a chunk if there are hundreds.
         """
         self.reattach_parameters()
-        self.shadow_weights.scan(self.storages)
+        self.shadow_weights.find_shadow_weights(self.storages)
         for indexer_id, (storage_index, indexer, _) in enumerate(selection.storage_indexers):
             storage = self.storages[storage_index]
-            for chunk in iter_chunks(storage, indexer, self._sizes.merge_block_size):
+            for chunk in iter_index_chunks(storage, indexer, self._sizes.merge_block_size):
                 if (indexer_id or chunk.start) and should_pause():
                     yield
                     self.reattach_parameters()
-                    self.shadow_weights.scan(self.storages)
+                    self.shadow_weights.find_shadow_weights(self.storages)
                 index = index_for_chunk(indexer, chunk, storage.device)
                 with torch.no_grad():
                     before = read_at(storage, index).float()
@@ -399,7 +399,7 @@ class FlatModel:
     def load_parameters(self, values: Floats) -> None:
         """Overwrite all parameters and shadow weights with `values`, float32 of shape (num_parameters,)."""
         selected = self.select(None)
-        tensors = self.split_by_storage(selected, values)
+        tensors = self.group_indices_by_flat_tensor(selected, values)
         self.update_values(selected, lambda live, index, chunk: copy_to_device(tensors[index][chunk], live.device))
         self.shadow_weights.reset_to_model(self.storages)
 
@@ -436,7 +436,7 @@ class FlatModel:
     def swap_values(self, vector: Floats, buffers: Floats) -> Iterator[None]:
         """Load the given parameters and buffers for the duration of the block, then restore the old values exactly."""
         self.reattach_parameters()
-        self.shadow_weights.scan(self.storages)
+        self.shadow_weights.find_shadow_weights(self.storages)
         tensors = [*self.storages, *self.shadow_weights.tensors]
         backups = [tensor.to("cpu", copy=True) for tensor in tensors]  # A second model may not fit on the GPU.
         restore_buffers = self._buffer_sync.back_up()
@@ -470,7 +470,7 @@ class FlatModel:
         """Overwrite the buffers through `broadcast`, which changes flat tensors of their values in place."""
         self._buffer_sync.broadcast(broadcast)
 
-    def fingerprint_frozen(self) -> tuple[TensorSpec, ...]:
+    def fingerprint_frozen_tensors(self) -> tuple[TensorSpec, ...]:
         """Return the specs of the frozen tensors, with new fingerprints for the tensors that changed after joining."""
         return fingerprint_tensors(self._frozen, self.layout.frozen)
 

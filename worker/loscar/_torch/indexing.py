@@ -92,7 +92,7 @@ def _num_indices(indexer: StorageIndexer) -> int:
             return indexer.numel()
 
 
-def iter_chunks(storage: Tensor, indexer: StorageIndexer, max_chunk_size: int) -> Iterator[slice]:
+def iter_index_chunks(storage: Tensor, indexer: StorageIndexer, max_chunk_size: int) -> Iterator[slice]:
     """Yield slices that cover the positions of `indexer`, `max_chunk_size` at a time (possibly more on a GPU)."""
     size = _num_indices(indexer)
     step = max_chunk_size if storage.device.type == "cpu" else max(max_chunk_size, MAX_DEVICE_CHUNK_SIZE)

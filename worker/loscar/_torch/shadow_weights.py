@@ -115,7 +115,7 @@ class ShadowWeights:
         """Return whether `optimizer` has taken a step on this model."""
         return id(optimizer) in self._optimizers
 
-    def scan(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
+    def find_shadow_weights(self, storages: Sequence[Tensor], *, wait: bool = False) -> None:
         """Find shadow weights that are new or that an optimizer has reallocated. Call this before each merge.
 
         Args:

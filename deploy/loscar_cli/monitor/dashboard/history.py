@@ -26,7 +26,7 @@ from loscar_cli.monitor.status_text import (
     mean_loss,
     upload_state,
 )
-from loscar_core.protocol.messages import Reason
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus
 from loscar_core.units import size, span
 
@@ -142,7 +142,7 @@ class History:
         for departure in status.departures[len(status.departures) - num_new :]:
             detail = f" ({departure.detail})" if departure.detail else ""
             text = f"{departure.name} left: {departure.reason}, {DEPARTURE_REASONS.get(departure.reason, '')}{detail}"
-            expected = departure.reason in (Reason.FINISHED, Reason.LEFT)
+            expected = departure.reason in (LeaveReason.FINISHED, LeaveReason.LEFT)
             self._add_event(departure.ago_s, "left", departure.name, text, reason=departure.reason, expected=expected)
         present = {member.name: member.stream for member in status.members[:MAX_MEMBERS]}
         for name, trace in list(self._traces.items()):

@@ -15,10 +15,10 @@ from loscar_core.compression.rice_coding import encode_indices
 from loscar_core.errors import DivergedError, LoscarError, MalformedMessageError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.messages import AggregateChunk
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.protocol.topk_chunks import SparseBucket, SparseChunk, encode_sparse_chunks
 
-SPAN = Sizes().top_k_bucket_size
+SPAN = TransferSizes().top_k_bucket_size
 BUCKET = Bucket(1, SPAN, 2 * SPAN - 5)
 
 

@@ -22,12 +22,12 @@ from loscar_core.selection.permutation import derive_key, permute
 from loscar_core.selection.selectors import (
     SelectionKind,
     as_indices,
-    count_for_density,
     indexer_size,
+    num_coordinates_for_density,
+    rounds_to_cover_model,
     select,
     selection_checksum,
     selection_size,
-    sweep_length,
     union,
 )
 from loscar_core.selection.sweep import sweep_indices
@@ -52,26 +52,26 @@ def shapes(draw: st.DrawFn, limit: int = 5000) -> tuple[int, int]:
     [(1.0, 7, 7), (0.5, 5, 3), (0.07, 100, 7), (0.01, 25_000_000, 250_000), (1e-9, 10, 1), (0.05, 4810, 241)],
 )
 def test_count_for_density_returns_the_expected_count(density: float, dimension: int, count: int) -> None:
-    assert count_for_density(density, dimension) == count
+    assert num_coordinates_for_density(density, dimension) == count
 
 
 @pytest.mark.parametrize("density", [0.0, -0.1, 1.0000001, math.nan, math.inf])
 def test_density_out_of_range(density: float) -> None:
     with pytest.raises(ConfigError, match="density"):
-        count_for_density(density, 10)
+        num_coordinates_for_density(density, 10)
 
 
 @pytest.mark.parametrize("dimension", [0, -3, (1 << 40) + 1])
 def test_dimension_out_of_range(dimension: int) -> None:
     with pytest.raises(ConfigError, match="dimension"):
-        count_for_density(0.5, dimension)
+        num_coordinates_for_density(0.5, dimension)
 
 
 @given(kind=st.sampled_from(SHARED_KINDS), density=st.floats(1e-6, 1), dimension=st.integers(1, 10_000))
 def test_effective_count_matches_the_selection_size(kind: SelectionKind, density: float, dimension: int) -> None:
-    requested = count_for_density(density, dimension)
-    count = kind.selector.effective_count(dimension, requested)
-    assert count == kind.selector.effective_count(dimension, count)
+    requested = num_coordinates_for_density(density, dimension)
+    count = kind.selector.max_coordinates_per_round(dimension, requested)
+    assert count == kind.selector.max_coordinates_per_round(dimension, count)
     sizes = {selection_size(kind, 1, round_, dimension, count) for round_ in range(1, 5)}
     assert count - 1 <= min(sizes) <= max(sizes) <= count
     if kind in (SelectionKind.SWEEP, SelectionKind.RANGE):
@@ -81,7 +81,9 @@ def test_effective_count_matches_the_selection_size(kind: SelectionKind, density
 @pytest.mark.parametrize("density", [0.5, 0.25, 0.2, 0.1, 0.05, 0.01])
 def test_sweep_achieves_common_densities_for_any_model_size(density: float) -> None:
     for dimension in range(1000, 1100):
-        count = SelectionKind.SWEEP.selector.effective_count(dimension, count_for_density(density, dimension))
+        count = SelectionKind.SWEEP.selector.max_coordinates_per_round(
+            dimension, num_coordinates_for_density(density, dimension)
+        )
         assert abs(count - density * dimension) < 1
 
 
@@ -106,7 +108,7 @@ def test_selection_is_sorted_in_range_and_of_the_announced_size(
     if kind is SelectionKind.RANDOM:
         assert selected.size == count
     elif kind is SelectionKind.SWEEP:
-        shortest = dimension // sweep_length(dimension, count)
+        shortest = dimension // rounds_to_cover_model(dimension, count)
         assert selected.size in (shortest, shortest + 1)
         assert selected.size <= count
 
@@ -198,7 +200,7 @@ def test_random_selection_with_a_larger_count_is_a_superset() -> None:
 @given(shape=shapes(400), seed=st.integers(0, MAX64), first=st.integers(1, 10**6))
 def test_consecutive_rounds_cover_each_coordinate_exactly_once(shape: tuple[int, int], seed: int, first: int) -> None:
     dimension, count = shape
-    length = sweep_length(dimension, count)
+    length = rounds_to_cover_model(dimension, count)
     assert length == math.ceil(dimension / count)
     chosen = [select(SelectionKind.SWEEP, seed, first + i, dimension, count) for i in range(length + 1)]
     assert np.array_equal(np.sort(np.concatenate(chosen[:-1])), np.arange(dimension))

@@ -15,14 +15,14 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.memory_policy import MemoryPolicy
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.round_plan import RoundKind, plan_round
-from loscar_core.protocol.sizes import Sizes
+from loscar_core.protocol.sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import (
-    DTYPE_STEP_BUDGETS,
     MAX_OVERHEAD_FRACTION,
     MAX_SWEEP_LENGTH,
+    MAX_TRANSFER_STEPS_BY_DTYPE,
     MIN_ROUND_INTERVAL_S,
     AutoTuner,
-    SpeedEstimator,
+    WorkerSpeedEstimator,
 )
 
 HEARTBEAT_S = 2.0
@@ -53,8 +53,8 @@ class Link:
     config: RunConfig = field(default_factory=RunConfig)
 
     def __post_init__(self) -> None:
-        self.tuner = AutoTuner(self.config, self.dimension, Sizes())
-        self.speed = SpeedEstimator()
+        self.tuner = AutoTuner(self.config, self.dimension, TransferSizes())
+        self.speed = WorkerSpeedEstimator()
         self.now = 0.0
         self.sent = 0
         self.log: list[tuple[float, str]] = []
@@ -65,7 +65,9 @@ class Link:
         until = self.now + seconds
         while self.now < until:
             tuner = self.tuner
-            plan = plan_round(self.config, self.dimension, Sizes(), 1, tuner.count, tuner.wire_dtype, stopping=False)
+            plan = plan_round(
+                self.config, self.dimension, TransferSizes(), 1, tuner.count, tuner.wire_dtype, stopping=False
+            )
             duration_s = self.fixed_s + payload_size(plan.wire_dtype, plan.count) / self.rate
             duration_s = tuner.pause_s + duration_s * (1 + self.noise * self._random.random())
             self.now += duration_s
@@ -142,7 +144,7 @@ def test_tuner_converges_within_its_bounds(
         assert 1 <= tuner.count <= dimension
         min_length = min(dimension, MemoryPolicy.for_model(dimension).min_sweep_length)
         assert dimension / MAX_SWEEP_LENGTH - 1 <= tuner.count <= -(-dimension // min_length)
-        assert tuner.wire_dtype in [dtype for dtype, _ in DTYPE_STEP_BUDGETS]
+        assert tuner.wire_dtype in [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
         assert 0 <= tuner.pause_s <= max(MIN_ROUND_INTERVAL_S, 1.6 * 1.5 * step_s)
     assert not [text for at, text in link.log if at > link.now - 300]
 
@@ -236,7 +238,7 @@ def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> N
 def test_tuner_on_a_new_server_resumes_from_the_last_plan() -> None:
     link = Link(dimension=100_000_000)
     count, dtype = link.run(100).count, link.tuner.wire_dtype
-    last = plan_round(link.config, link.dimension, Sizes(), 7, count, dtype, stopping=False)
+    last = plan_round(link.config, link.dimension, TransferSizes(), 7, count, dtype, stopping=False)
     assert last.kind is RoundKind.TRAIN
-    resumed = AutoTuner(link.config, link.dimension, Sizes(), last)
+    resumed = AutoTuner(link.config, link.dimension, TransferSizes(), last)
     assert (resumed.count, resumed.wire_dtype) == (count, dtype)

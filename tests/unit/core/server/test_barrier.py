@@ -10,8 +10,8 @@ from scripted_server import incarnation, layout
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import PROTOCOL_VERSION
-from loscar_core.protocol.messages import Contribution, Hello, Reason
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.messages import Contribution, Hello, LeaveReason
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
@@ -21,7 +21,14 @@ from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.rounds.barrier import Close, Decision, Restart, RoundBarrier, RoundTiming, WaitForWorkers
+from loscar_core.server.rounds.barrier import (
+    AggregateBuckets,
+    Decision,
+    RestartRound,
+    RoundBarrier,
+    RoundTiming,
+    WaitForWorkers,
+)
 
 LIMITS = ServerLimits(round_timeout_s=100.0, recovery_timeout_s=60.0)
 
@@ -90,7 +97,7 @@ def make_barrier(case: Case) -> RoundBarrier:
     payload = values.tobytes()
     plan = RoundPlan(1, RoundKind.FINAL if case.final else RoundKind.TRAIN, SelectionKind.ALL, 8, WireDtype.FLOAT32)
     slots = {member.slot: member.incarnation for member in members.values()}
-    replica = Replica.initial(values, np.zeros(0, np.float32))
+    replica = GlobalModelReplica.initial(values, np.zeros(0, np.float32))
     accumulator = RoundAccumulator(plan, 0, replica, None, slots, LIMITS, lambda *_: pytest.fail("closed a bucket"))
     for name in case.sent:
         contribution = Contribution(term=1, round=1, bucket=0, offset=0, values=payload, checksum=accumulator.checksum)
@@ -98,7 +105,7 @@ def make_barrier(case: Case) -> RoundBarrier:
 
     disconnected = DisconnectedWorkers(LIMITS.recovery_timeout_s)
     for name in case.left:
-        table.remove(members[name], Reason.STREAM_CLOSED, "", 0.0)
+        table.remove(members[name], LeaveReason.STREAM_CLOSED, "", 0.0)
         disconnected.add(members[name].worker_id, name, 1, 0.0)
     for peer, name in enumerate(case.joined, start=3):
         join(table, peer, name)
@@ -108,11 +115,11 @@ def make_barrier(case: Case) -> RoundBarrier:
 
 def describe(decision: Decision) -> str:
     match decision:
-        case Close(buckets) if buckets:
+        case AggregateBuckets(buckets) if buckets:
             return "close"
-        case Close(_, awaited):
+        case AggregateBuckets(_, awaited):
             return "wait for " + "".join(member.name for member in awaited) if awaited else "wait"
-        case Restart(returned):
+        case RestartRound(returned):
             return "restart with " + "".join(member.name for member in returned) if returned else "restart"
         case WaitForWorkers(deadlines):
             return f"wait for {len(deadlines)} until {max(deadlines.values()):g}"

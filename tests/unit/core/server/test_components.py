@@ -13,13 +13,13 @@ from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION
 from loscar_core.protocol.history import Position
 from loscar_core.protocol.messages import Hello
-from loscar_core.protocol.replica import Replica
+from loscar_core.protocol.replica import GlobalModelReplica
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
 from loscar_core.server.membership.quorum import Quorum
 from loscar_core.server.membership.table import MemberTable
-from loscar_core.server.membership.terms import MAX_TERM_LEAD, TermTracker
-from loscar_core.server.phases.handler import PHASE_TRANSITIONS, Phase
+from loscar_core.server.membership.terms import MAX_PLAUSIBLE_TERM_JUMP, TermTracker
+from loscar_core.server.phases.handler import PHASE_TRANSITIONS, ServerPhase
 from loscar_core.server.run_clock import RunClock
 
 LIMITS = ServerLimits(recovery_timeout_s=60.0, heartbeat_s=2.0, worker_timeout_s=15.0)
@@ -29,8 +29,8 @@ def hello(name: str, **changes: Any) -> Hello:
     return replace(Hello(PROTOCOL_VERSION, b"", name, incarnation(name), None, layout(), 0), **changes)
 
 
-def make_replica() -> Replica:
-    return Replica.initial(np.zeros(8, np.float32), np.zeros(0, np.float32))
+def make_replica() -> GlobalModelReplica:
+    return GlobalModelReplica.initial(np.zeros(8, np.float32), np.zeros(0, np.float32))
 
 
 def test_run_clock_includes_previous_servers_and_stops_at_the_end() -> None:
@@ -45,13 +45,13 @@ def test_run_clock_includes_previous_servers_and_stops_at_the_end() -> None:
 
 
 def test_all_phases_are_reachable_and_finished_is_terminal() -> None:
-    reached, todo = {Phase.WAITING}, [Phase.WAITING]
+    reached, todo = {ServerPhase.WAITING}, [ServerPhase.WAITING]
     while todo:
         new = PHASE_TRANSITIONS[todo.pop()].keys() - reached
         reached |= new
         todo += new
-    assert reached == set(Phase) == set(PHASE_TRANSITIONS)
-    assert not PHASE_TRANSITIONS[Phase.FINISHED]
+    assert reached == set(ServerPhase) == set(PHASE_TRANSITIONS)
+    assert not PHASE_TRANSITIONS[ServerPhase.FINISHED]
 
 
 def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
@@ -86,15 +86,15 @@ def make_members(names: str, **changes: Any) -> dict[int, Member]:
 def test_quorum_needs_half_of_the_recent_members_if_other_servers_exist() -> None:
     quorum, members = Quorum(LIMITS, TermTracker(LIMITS), has_other_servers=True), make_members("abcd")
     quorum.on_round_opened(members)
-    assert quorum.may_close([0])  # There is no previous round.
-    assert not quorum.may_close([])
+    assert quorum.may_commit_round([0])  # There is no previous round.
+    assert not quorum.may_commit_round([])
     quorum.on_commit(range(4))
     quorum.on_round_opened(members)
-    assert quorum.may_close([0, 1])
-    assert not quorum.may_close([0])
+    assert quorum.may_commit_round([0, 1])
+    assert not quorum.may_commit_round([0])
     quorum.on_member_left(members[3])
     quorum.on_member_left(members[2])
-    assert quorum.may_close([0])
+    assert quorum.may_commit_round([0])
     assert not quorum.may_continue(())
     quorum.has_other_servers = False
     assert quorum.may_continue(())
@@ -126,4 +126,4 @@ def test_new_term_exceeds_all_terms_that_workers_reported() -> None:
     assert terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=False) is None
     assert "term 9" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")
     with pytest.raises(RoundMismatchError, match="far beyond"):
-        terms.check(hello("w3", term=8 + MAX_TERM_LEAD + 1))
+        terms.check(hello("w3", term=8 + MAX_PLAUSIBLE_TERM_JUMP + 1))

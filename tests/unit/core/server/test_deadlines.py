@@ -30,8 +30,8 @@ def test_worker_is_suspended_after_a_missed_round_and_reactivated_when_ready() -
     assert server.member(3).stats.rounds_missed == 1
     # The suspended worker still receives commits, but it is not a member of the round.
     assert server.got(3, Commit) == server.got(1, Commit)
-    assert server.machine.open_round is not None
-    assert server.machine.open_round.members == 2
+    assert server.machine.current_round is not None
+    assert server.machine.current_round.members == 2
     server.contribute(1)
     server.contribute(2)
     assert server.round == 2
@@ -44,7 +44,7 @@ def test_worker_is_suspended_after_a_missed_round_and_reactivated_when_ready() -
     server.contribute(1)
     server.contribute(2)
     assert server.member(3).state is MemberState.ACTIVE
-    assert server.machine.open_round.members == 3
+    assert server.machine.current_round.members == 3
     server.contribute(1)
     server.contribute(2)
     assert server.round == 3  # The round waits for worker 3 again.
@@ -65,8 +65,8 @@ def test_round_does_not_wait_for_a_new_worker_before_it_contributes() -> None:
     server.contribute(4)  # too late to be counted in this round
     for peer in (1, 2, 3):
         server.contribute(peer)
-    assert server.machine.open_round is not None
-    assert sorted(server.machine.open_round.slots) == [0, 1, 2, 3]
+    assert server.machine.current_round is not None
+    assert sorted(server.machine.current_round.slots) == [0, 1, 2, 3]
     server.contribute(4)
     for peer in (1, 2, 3):
         server.contribute(peer)
@@ -129,8 +129,8 @@ def test_latency_is_measured_from_parameter_buckets_only(only_parameters_change:
     server = Desk(statistics=1 << 14, limits={"round_timeout_s": 1000.0, "deadline_latency_factor": 4.0}).start(1)
     for _ in range(3):
         server.tick(server.now + 5)
-        assert server.machine.open_round is not None
-        for bucket in server.machine.open_round.buckets:
+        assert server.machine.current_round is not None
+        for bucket in server.machine.current_round.buckets:
             contribution = server.contribution(part=bucket.index)
             server.send(
                 1, replace(contribution, values=b"") if bucket.is_buffer == only_parameters_change else contribution
@@ -159,7 +159,7 @@ def test_worker_that_slows_down_is_included_again() -> None:
         server.drained(1)
         server.drained(2)
         opened, before = server.now, server.round
-        assert server.machine.open_round is not None
+        assert server.machine.current_round is not None
         server.contribute(1)
         if server.round > before:
             server.ready(2)  # The round did not wait for worker 2.
@@ -222,8 +222,8 @@ def test_round_restarts_for_a_new_worker_after_all_members_left() -> None:
     assert server.last(3, OpenRound) is not None
     server.contribute(3)  # The worker contributes before it is a member of the round.
     server.ready(3)
-    assert server.machine.open_round is not None
-    assert list(server.machine.open_round.slots.values()) == [incarnation("w3")]
+    assert server.machine.current_round is not None
+    assert list(server.machine.current_round.slots.values()) == [incarnation("w3")]
     # The server announces the round again, so that the worker resends the ignored contribution.
     assert len(server.got(3, OpenRound)) == 2
     server.contribute(3)

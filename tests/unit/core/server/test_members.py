@@ -10,7 +10,7 @@ from cluster import cluster_of
 from scripted_server import Desk, incarnation
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.identity import make_incarnation
+from loscar_core.protocol.identity import make_incarnation_id
 from loscar_core.protocol.messages import (
     Commit,
     Contribution,
@@ -18,7 +18,7 @@ from loscar_core.protocol.messages import (
     Heartbeat,
     HeartbeatReply,
     Leave,
-    Reason,
+    LeaveReason,
     RosterChange,
     SlotAssignment,
     Welcome,
@@ -72,7 +72,7 @@ def test_new_incarnation_supersedes_the_old_one() -> None:
     server.contribute(1, 7.0)
     server.hello(3, "w1", incarnation=incarnation("new"))
     assert isinstance(server.error(1), SupersededError)
-    assert server.machine.members.departures.recent[-1].reason is Reason.SUPERSEDED
+    assert server.machine.members.departures.recent[-1].reason is LeaveReason.SUPERSEDED
     assert server.member(3).slot == 0
     # The roster attributes the contribution to the old incarnation. The new one is not part of this round.
     assert server.last(3, Welcome).roster[0] == incarnation("w1")  # type: ignore[union-attr]
@@ -96,7 +96,7 @@ def test_new_incarnation_supersedes_the_old_one() -> None:
 def credentials(name: str, process: int = 1) -> dict[str, bytes]:
     """Return the `Hello` fields with which a worker proves that it owns its name."""
     secret = incarnation(f"{name}'s secret")
-    return {"secret": secret, "incarnation": make_incarnation(secret, bytes([process]) * 16)}
+    return {"secret": secret, "incarnation": make_incarnation_id(secret, bytes([process]) * 16)}
 
 
 def test_name_of_a_live_worker_is_protected_by_its_secret() -> None:
@@ -211,7 +211,7 @@ def test_lease_expires_after_silence_and_is_renewed_by_any_message() -> None:
     assert list(server.machine.members.by_peer) == [1]
     goodbye = server.closed[2].goodbye
     assert goodbye is not None
-    assert goodbye.reason is Reason.LEASE_EXPIRED
+    assert goodbye.reason is LeaveReason.LEASE_EXPIRED
     assert server.round == 1  # The round was waiting only for worker 2.
     server.tick(t0 + 25)
     assert not server.machine.members.by_peer
@@ -220,13 +220,13 @@ def test_lease_expires_after_silence_and_is_renewed_by_any_message() -> None:
 def test_every_departure_has_a_reason() -> None:
     server = Desk(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
     server.drop(1)
-    server.send(2, Leave(Reason.DIVERGED, "bad memory"))
+    server.send(2, Leave(LeaveReason.DIVERGED, "bad memory"))
     server.send(3, Contribution(9, 1, 0, 0, b"", 0))
     server.tick(100.0)
     reasons = [d.departure.reason for d in server.logged(fx.MemberLeft)]
-    assert reasons == [Reason.STREAM_CLOSED, Reason.DIVERGED, Reason.REJECTED, Reason.LEASE_EXPIRED]
-    assert server.closed[2].goodbye == Goodbye(Reason.DIVERGED, "bad memory")
-    assert server.machine.members.departures.counts[Reason.DIVERGED] == 1
+    assert reasons == [LeaveReason.STREAM_CLOSED, LeaveReason.DIVERGED, LeaveReason.REJECTED, LeaveReason.LEASE_EXPIRED]
+    assert server.closed[2].goodbye == Goodbye(LeaveReason.DIVERGED, "bad memory")
+    assert server.machine.members.departures.counts[LeaveReason.DIVERGED] == 1
 
 
 def test_full_server_rejects_new_workers() -> None:

@@ -1,4 +1,4 @@
-"""Tests of `WorkerEngine` with invalid server messages and with snapshots from the training thread."""
+"""Tests of `WorkerStateMachine` with invalid server messages and with snapshots from the training thread."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
-from loscar_core.worker.machine import WorkerEngine
+from loscar_core.worker.machine import WorkerStateMachine
 from loscar_core.worker.round import make_worker_round
 
 
-def joined_worker() -> tuple[WorkerEngine, Cluster]:
+def joined_worker() -> tuple[WorkerStateMachine, Cluster]:
     run = cluster_of(1, density=0.5)
     run.drain()
     return run.workers[0].engine, run
@@ -66,7 +66,7 @@ def test_worker_rejects_invalid_messages() -> None:
 
 
 def test_worker_rejects_messages_before_the_welcome() -> None:
-    fresh = WorkerEngine("w", incarnation("w"), layout(8), np.zeros(8, np.float32), np.zeros(0, np.float32))
+    fresh = WorkerStateMachine("w", incarnation("w"), layout(8), np.zeros(8, np.float32), np.zeros(0, np.float32))
     engine, run = joined_worker()
     assert engine.plan is not None
     replica = run.machine.replica
@@ -81,7 +81,7 @@ def test_worker_rejects_another_run_and_an_earlier_term() -> None:
     engine, _ = joined_worker()
     welcome = engine.welcome
     assert welcome is not None
-    engine.pin_run(engine.run_id, engine.slot)
+    engine.restrict_to_run(engine.run_id, engine.slot)
     with pytest.raises(ProtocolError, match="another run"):
         engine.on_message(replace(welcome, run_id=b"x" * 16))
     plan = engine.plan
@@ -203,4 +203,4 @@ def test_progress_in_bfloat16_is_sent_as_in_float32(dtype: WireDtype) -> None:
     assert from_bfloat16.cached_values is None
     assert from_bfloat16.messages == from_float32.messages
     np.testing.assert_array_equal(from_bfloat16.sent, from_float32.sent)
-    np.testing.assert_array_equal(from_bfloat16.masked_values(0b101), from_float32.masked_values(0b101))
+    np.testing.assert_array_equal(from_bfloat16.values_of_buckets(0b101), from_float32.values_of_buckets(0b101))
